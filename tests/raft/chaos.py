@@ -1,4 +1,6 @@
-"""A random walk through all faults, after which the network heals and the group must make progress."""
+"""Runs a Raft group through random faults, then heals the network and checks that the group makes
+progress.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +14,10 @@ from tests.raft.raft_cluster import Cluster
 
 
 class Chaos:
-    """Drives a cluster from one seed. The profile of faults is drawn from the seed too, so that some runs are
-    nearly quiet and others hostile: a fixed mix would visit the same corner for ever.
+    """Drives a cluster with random actions. The seed also determines how frequent each fault is, so some runs
+    have few faults and others many. A fixed mix would keep exercising the same cases.
 
-    Args:
-        seed: everything follows from it.
+    A run is fully determined by ``seed``.
     """
 
     def __init__(self, seed: int) -> None:
@@ -62,7 +63,7 @@ class Chaos:
         self.stalled: set[int] = set()
 
     def run(self, steps: int) -> None:
-        """Walk, heal, and demand progress."""
+        """Run random actions, then end all faults and check that the group makes progress."""
         for action in self.random.choices(self.actions, self.weights, k=steps):
             action()
         self.demand_progress()
@@ -71,7 +72,7 @@ class Chaos:
         return self.random.choice(list(self.cluster.nodes))
 
     def running(self) -> RawNode:
-        """Some replica that is up; more often than not the leader."""
+        """Return a random running replica, with a preference for leaders."""
         alive = [node for replica, node in self.cluster.nodes.items() if replica not in self.cluster.down]
         leaders = [node for node in alive if node.role is Role.LEADER]
         return self.random.choice(
@@ -79,11 +80,11 @@ class Chaos:
         )
 
     def lone(self) -> RawNode:
-        """All are down: bring one back."""
+        """Restart a random replica. This is used when all replicas are down."""
         return self.cluster.start(self.some())
 
     def work(self) -> None:
-        """Hosts, network and disks each do a part of what lies before them."""
+        """Let the hosts, the network and the disks each do a random part of their pending work."""
         for replica in self.cluster.nodes:
             if self.random.random() < 0.8:
                 self.cluster.take_ready(replica)
@@ -106,7 +107,7 @@ class Chaos:
             self.cluster.deliver(message)
 
     def stall(self) -> None:
-        """A disk stops syncing, or those that did go on."""
+        """Stall the syncs of a random disk, or resume them if a disk is already stalled."""
         self.stalled = {self.some()} if not self.stalled else set()
 
     def propose(self) -> None:
@@ -138,8 +139,9 @@ class Chaos:
             self.cluster.start(replica, self.random.randrange(30))
 
     def partition(self) -> None:
-        """Cut one replica off, mostly the leader: both sides may lead for a while, for some notice at
-        once."""
+        """Isolate one replica, usually the leader. Some of the others notice immediately, so both sides may
+        have a leader for a while.
+        """
         alone = self.running().id
         self.cluster.isolate(alone)
         for replica, node in self.cluster.nodes.items():
@@ -181,7 +183,9 @@ class Chaos:
             self.running().transfer_leadership(self.some(), self.cluster.now)
 
     def change_conf(self) -> None:
-        """Towards any other configuration: new voters must have been learners, so try learners often."""
+        """Propose a random configuration. A new voter must be a learner first, so learners are added
+        often.
+        """
         node = self.running()
         replicas = list(self.cluster.nodes)
         voters = [replica for replica in replicas if self.random.random() < 0.6]
@@ -203,7 +207,7 @@ class Chaos:
         self.cluster.serve_snapshot(fail=self.random.random() < 0.3)
 
     def demand_progress(self) -> None:
-        """Faults end: everybody must come to hold every committed entry and what is proposed now."""
+        """End all faults, and check that every member applies all committed entries and a new proposal."""
         cluster = self.cluster
         self.restart()
         self.heal()
@@ -222,7 +226,7 @@ class Chaos:
         assert (context, last.index - 1) in cluster.reads[leader.id]
         for node in (cluster.nodes[replica] for replica in leader.conf.members):
             assert node.applied == last.index, (
-                f"{node.id} applied {node.applied}, not {last.index}: {leader.progress}"
+                f"replica {node.id} applied up to {node.applied}, expected {last.index}: {leader.progress}"
             )
             assert node.last_crc == last.crc
         assert set(cluster.checker.committed) == set(range(1, last.index + 1))

@@ -218,4 +218,4 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
         "test_replication.test_many_proposals_between_two_readies_are_one_append_and_one_message_each",
     ),
 )
-"""(section, claim, module.test)."""
+"""Each item is (section of the thesis, claim, "module.test")."""

@@ -9,5 +9,5 @@ from tests.raft.raft_cluster import Cluster
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """Three voters, nobody leads yet."""
+    """Return a group of three voters that has no leader yet."""
     return Cluster(3)

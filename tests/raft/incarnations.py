@@ -1,5 +1,6 @@
-"""A replica that restarts with less than it had acknowledged: after a power cut, or because its journal was
-damaged."""
+"""Helpers that restart a replica without some of the entries that it had acknowledged, as happens after a
+power failure or damage to its journal (WAL).
+"""
 
 from __future__ import annotations
 
@@ -16,8 +17,10 @@ from tests.raft.raft_cluster import Cluster
 def power_cut(
     cluster: Cluster, replica: int, keep: int, *, amnesiac: bool = True, doubtful: bool = False
 ) -> RawNode:
-    """The replica comes back with the first ``keep`` entries of its log; term and vote are whole. Its peers
-    see its connections break and come back, and a new incarnation behind them."""
+    """Restart the replica with only the first ``keep`` entries of its log. Its term and vote are intact.
+
+    Its peers lose their connections to it. Call ``reconnect`` to restore them.
+    """
     disk = cluster.disks[replica]
     disk.pending.clear()
     del disk.entries[keep:]
@@ -35,7 +38,7 @@ def power_cut(
 
 
 def reconnect(cluster: Cluster, replica: int) -> None:
-    """The connections to the replica's new incarnation stand."""
+    """Notify the reachable peers that they are connected to a new incarnation of the replica."""
     for other, peer in cluster.nodes.items():
         if other != replica and (other, replica) not in cluster.cut_links:
             peer.peer_restored(replica, cluster.now, forgot=True)

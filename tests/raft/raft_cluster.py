@@ -37,7 +37,9 @@ from raftlog.record.frame import FrameKind
 
 
 def chain(terms: Sequence[int], *, first: int = 1, prev_crc: int = 0, size: int = 10) -> list[Entry]:
-    """Entries with these terms. Equal (index, term) prefixes give equal bytes, as log matching demands."""
+    """Create entries with the given terms. Logs with the same indexes and terms get the same bytes, as Raft's
+    log matching property requires.
+    """
     entries = []
     for offset, term in enumerate(terms):
         index = first + offset
@@ -50,7 +52,9 @@ def chain(terms: Sequence[int], *, first: int = 1, prev_crc: int = 0, size: int 
 
 @dataclass
 class MemoryDisk:
-    """What one replica's storage holds for certain (``entries``, ``hard_state``) and what is on its way."""
+    """The storage of one replica: its durable state, and the appends that are not synced yet
+    (``pending``).
+    """
 
     conf: ConfState
     hard_state: HardState = field(default_factory=HardState)
@@ -63,15 +67,19 @@ class MemoryDisk:
         return self.snapshot.index if self.snapshot else 0
 
     def holds(self, index: int, crc: int) -> bool:
-        """Whether the entry at ``index`` is durable (one covered by a snapshot counts)."""
+        """Return whether the entry at ``index`` is durable. An entry that a snapshot covers counts as
+        durable.
+        """
         at = index - self.base - 1
         if at < 0:
             return True
         return at < len(self.entries) and self.entries[at].crc == crc
 
     def sync(self, count: int | None = None) -> int:
-        """Make the oldest ``count`` pending appends durable (default: all). Returns the last sequence, or
-        0."""
+        """Make the oldest ``count`` pending appends durable, or all of them by default.
+
+        Return the sequence number of the last one, or 0 if there was none.
+        """
         sequence = 0
         for _ in range(len(self.pending) if count is None else min(count, len(self.pending))):
             append = self.pending.popleft()
@@ -89,31 +97,36 @@ class MemoryDisk:
             entries.extend(append.entries)
 
     def written(self) -> list[Entry]:
-        """The log as storage serves it: everything handed over, synced or not."""
+        """Return the log as storage would serve it, including the entries that are not synced yet."""
         entries = list(self.entries)
         for append in self.pending:
             self._write(entries, append)
         return entries
 
     def crash(self, chance: random.Random) -> None:
-        """Power is cut: of what was not confirmed, a prefix may have reached the platter."""
+        """Simulate a power failure, which only a random prefix of the pending appends survives."""
         self.sync(chance.randint(0, len(self.pending)))
         self.pending.clear()
 
     def install(self, snapshot: Snapshot) -> int:
-        """Replace the log; what was on its way is settled first, for term and vote must not be lost."""
+        """Replace the log with a snapshot. Pending appends are synced first, to keep the term and the
+        vote.
+        """
         sequence = self.sync()
         self.snapshot, self.entries = snapshot, []
         return sequence
 
     def drop_prefix(self, snapshot: Snapshot) -> None:
-        """Drop what the snapshot covers (all of it durable)."""
+        """Drop the entries that the snapshot covers. They must all be durable."""
         self.entries = self.entries[snapshot.index - self.base :]
         self.snapshot = snapshot
 
     def recovered(self, applied: int | None = None, keep: int = 0) -> RecoveredLog:
-        """What recovery finds. ``applied``: the state machine restarts from here; ``keep``: entries in memory
-        below what is needed."""
+        """Return the log as recovery would find it.
+
+        The state machine restarts from the index ``applied``. ``keep`` is the number of entries to hold in
+        memory in addition to the required ones.
+        """
         base = self.base
         last = base + len(self.entries)
         applied = base if applied is None else max(base, min(applied, self.hard_state.commit, last))
@@ -140,7 +153,7 @@ class MemoryDisk:
 
 
 class Checker:
-    """The safety properties of Raft figure 3, and the durability rules on top of them."""
+    """Checks the safety properties in figure 3 of the Raft paper, and raftlog's durability rules."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -172,42 +185,49 @@ class Checker:
     def _commit_is_durable(self, node: RawNode) -> None:
         self.leader_commit[node.term] = node.commit
         found = node.entries_in_memory(node.commit, node.commit + 1)
-        assert found, "a commit that advances is in memory"
+        assert found, "a newly committed entry should still be in memory"
         crc = found[0].crc
         for half in (node.conf.voters, node.conf.outgoing):
             if half:
                 holders = [voter for voter in half if self.cluster.disks[voter].holds(node.commit, crc)]
                 assert len(holders) > len(half) // 2, (
-                    f"leader {node.id} committed {node.commit}, durable on {holders} of {half} only"
+                    f"leader {node.id} committed index {node.commit}, which is durable only on "
+                    f"{holders} of the voters {half}"
                 )
 
     def appended(self, entries: Iterable[Entry]) -> None:
-        """Log matching: (index, term) names the bytes, and through the chain of crcs all bytes before."""
+        """Check log matching: an index and a term identify one entry and, through the chained CRCs, all
+        entries before it.
+        """
         for entry in entries:
             known = self.crcs.setdefault((entry.index, entry.term), entry.crc)
-            assert known == entry.crc, f"two entries at {entry.index} of term {entry.term}"
+            assert known == entry.crc, f"two different entries have index {entry.index} and term {entry.term}"
 
     def applied(self, entries: Iterable[Entry]) -> None:
-        """State machine safety."""
+        """Check state machine safety: all replicas apply the same entry at each index."""
         for entry in entries:
             known = self.committed.setdefault(entry.index, entry)
-            assert known.crc == entry.crc, f"two entries applied at {entry.index}"
+            assert known.crc == entry.crc, f"two different entries were applied at index {entry.index}"
 
     def sent(self, message: Message) -> None:
-        """What leaves a node must be backed by its disk."""
+        """Check that everything that a message promises is durable on the sender's disk."""
         disk = self.cluster.disks[message.sender]
         if isinstance(message, VoteResponse) and message.granted and not message.pre:
             known = self.votes.setdefault((message.sender, message.term), message.to)
             assert known == message.to, f"{message.sender} voted twice in term {message.term}"
             assert (disk.hard_state.term, disk.hard_state.vote) == (message.term, message.to), (
-                "vote not durable"
+                "a vote was sent before it was durable"
             )
         elif isinstance(message, VoteRequest) and not message.pre:
             assert (disk.hard_state.term, disk.hard_state.vote) == (message.term, message.sender)
-            assert disk.base + len(disk.entries) >= message.last_index, "asks with entries it may lose"
+            assert disk.base + len(disk.entries) >= message.last_index, (
+                "a vote request refers to entries that are not durable yet"
+            )
         elif isinstance(message, AppendResponse) and not message.rejected:
             assert disk.hard_state.term == message.term
-            assert disk.base + len(disk.entries) >= message.index, "acknowledged before durable"
+            assert disk.base + len(disk.entries) >= message.index, (
+                "entries were acknowledged before they were durable"
+            )
             assert not any(
                 append.entries and append.entries[0].index <= message.index for append in disk.pending
             )
@@ -219,7 +239,7 @@ class Checker:
 
 
 class Cluster:
-    """Replicas 1..n, all voters unless ``learners`` says otherwise."""
+    """An in-memory Raft group with the voters 1 to ``voters``, and optional learners and spare replicas."""
 
     def __init__(
         self,
@@ -247,11 +267,11 @@ class Cluster:
         self.readies: dict[int, int] = {}
         self.checker = Checker(self)
         self.heard: dict[tuple[int, int], tuple[int, int]] = {}
-        """(host, peer's host) -> when the peer's host was last heard, in which incarnation."""
+        """Maps (host, peer) to the time of the peer's last heartbeat and the peer's incarnation."""
         self.incarnations: dict[int, int] = {}
         self.beat_ms = 0
         self.rests = 0
-        """How often a node went quiet."""
+        """The number of times that a message has made a node quiesce."""
         self.read_floors: dict[int, int] = {}
         for replica in sorted(self.conf.members | set(spares)):
             self.disks[replica] = MemoryDisk(self.conf)
@@ -260,7 +280,7 @@ class Cluster:
     # -- one replica -----------------------------------------------------------------------------------------
 
     def start(self, replica: int, applied: int | None = None) -> RawNode:
-        """(Re)start from what the disk holds."""
+        """Start or restart the replica from the contents of its disk."""
         recovered = self.disks[replica].recovered(applied)
         config = RaftConfig(id=replica, **self.settings)
         seed = self.random.getrandbits(32)
@@ -273,7 +293,7 @@ class Cluster:
         return node
 
     def restart_with(self, replica: int, entries: list[Entry], term: int, commit: int = 0) -> RawNode:
-        """Give the replica another past."""
+        """Restart the replica with the given log, term and commit index on its disk."""
         self.disks[replica] = MemoryDisk(self.conf, HardState(term, 0, commit), entries)
         self.checker.appended(entries)
         return self.start(replica)
@@ -285,7 +305,7 @@ class Cluster:
         self.loads = deque(load for load in self.loads if load[0] != replica)
 
     def take_ready(self, replica: int) -> bool:
-        """Let the host of ``replica`` work once. Returns whether there was anything to do."""
+        """Process one Ready of the replica, and return whether there was one."""
         node = self.nodes[replica]
         if replica in self.down or not node.has_ready():
             return False
@@ -295,7 +315,7 @@ class Cluster:
         return True
 
     def take(self, replica: int, ready: Ready) -> None:
-        """Do what one Ready asks for, as far as it happens at once."""
+        """Send the messages of a Ready and apply its entries. Writes, loads and snapshots are only queued."""
         node = self.nodes[replica]
         if ready.append is not None:
             self.checker.appended(ready.append.entries)
@@ -306,7 +326,7 @@ class Cluster:
             if not self.is_cut(message):
                 self.wire.append(message)
         if ready.committed:
-            assert ready.committed[0].index == node.applied + 1, "applied with a gap or twice"
+            assert ready.committed[0].index == node.applied + 1, "an entry was skipped or applied twice"
             self.checker.applied(ready.committed)
             self.committed[replica].extend(ready.committed)
             node.applied_to(ready.committed[-1].index)
@@ -314,13 +334,13 @@ class Cluster:
         self.snapshots_wanted.extend((replica, to) for to in ready.snapshots)
         for context, index in ready.reads:
             assert index >= self.read_floors[context], (
-                f"read {context} misses what was committed before it came"
+                f"read {context} misses entries that were committed before it was requested"
             )
             self.reads[replica].append((context, index))
         self._watch(replica)
 
     def sync(self, replica: int, count: int | None = None) -> bool:
-        """The disk syncs the oldest ``count`` appends and says so. Returns whether there was any."""
+        """Sync the oldest ``count`` appends and notify the node. Return whether any were pending."""
         sequence = self.disks[replica].sync(count)
         if sequence and replica not in self.down:
             self.nodes[replica].on_durable(sequence)
@@ -344,11 +364,10 @@ class Cluster:
     # -- the hosts' heartbeats, on which quiet nodes rely (one host per replica) -----------------------------
 
     def beat(self, lost: Callable[[], bool] = lambda: False) -> None:
-        """Every host tells every other that it lives; then each looks for silent ones and for new
-        incarnations.
+        """Send a heartbeat from every host to every other. Each host then checks for silent and restarted
+        peers.
 
-        Args:
-            lost: whether the next of these messages is lost.
+        ``lost`` is called for each heartbeat, and returns whether to drop it.
         """
         alive = [replica for replica in self.nodes if replica not in self.down]
         for sender in alive:
@@ -363,7 +382,7 @@ class Cluster:
             self._watch(replica)
 
     def _watch(self, replica: int) -> None:
-        """Wake a quiet node that relies on a host which is silent."""
+        """Wake a quiesced node if a host that it relies on has been silent for an election timeout."""
         for member in self._members_relied_on(replica):
             if self.now - self.heard.get((replica, member), (-(10**9), 0))[0] >= 1000:
                 self._wake(replica, member)
@@ -397,14 +416,16 @@ class Cluster:
         return True
 
     def read(self, replica: int) -> int:
-        """Ask for a linearizable read; returns its context."""
+        """Request a linearizable read, and return its context."""
         context = len(self.read_floors) + 1
         self.read_floors[context] = max(node.commit for node in self.nodes.values())
         self.nodes[replica].read_index(context, self.now)
         return context
 
     def drop_prefix(self, replica: int, index: int | None = None) -> None:
-        """Take a snapshot at ``index`` (default: as high as may be) and drop the entries that it covers."""
+        """Take a snapshot at ``index`` (by default the highest possible), and drop the entries that it
+        covers.
+        """
         node, disk = self.nodes[replica], self.disks[replica]
         index = min(node.applied, node.durable_index) if index is None else index
         if index > disk.base:
@@ -414,7 +435,7 @@ class Cluster:
             self.checker.after_step(replica)
 
     def serve_snapshot(self, *, fail: bool = False) -> bool:
-        """Bring one snapshot that a leader asked for to its follower, or fail to."""
+        """Deliver the oldest requested snapshot, or fail its transfer. Return False if none was requested."""
         if not self.snapshots_wanted:
             return False
         replica, to = self.snapshots_wanted.pop(0)
@@ -437,7 +458,9 @@ class Cluster:
         return True
 
     def log_of(self, replica: int) -> list[Entry]:
-        """The whole log as the core sees it: what storage was given and what it was not yet."""
+        """Return the whole log as the core sees it, including the entries that storage has not received
+        yet.
+        """
         node = self.nodes[replica]
         entries = {entry.index: entry for entry in self.disks[replica].written()}
         low = max(node.first_index, node.applied + 1)
@@ -451,7 +474,7 @@ class Cluster:
     # -- all together ----------------------------------------------------------------------------------------
 
     def isolate(self, *replicas: int) -> None:
-        """Cut these off from all others, both ways (not from one another)."""
+        """Disconnect the given replicas from all others, in both directions. They still reach each other."""
         for one in self.nodes:
             for other in self.nodes:
                 if (one in replicas) != (other in replicas):
@@ -467,7 +490,7 @@ class Cluster:
         snapshots: bool = True,
         only: Callable[[Message], bool] = lambda message: True,
     ) -> None:
-        """Let everything happen, in order, until nothing is left to do at this moment."""
+        """Process all pending work and messages in order until none is left, without advancing the clock."""
         for _ in range(10_000):
             busy = False
             for replica in self.nodes:
@@ -488,7 +511,7 @@ class Cluster:
         raise AssertionError("it never comes to rest")
 
     def advance(self, ms: int, **settle: Any) -> None:
-        """Let time pass, stopping at every deadline."""
+        """Advance the clock by ``ms``, and let the group settle at every deadline on the way."""
         end = self.now + ms
         while True:
             alive = [node for replica, node in self.nodes.items() if replica not in self.down]
@@ -511,24 +534,24 @@ class Cluster:
         node = self.nodes[replica]
         node.campaign(self.now)
         self.settle()
-        assert node.role is Role.LEADER, f"{replica} was not elected"
+        assert node.role is Role.LEADER, f"replica {replica} was not elected"
         return node
 
     def propose(self, replica: int, *payloads: bytes) -> list[Entry]:
         return [self.nodes[replica].propose(FrameKind.BATCH, payload, self.now) for payload in payloads]
 
     def leader(self) -> RawNode:
-        """The leader of the highest term among those that run."""
+        """Return the running leader that has the highest term."""
         leaders = [
             node
             for replica, node in self.nodes.items()
             if node.role is Role.LEADER and replica not in self.down
         ]
-        assert leaders, "nobody leads"
+        assert leaders, "the group has no leader"
         return max(leaders, key=lambda node: node.term)
 
     def of(self, kind: type[Message], **fields: Any) -> list[Any]:
-        """Messages sent so far of one type with these fields."""
+        """Return the messages sent so far that have the given type and field values."""
         return [
             message
             for message in self.sent
@@ -538,7 +561,7 @@ class Cluster:
 
 
 def lone_leader() -> Cluster:
-    """Three members with a leader who has committed an entry, and nothing under way."""
+    """Return a group of three whose leader has committed an entry, with no messages in flight."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose(1, b"x")

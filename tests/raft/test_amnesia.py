@@ -28,7 +28,7 @@ from tests.raft.raft_cluster import Cluster
 
 
 def committed_by_two(cluster: Cluster) -> RawNode:
-    """Leader 1 and follower 2 have committed three entries of which 3 has none."""
+    """Commit three entries on leader 1 and follower 2 while replica 3 is isolated. Return the leader."""
     leader = cluster.elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"a", b"b", b"c")
@@ -39,7 +39,7 @@ def committed_by_two(cluster: Cluster) -> RawNode:
 
 
 def run_without(cluster: Cluster, *replicas: int) -> None:
-    """Cut these off and give the others time for many elections."""
+    """Isolate the given replicas, and give the others time for many elections."""
     cluster.heal()
     cluster.isolate(*replicas)
     for _ in range(20):
@@ -47,7 +47,9 @@ def run_without(cluster: Cluster, *replicas: int) -> None:
 
 
 def test_an_amnesiac_does_not_elect_a_candidate_that_lacks_the_entries_it_lost() -> None:
-    """The classic: {1, 2} commit, 2 loses power, 1 is cut off. 3 must not win with the vote of 2."""
+    """Replicas 1 and 2 commit entries, then 2 loses power and 1 is isolated. Replica 3 must not be elected
+    with the vote of 2.
+    """
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
     two = power_cut(cluster, 2, keep=1)
@@ -60,7 +62,7 @@ def test_an_amnesiac_does_not_elect_a_candidate_that_lacks_the_entries_it_lost()
     reconnect(cluster, 2)
     cluster.advance(5000)
     assert two.leader_heard_ms > heard_ms
-    assert cluster.leader() is leader, "nobody else has the entries"
+    assert cluster.leader() is leader, "only replica 1 has the entries, so it should be the leader"
     assert not two.amnesiac
     assert [n.commit >= 4 for n in cluster.nodes.values()] == [True] * 3
 
@@ -98,7 +100,7 @@ def test_an_amnesiac_never_campaigns_or_votes() -> None:
     two.step(VoteRequest(2, 3, term + 1, 9, 9), cluster.now)
     cluster.settle(only=lambda message: False)
     assert two.role is Role.FOLLOWER
-    assert two.term == term + 1, "terms are still settled"
+    assert two.term == term + 1, "an amnesiac should still adopt a higher term"
     answers = [m for m in cluster.sent if isinstance(m, VoteResponse) and m.sender == 2 and m.to == 3]
     assert [m.granted for m in answers[-2:]] == [False, False]
     assert not cluster.of(VoteRequest, sender=2)
@@ -106,8 +108,9 @@ def test_an_amnesiac_never_campaigns_or_votes() -> None:
 
 
 def test_the_lagging_commit_index_of_a_new_leader_does_not_cure_an_amnesiac() -> None:
-    """1 comes back as leader of a later term and does not know yet that its entries are committed. A commit
-    index that lags behind must not set 2 free, or it could elect 3."""
+    """Replica 1 is reelected in a later term, and does not know yet that its entries are committed. Its
+    outdated commit index must not cure replica 2, which could then elect replica 3.
+    """
     cluster = Cluster(3)
     committed_by_two(cluster)
     power_cut(cluster, 1, keep=4, amnesiac=False)
@@ -120,7 +123,7 @@ def test_the_lagging_commit_index_of_a_new_leader_does_not_cure_an_amnesiac() ->
     one.campaign(cluster.now)
     cluster.settle(only=lambda m: not isinstance(m, AppendRequest))
     assert one.role is Role.LEADER
-    assert one.commit == 1, "its no-op is on its way"
+    assert one.commit == 1, "the new leader's no-op should not be committed yet"
     cluster.cut_links.clear()
     reconnect(cluster, 2)
     cluster.take_ready(1)
@@ -130,19 +133,19 @@ def test_the_lagging_commit_index_of_a_new_leader_does_not_cure_an_amnesiac() ->
     for message in told:
         two.step(replace_entries(message), cluster.now)
     two.on_durable(0)
-    assert two.amnesiac, "at commit 1 of an earlier term"
+    assert two.amnesiac, "a commit index in an earlier term should not cure the replica"
     cluster.wire.clear()
     run_without(cluster, 1)
     assert cluster.nodes[3].role is not Role.LEADER
 
 
 def replace_entries(message: AppendRequest) -> AppendRequest:
-    """The same as a probe just above what the receiver holds."""
+    """Return the request as an empty probe that follows entry 1, the last entry that the receiver has."""
     return AppendRequest(message.to, message.sender, message.term, 1, 1, -1, message.commit)
 
 
 def test_a_partial_catch_up_does_not_cure_an_amnesiac() -> None:
-    """What its leader has committed with the help of the former incarnation may lie above it."""
+    """Entries that were committed with the replica's earlier acknowledgements may still be missing."""
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
     two = power_cut(cluster, 2, keep=1)
@@ -155,7 +158,9 @@ def test_a_partial_catch_up_does_not_cure_an_amnesiac() -> None:
 
 
 def test_a_heartbeat_does_not_cure_an_amnesiac() -> None:
-    """It names what this follower acknowledged, not what is committed."""
+    """The commit index in a heartbeat is capped at what the follower has acknowledged, so it may be too
+    low.
+    """
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
     two = power_cut(cluster, 2, keep=1)
@@ -167,7 +172,9 @@ def test_a_heartbeat_does_not_cure_an_amnesiac() -> None:
 
 
 def test_an_idle_leader_sends_its_commit_index_on_request() -> None:
-    """Partitions hear of commits with the next entries: an idle one would never cure anybody."""
+    """Followers of a partition normally learn the commit index with the next entries, so an idle leader would
+    otherwise never cure an amnesiac.
+    """
     cluster = Cluster(3, announce_commits=False, quiet_after_ms=300)
     leader = committed_by_two(cluster)
     two = power_cut(cluster, 2, keep=1)
@@ -176,7 +183,7 @@ def test_an_idle_leader_sends_its_commit_index_on_request() -> None:
     cluster.advance(100)
     cluster.heal()
     reconnect(cluster, 2)
-    # All that tells the commit index is lost but the answer to the question.
+    # Drop the empty appends that carry the commit index, so that replica 2 has to request it.
     cluster.settle(only=lambda m: not (isinstance(m, AppendRequest) and m.to == 2 and not m.entries))
     cluster.advance(2500)
     assert leader.role is Role.LEADER
@@ -194,7 +201,7 @@ def test_an_amnesiac_does_not_quiesce_before_it_is_cured() -> None:
 
 
 def test_an_amnesiac_catches_up_with_a_busy_leader() -> None:
-    """The leader's commit index is always a little ahead of what this disk has written."""
+    """The leader's commit index is always slightly ahead of what the replica's disk has synced."""
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
     two = power_cut(cluster, 2, keep=1)
@@ -217,7 +224,7 @@ def test_an_amnesiac_votes_if_every_quorum_includes_all_voters(voters: int) -> N
     assert not one.amnesiac
     cluster.advance(10_000)
     leader = cluster.leader()
-    assert leader.id == voters, "of two, the one that has all"
+    assert leader.id == voters, "the voter with the longest log should be elected"
     assert leader.last_index >= 3
 
 
@@ -236,7 +243,7 @@ def test_joint_configurations_count_by_their_larger_half() -> None:
 
 
 def test_acknowledgements_of_the_former_incarnation_no_longer_count() -> None:
-    """2 acknowledged 5 and 6 to leader 1, which has not counted that yet when 2 comes back without them."""
+    """Replica 2 acknowledges entries 5 and 6, and restarts without them before the leader commits them."""
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
     cluster.propose(1, b"d", b"e")
@@ -245,7 +252,7 @@ def test_acknowledgements_of_the_former_incarnation_no_longer_count() -> None:
     cluster.sync(2)
     cluster.settle(sync=False)
     assert leader.progress[2].match == 6
-    assert leader.commit == 4, "its own disk is slow"
+    assert leader.commit == 4, "the leader has not synced entries 5 and 6, so they should not be committed"
     two = power_cut(cluster, 2, keep=1)
     reconnect(cluster, 2)
     cluster.cut_links |= {(1, 2), (2, 1)}
@@ -265,7 +272,8 @@ def test_messages_for_the_former_incarnation_do_not_reach_the_new_one() -> None:
     cluster.take_ready(1)
     cluster.settle(sync=False)
     cluster.sync(2)
-    leader.step(response(cluster), cluster.now)  # an empty append with commit 4 is on its way to 2
+    # An empty append with commit index 4 is now queued for replica 2.
+    leader.step(response(cluster), cluster.now)
     cluster.sync(1)
     cluster.settle(sync=False, only=lambda m: m.to == 1)
     leader.peer_restored(2, cluster.now, forgot=True)
@@ -290,20 +298,25 @@ def test_a_majority_that_lost_power_waits_until_the_loss_is_accepted() -> None:
     heard = cluster.now
     cluster.nodes[1].step(Heartbeat(1, 2, cluster.nodes[1].term, 0, 0), heard)
     cluster.advance(5000)
-    assert not cluster.nodes[1].accept_loss(cluster.now, cluster.now - heard + 1), "a leader was heard"
+    assert not cluster.nodes[1].accept_loss(cluster.now, cluster.now - heard + 1), (
+        "the loss should not be accepted while a leader was heard recently"
+    )
     assert cluster.nodes[1].accept_loss(cluster.now, cluster.now - heard)
-    assert cluster.nodes[1].accept_loss(cluster.now, 1 << 40), "it is like any other already"
+    assert cluster.nodes[1].accept_loss(cluster.now, 1 << 40), (
+        "accepting the loss a second time should succeed"
+    )
     cluster.advance(5000)
     assert cluster.leader() is cluster.nodes[1]
-    assert not cluster.nodes[2].amnesiac, "the leader has cured it"
+    assert not cluster.nodes[2].amnesiac, "the leader should have cured replica 2"
     assert [node.has_caught_up_from_amnesia for node in cluster.nodes.values()] == [False, True, False]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_walks_with_power_cuts_of_a_minority_lose_nothing(seed: int) -> None:
-    """Three replicas of which one at a time forgets all that it acknowledged since some moment. The next one
-    only when the last is cured."""
+    """One of three replicas at a time loses its newest entries. The next one loses power only after the
+    previous one is cured.
+    """
     chance = random.Random(seed)
     cluster = Cluster(3, seed=seed, announce_commits=False)
     cluster.advance(5000)

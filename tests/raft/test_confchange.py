@@ -83,7 +83,9 @@ def test_a_replica_joins_as_learner_then_votes() -> None:
     assert leader.conf == cluster.nodes[4].conf == ConfState((1, 2, 3, 4))
     assert cluster.nodes[4].role is Role.FOLLOWER
     kinds = [entry.kind for entry in cluster.committed[4]]
-    assert kinds[-2:] == [FrameKind.CONF, FrameKind.CONF], "joint, then final, without being asked"
+    assert kinds[-2:] == [FrameKind.CONF, FrameKind.CONF], (
+        "the leader should append the joint and then the final configuration by itself"
+    )
 
 
 def test_a_configuration_takes_effect_when_it_is_appended() -> None:
@@ -102,7 +104,9 @@ def test_a_joint_configuration_needs_both_majorities() -> None:
     cluster.isolate(1, 4, 5)
     change(cluster, leader, [1, 4, 5], [])
     assert leader.conf.is_joint
-    assert leader.commit == 2, "1, 4 and 5 are a majority of the new half only"
+    assert leader.commit == 2, (
+        "replicas 1, 4 and 5 are a majority of only the new voters, so they should not commit"
+    )
     cluster.heal()
     cluster.advance(500)
     assert leader.conf == ConfState((1, 4, 5))
@@ -187,14 +191,15 @@ def test_a_leader_that_loses_its_vote_steps_down_and_hands_over() -> None:
     assert leader.conf == ConfState((2, 3))
     assert cluster.of(TimeoutNow)
     assert cluster.leader().id in (2, 3)
-    assert cluster.leader().serving, "without waiting for a timeout"
+    assert cluster.leader().serving, "the successor should serve without waiting for an election timeout"
     cluster.advance(10_000)
     assert not cluster.of(VoteRequest, sender=1, term=2)
 
 
 def test_a_leader_removed_by_an_entry_that_only_it_has_can_still_be_elected() -> None:
-    """Its log is the longest and a joint majority needs its vote, yet in its own log it is no voter any
-    more."""
+    """The old leader has the longest log and the joint configuration needs its vote, but according to its own
+    log it is no longer a voter.
+    """
     cluster = Cluster(1, learners=(7,))
     leader = cluster.elect(1)
     leader.propose_conf([7], [1], 0)

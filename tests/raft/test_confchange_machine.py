@@ -26,11 +26,11 @@ pytestmark = pytest.mark.slow
 
 REPLICAS = st.integers(1, 5)
 VOTERS = [frozenset(some) for some in ((1, 4, 5), (1, 2, 3), (4, 5), (2, 3), (1, 2), (4,), (1, 2, 3, 4, 5))]
-"""Configurations to change to: most pairs have majorities that do not meet."""
+"""The sets of voters to change to. Most pairs of them have disjoint majorities."""
 
 
 def deciding(conf: ConfState) -> list[frozenset[int]]:
-    """Every set of members that is a majority of each half."""
+    """Return all quorums: the sets that contain a majority of both the new and the outgoing voters."""
     halves = [set(half) for half in (conf.voters, conf.outgoing) if half]
     voters = sorted(set().union(*halves))
     return [
@@ -42,14 +42,14 @@ def deciding(conf: ConfState) -> list[frozenset[int]]:
 
 
 class Membership(RuleBasedStateMachine):
-    """Three voters and two learners to begin with."""
+    """Changes the configuration of a group that starts with three voters and two learners."""
 
     def __init__(self) -> None:
         super().__init__()
         self.group = Cluster(3, learners=(4, 5), append_bytes_max=200)
         self.group.elect(1)
         self.commit = 1
-        """The highest index that anybody ever knew to be committed."""
+        """The highest commit index that any replica has had."""
         self.met: set[tuple[ConfState, ConfState]] = set()
 
     # -- what is done to the group
@@ -60,8 +60,11 @@ class Membership(RuleBasedStateMachine):
         lost=st.sampled_from([None, AppendRequest, AppendResponse]),
     )
     def change(self, voters: frozenset[int], outside: frozenset[int], lost: type | None) -> None:
-        """Leaders change towards these voters, all others but ``outside`` learners; strangers become learners
-        first. Then it goes as far as it gets without messages of one kind."""
+        """Have each leader propose these voters, with all other replicas except ``outside`` as learners.
+
+        A replica that is not a member yet becomes a learner instead of a voter. The group then settles while
+        messages of the type ``lost`` are dropped.
+        """
         for node in self.leaders():
             known = voters & node.conf.members
             learners = frozenset(self.group.nodes) - known - outside
@@ -71,8 +74,10 @@ class Membership(RuleBasedStateMachine):
             except (Busy, ConfigError):
                 assert (node.last_index, node.conf, node.conf_settled, node.commit) == before
             else:
-                assert before[2], "one change at a time"
-                assert node.conf == decode_conf(entry.payload), "in force at once"
+                assert before[2], "a change was accepted while another was in progress"
+                assert node.conf == decode_conf(entry.payload), (
+                    "a configuration should take effect as soon as it is appended"
+                )
                 self.settle(lost)
 
     @rule(lost=st.sampled_from([None, None, AppendRequest, AppendResponse]))
@@ -81,7 +86,7 @@ class Membership(RuleBasedStateMachine):
 
     @rule(replicas=st.sets(REPLICAS, min_size=1), count=st.integers(1, 6))
     def go_on(self, replicas: set[int], count: int) -> None:
-        """Some of it happens."""
+        """Process a part of the pending Readys, messages and syncs."""
         for replica in sorted(replicas):
             self.group.take_ready(replica)
         for _ in range(min(count, len(self.group.wire))):
@@ -92,13 +97,13 @@ class Membership(RuleBasedStateMachine):
     @precondition(lambda self: not self.group.cut_links)
     @rule(others=st.sampled_from([{2, 3}, {4, 5}, {4}, set()]))
     def cut_off(self, others: set[int]) -> None:
-        """The leader, with or without some others."""
+        """Isolate the leaders, together with ``others``, from the rest of the group."""
         self.group.isolate(*{*others, *(node.id for node in self.leaders())})
 
     @precondition(lambda self: self.group.cut_links)
     @rule()
     def fail_over(self) -> None:
-        """Those on the other side notice at once, and may elect another."""
+        """Notify the replicas that are cut off from a leader, and give them time to elect another."""
         for node in self.leaders():
             for peer in self.group.nodes.values():
                 if (node.id, peer.id) in self.group.cut_links and peer.id not in self.group.down:
@@ -141,8 +146,9 @@ class Membership(RuleBasedStateMachine):
 
     @invariant()
     def one_change_is_pending(self) -> None:
-        """Above what is committed there is at most one configuration in any log; and each can follow the one
-        before it: no two deciding sets without a common member."""
+        """Check that each log has at most one uncommitted configuration, and that the quorums of consecutive
+        configurations always intersect.
+        """
         self.commit = max(self.commit, *(node.commit for node in self.group.nodes.values()))
         for replica, node in self.group.nodes.items():
             if replica in self.group.down:
@@ -161,7 +167,7 @@ class Membership(RuleBasedStateMachine):
 
     @invariant()
     def a_joint_phase_is_left_by_its_leader(self) -> None:
-        """A leader never rests on a joint configuration that it has committed."""
+        """Check that a leader leaves a joint configuration as soon as it has committed it."""
         for node in self.leaders():
             assert not node.conf.is_joint or not self.holds_committed(node)
 
@@ -170,7 +176,9 @@ class Membership(RuleBasedStateMachine):
         return bool(confs) and node.commit >= confs[-1]
 
     def teardown(self) -> None:
-        """Faults end: some leader finishes what was begun, and all members come to hold it."""
+        """End all faults, and check that a leader completes the pending change and replicates it to all
+        members.
+        """
         group = self.group
         self.heal(0)
         for _ in range(20):

@@ -16,7 +16,7 @@ from tests.raft.test_amnesia import committed_by_two
 
 
 def restart(cluster: Cluster, replica: int, *, missing: int = 0, doubtful: bool = True) -> RawNode:
-    """The replica comes back without the last ``missing`` entries of its log."""
+    """Restart the replica without the last ``missing`` entries of its log."""
     keep = len(cluster.disks[replica].entries) - missing
     node = power_cut(cluster, replica, keep, amnesiac=doubtful, doubtful=doubtful)
     reconnect(cluster, replica)
@@ -24,7 +24,7 @@ def restart(cluster: Cluster, replica: int, *, missing: int = 0, doubtful: bool 
 
 
 def settle_without(cluster: Cluster, *away: int) -> RawNode | None:
-    """Give the others time for many elections. Returns who leads then."""
+    """Isolate ``away``, and give the others time for many elections. Return their leader, or None."""
     cluster.heal()
     cluster.isolate(*away)
     for _ in range(20):
@@ -34,7 +34,7 @@ def settle_without(cluster: Cluster, *away: int) -> RawNode | None:
 
 
 def test_a_replica_that_lost_its_last_write_does_not_elect_a_candidate_that_lacks_it() -> None:
-    """{1, 2} commit, and 3 is behind. All restart, 2 with a damaged journal, and 1 comes late."""
+    """Replicas 1 and 2 commit entries that 3 lacks. All restart: 2 with a damaged journal, and 1 late."""
     cluster = Cluster(3)
     committed_by_two(cluster)
     restart(cluster, 1, doubtful=False)
@@ -44,7 +44,7 @@ def test_a_replica_that_lost_its_last_write_does_not_elect_a_candidate_that_lack
     assert two.amnesiac
     cluster.heal()
     cluster.advance(5000)
-    assert cluster.leader().id == 1, "nobody else has the last entry"
+    assert cluster.leader().id == 1, "only replica 1 has the last entry, so it should be the leader"
     assert not two.amnesiac
     assert [node.last_index for node in cluster.nodes.values()] == [cluster.nodes[1].last_index] * 3
 
@@ -57,7 +57,7 @@ def test_the_checker_detects_a_violation_if_consents_count_as_votes(monkeypatch:
 
 @pytest.mark.parametrize("damaged", [0, 1, 2])
 def test_after_a_blackout_all_replicas_elect_the_one_with_the_longest_log(damaged: int) -> None:
-    """Every journal has a torn end, and at most one of {1, 2} has lost what it acknowledged."""
+    """Every journal has a torn end, and at most one of replicas 1 and 2 has lost an acknowledged entry."""
     cluster = Cluster(3)
     committed_by_two(cluster)
     for replica in cluster.nodes:
@@ -83,7 +83,7 @@ def test_healthy_replicas_do_not_wait_for_an_in_doubt_replica() -> None:
     ("voters", "doubtful", "away", "is_elected"),
     [
         (3, {1}, {3}, False),
-        (4, {1}, {4}, True),  # every majority of four has one of {2, 3}
+        (4, {1}, {4}, True),  # Every majority of the four includes replica 2 or 3.
         (4, {1, 2}, {4}, False),
         (5, {1, 2}, {5}, False),
         (5, {1, 2}, set(), True),
@@ -112,7 +112,9 @@ def test_a_refusal_of_the_last_voter_ends_the_campaign() -> None:
     two.campaign(cluster.now)
     assert two.role is Role.PRE_CANDIDATE
     two.step(VoteResponse(2, 3, two.term, False, True, True), cluster.now)
-    assert two.role is Role.PRE_CANDIDATE, "1 may agree"
+    assert two.role is Role.PRE_CANDIDATE, (
+        "the campaign should continue, because replica 1 may still grant its vote"
+    )
     two.step(VoteResponse(2, 1, two.term, False, True), cluster.now)
     assert two.role is Role.FOLLOWER
 

@@ -71,7 +71,7 @@ def test_each_sync_acknowledges_what_it_covers() -> None:
 
 def test_an_entry_of_this_term_is_not_acknowledged_before_the_term_is_durable() -> None:
     _, node = follower_of_1([1, 1], 1)
-    node.step(AppendRequest(2, 1, 5, 2, 1, -1, 0, ()), 0)  # all of it durable, but term 5 is not
+    node.step(AppendRequest(2, 1, 5, 2, 1, -1, 0, ()), 0)  # The entries are durable, but term 5 is not.
     append = taken(node)
     assert append.hard_state == HardState(5, 0, 0)
     assert acknowledged(node) == []
@@ -83,14 +83,16 @@ def test_a_late_sync_of_an_older_term_acknowledges_nothing_to_the_new_leader() -
     _, node = follower_of_1([1], 1)
     node.step(AppendRequest(2, 1, 1, 1, 1, -1, 0, tuple(chain([1, 1, 1])[1:])), 0)
     old = taken(node)
-    node.step(Heartbeat(2, 3, 2, 0), 0)  # a new leader, of whose log nothing is known yet
+    node.step(Heartbeat(2, 3, 2, 0), 0)  # The log has not been compared with this new leader's yet.
     new = taken(node)
     node.on_durable(old.sequence)
     node.on_durable(new.sequence)
     assert acknowledged(node) == []
     assert node.durable_index == 3
     node.step(AppendRequest(2, 3, 2, 1, 1, -1, 0, ()), 0)
-    assert acknowledged(node) == [1], "only what this leader is known to have"
+    assert acknowledged(node) == [1], (
+        "only entries that are known to match this leader's log should be acknowledged"
+    )
 
 
 def test_aba_a_truncated_and_reappended_entry_is_not_confirmed_by_its_first_sync() -> None:
@@ -106,7 +108,9 @@ def test_aba_a_truncated_and_reappended_entry_is_not_confirmed_by_its_first_sync
     assert first.entries == third.entries
     for append in (first, second):
         node.on_durable(append.sequence)
-        assert node.durable_index == 1, "a crash now may leave term 3's entry at index 2"
+        assert node.durable_index == 1, (
+            "index 2 should not count as durable, because a crash could leave the entry of term 3 there"
+        )
         assert acknowledged(node) == []
     node.on_durable(third.sequence)
     assert node.durable_index == 2
@@ -129,7 +133,9 @@ def test_the_leaders_own_disk_counts_towards_the_majority() -> None:
     cluster.propose(1, b"x")
     cluster.take_ready(1)
     leader.step(AppendResponse(1, 2, 1, 2), 0)
-    assert leader.commit == 1, "one follower alone, while the leader's own sync is under way"
+    assert leader.commit == 1, (
+        "one follower should not be enough to commit while the leader's own sync is in flight"
+    )
     leader.on_durable(cluster.disks[1].sync())
     assert leader.commit == 2
 
@@ -166,7 +172,9 @@ def test_a_commit_index_change_alone_causes_no_write() -> None:
     cluster.propose(1, b"y")
     append = cluster.nodes[1].ready().append
     assert append is not None
-    assert append.hard_state == HardState(1, 1, 2), "it goes along with entries"
+    assert append.hard_state == HardState(1, 1, 2), (
+        "the commit index should be written together with the next entries"
+    )
 
 
 def test_restart_loses_what_was_not_synced_and_nothing_else() -> None:
@@ -236,7 +244,7 @@ def test_an_amnesiac_cured_by_a_late_sync_campaigns_without_further_messages() -
     node.step(AppendRequest(2, 1, leader.term, 1, 1, -1, 2, tuple(cluster.log_of(1)[1:])), cluster.now)
     cluster.take_ready(2)
     node.tick(node.deadline_ms)
-    assert node.deadline_ms == NEVER, "it must not campaign"
+    assert node.deadline_ms == NEVER, "an amnesiac should not schedule a campaign"
     assert node.amnesiac
     cluster.sync(2)
     assert not node.amnesiac

@@ -73,7 +73,7 @@ def test_tick_before_the_deadline_does_nothing(cluster: Cluster) -> None:
 def test_a_split_vote_elects_nobody_and_the_next_try_does(cluster: Cluster) -> None:
     cluster.isolate(3)
     for replica in (1, 2):
-        cluster.nodes[replica].step(TimeoutNow(replica, 3, 0), 0)  # both vote for themselves
+        cluster.nodes[replica].step(TimeoutNow(replica, 3, 0), 0)  # Both replicas vote for themselves.
     cluster.settle()
     assert {cluster.nodes[replica].role for replica in (1, 2)} == {Role.CANDIDATE}
     assert {cluster.nodes[replica].term for replica in (1, 2)} == {1}
@@ -88,7 +88,7 @@ def test_pre_vote_an_isolated_replica_does_not_disrupt_the_leader(cluster: Clust
     cluster.isolate(3)
     cluster.advance(20_000)
     assert cluster.nodes[3].role is Role.PRE_CANDIDATE
-    assert cluster.nodes[3].term == 1, "a pre-candidate does not raise its term"
+    assert cluster.nodes[3].term == 1, "a pre-candidate should not raise its term"
     cluster.heal()
     cluster.advance(3000)
     assert cluster.leader().id == 1
@@ -115,11 +115,11 @@ def test_check_quorum_one_follower_is_enough_of_three(cluster: Cluster) -> None:
 
 def test_a_leader_whose_host_stalled_does_not_step_down(cluster: Cluster) -> None:
     node = cluster.elect(1)
-    node.tick(cluster.now + 30_000)  # answers lie unread meanwhile
+    node.tick(cluster.now + 30_000)  # The host stalls for 30 s, so it reads no responses.
     assert node.role is Role.LEADER
     for ms in range(30_100, 31_200, 100):
         node.tick(cluster.now + ms)
-    assert node.role is Role.FOLLOWER, "the time since then does count"
+    assert node.role is Role.FOLLOWER, "the leader should step down if it gets no responses after the stall"
 
 
 def test_a_follower_whose_host_stalled_reads_its_messages_before_campaigning(cluster: Cluster) -> None:
@@ -135,7 +135,7 @@ def test_a_follower_whose_host_stalled_reads_its_messages_before_campaigning(clu
     late = node.deadline_ms + 500
     node.tick(late)
     node.tick(late + 900)
-    assert node.role is Role.PRE_CANDIDATE, "put off once, not for ever"
+    assert node.role is Role.PRE_CANDIDATE, "the campaign should be postponed only once"
 
 
 def test_a_lease_refuses_votes_even_of_a_higher_term(cluster: Cluster) -> None:
@@ -147,7 +147,7 @@ def test_a_lease_refuses_votes_even_of_a_higher_term(cluster: Cluster) -> None:
         assert voter.leader == 1
     assert [(answer.granted, answer.pre, answer.term) for answer in voter.ready().messages] == [
         (False, True, 1)
-    ], "a pre-vote is refused aloud, a vote in silence"
+    ], "a pre-vote should be rejected, and a vote request should be ignored"
 
 
 def test_a_lease_ends_after_the_minimum_election_timeout(cluster: Cluster) -> None:
@@ -158,13 +158,13 @@ def test_a_lease_ends_after_the_minimum_election_timeout(cluster: Cluster) -> No
 
 
 def test_a_promised_vote_overrides_the_lease_of_a_leader_that_is_heard_again(cluster: Cluster) -> None:
-    """Otherwise the candidate's term deposes the leader, and nobody leads for an election timeout."""
+    """Otherwise the candidate's term deposes the leader, and the group has none for an election timeout."""
     cluster.elect(1)
     voter, now = cluster.nodes[2], cluster.now + 1000
     voter.step(VoteRequest(2, 3, 2, 99, 1, True), now)
     voter.step(Heartbeat(2, 1, 1, 0), now + 1)
     voter.step(VoteRequest(2, 3, 3, 99, 1), now + 2)
-    assert voter.term == 1, "that vote was not promised"
+    assert voter.term == 1, "the pre-vote was granted for term 2, so a request for term 3 should be ignored"
     voter.step(VoteRequest(2, 3, 2, 99, 1), now + 2)
     assert (voter.term, voter.vote) == (2, 3)
 
@@ -214,7 +214,7 @@ def test_replicas_that_still_hear_the_leader_refuse_an_early_campaign(cluster: C
     cluster.cut_links |= {(1, 3), (3, 1)}
     cluster.nodes[3].peer_lost(1, cluster.now)
     cluster.advance(700)
-    assert cluster.of(VoteRequest, sender=3, pre=True), "it did try"
+    assert cluster.of(VoteRequest, sender=3, pre=True), "replica 3 should have started a pre-vote"
     assert cluster.of(VoteResponse, sender=2, to=3, pre=True, granted=False)
     assert node.role is Role.LEADER
     assert cluster.nodes[2].leader == 1
@@ -231,7 +231,7 @@ def test_an_early_campaign_is_retried_soon_if_a_voter_still_followed_the_leader(
     cluster.advance(500)
     cluster.crash(1)
     cluster.nodes[2].peer_lost(1, cluster.now)
-    cluster.advance(late_ms)  # 2 asks, 3 still has its lease
+    cluster.advance(late_ms)  # Replica 2 campaigns while replica 3 still honors the lease.
     cluster.nodes[3].peer_lost(1, cluster.now)
     cluster.advance(300)
     assert cluster.leader().serving
@@ -286,7 +286,7 @@ def test_no_second_vote_in_a_term_not_even_after_a_crash(cluster: Cluster) -> No
     assert (node.term, node.vote) == (1, 1)
     node.step(VoteRequest(3, 2, 1, 9, 1), 0)
     assert node.ready().messages == (VoteResponse(2, 3, 1, False),)
-    node.step(VoteRequest(3, 1, 1, 9, 1), 0)  # the same one may ask again
+    node.step(VoteRequest(3, 1, 1, 9, 1), 0)  # The same candidate may repeat its request.
     assert node.ready().messages == (VoteResponse(1, 3, 1, True),)
 
 
@@ -311,7 +311,7 @@ def test_a_single_voter_elects_itself_and_commits_once_durable() -> None:
     cluster.sync(1)
     assert node.role is Role.LEADER
     cluster.settle(sync=False)
-    assert node.commit == 0, "its own disk is the majority, and has not synced"
+    assert node.commit == 0, "nothing should be committed before the only voter has synced"
     cluster.settle()
     assert node.serving
     cluster.propose(1, b"one", b"two")
@@ -327,7 +327,7 @@ def test_learners_receive_do_not_count_and_do_not_campaign() -> None:
     cluster.propose(1, b"x")
     cluster.settle()
     assert node.progress[7].match == 2
-    assert node.commit == 1, "one voter and two learners are no majority"
+    assert node.commit == 1, "learners should not count towards a majority"
     cluster.heal()
     cluster.advance(1000)
     assert cluster.nodes[7].applied == 2
@@ -341,7 +341,9 @@ def test_learners_receive_do_not_count_and_do_not_campaign() -> None:
 
 
 def test_a_learner_whose_vote_is_needed_finds_out_that_its_leader_has_stepped_down() -> None:
-    """That one knows it as a learner, so it asks it for nothing. And its living broker renews leases."""
+    """The former leader regards the replica as a learner, so it does not request its vote. Meanwhile, the
+    heartbeats of the former leader's broker keep renewing the lease.
+    """
     cluster = Cluster(3, learners=(4, 5))
     cluster.elect(1)
     cluster.isolate(1, 4, 5)
@@ -432,7 +434,9 @@ def test_a_candidate_follows_the_leader_of_its_term(cluster: Cluster) -> None:
 
 
 def test_a_candidate_that_finds_a_leader_drops_its_unsent_vote_requests(cluster: Cluster) -> None:
-    """Its log may have been cut since it wrote them: they would promise what it does not hold."""
+    """The candidate's log may have been truncated since, so the requests could claim entries that it
+    lacks.
+    """
     node = cluster.restart_with(1, chain([1, 1]), term=1)
     node.campaign(0)
     cluster.settle(sync=False)

@@ -17,11 +17,11 @@ from tests.raft.timed_group import TIMEOUT_MS, TimedGroup
 
 Fault: TypeAlias = Callable[[TimedGroup, list[int], list[int]], None]
 ELECTION_MS_MAX = 3 * TIMEOUT_MS
-"""A timeout takes up to two, and is at times the second one."""
+"""A randomized election timeout lasts up to 2 * TIMEOUT_MS, and sometimes a second attempt is needed."""
 
 
 def killed_twice(group: TimedGroup, away: list[int], rest: list[int]) -> None:
-    """Some brokers stay away, and one of the others is killed and started twice."""
+    """Kill the brokers in ``away``, and then kill and restart one of the others twice."""
     chance = group.random
     for replica in away:
         group.kill(replica)
@@ -34,7 +34,7 @@ def killed_twice(group: TimedGroup, away: list[int], rest: list[int]) -> None:
 
 
 def restarted(group: TimedGroup, away: list[int], rest: list[int]) -> None:
-    """All brokers are killed, and only the others start again."""
+    """Kill all brokers, and restart only those in ``rest``."""
     for replica in [*away, *rest]:
         group.kill(replica)
     for replica in rest:
@@ -43,12 +43,14 @@ def restarted(group: TimedGroup, away: list[int], rest: list[int]) -> None:
 
 
 def split(group: TimedGroup, away: list[int], rest: list[int]) -> None:
-    """The network separates them, and no connection breaks."""
+    """Partition ``away`` from the others, without closing any connection."""
     group.split(away)
 
 
 def one_short(group: TimedGroup, away: list[int], rest: list[int]) -> None:
-    """For a while one broker less than a majority is there."""
+    """Kill the brokers in ``away`` and one more, so that no majority is left. Restart that one after a
+    while.
+    """
     for replica in [*away, rest[0]]:
         group.kill(replica)
         group.run(group.random.choice([0, group.random.randint(0, 500)]))
@@ -57,7 +59,7 @@ def one_short(group: TimedGroup, away: list[int], rest: list[int]) -> None:
 
 
 def without_a_leader_ms(voters: int, fault: Fault, seed: int) -> int:
-    """Take away as many brokers as the group survives. Returns for how long it then has no leader."""
+    """Remove as many brokers as the group tolerates, and return how long the group then has no leader."""
     group = TimedGroup(voters, seed, busy_ms=seed % 2 * 50)
     chance = random.Random(seed)
     group.run(5000, lambda: bool(group.leader()))
@@ -74,11 +76,13 @@ def without_a_leader_ms(voters: int, fault: Fault, seed: int) -> int:
 @pytest.mark.parametrize("fault", [killed_twice, restarted, split, one_short])
 def test_a_unanimous_election_takes_no_longer_with_more_voters(voters: int, fault: Fault) -> None:
     times = [(without_a_leader_ms(voters, fault, seed), seed) for seed in range(25)]
-    assert max(times)[0] <= ELECTION_MS_MAX, f"(milliseconds, seed): {sorted(times)[-3:]}"
+    assert max(times)[0] <= ELECTION_MS_MAX, (
+        f"the slowest elections, as (milliseconds, seed): {sorted(times)[-3:]}"
+    )
 
 
 def stays_loyal(node: Node, message: VoteRequest) -> bool:
-    """It refuses all others for the sake of the one that it voted for."""
+    """A planted bug: a follower rejects every candidate except the one that it has voted for."""
     return _has_priority_over(node, message) or (
         node.role is Role.FOLLOWER and node.expected_winner not in (0, message.sender)
     )
@@ -101,7 +105,7 @@ def test_without_one_of_these_rules_some_elections_take_longer(
 
 
 def reconnect(cluster: Cluster, *replicas: int) -> None:
-    """Messages between these pass again, and they learn that first."""
+    """Heal the network, and notify the given replicas that their connections to each other are restored."""
     cluster.heal()
     for replica in replicas:
         for other in replicas:
@@ -133,7 +137,9 @@ def test_a_candidate_asks_a_voter_that_reconnects_but_no_voter_twice() -> None:
 
 
 def test_a_rejection_is_forgotten_when_the_connection_is_lost() -> None:
-    """The replica may have had a leader then, or another log before it was started again."""
+    """The replica that rejected the request may since have lost its leader, or restarted with a different
+    log.
+    """
     cluster = Cluster(3)
     cluster.isolate(3)
     node = cluster.nodes[1]
@@ -176,7 +182,9 @@ def test_a_vote_of_a_former_term_is_not_given_again() -> None:
 
 
 def test_a_pre_candidate_that_rejects_another_asks_it_and_all_earlier_rejecters_again() -> None:
-    """They may have had a leader then. Nobody else may be able to win."""
+    """Those replicas may have lost their leader since, and this pre-candidate may be the only one that can
+    win.
+    """
     cluster = Cluster(4)
     cluster.isolate(4)
     node = cluster.nodes[1]
@@ -208,7 +216,7 @@ def test_of_two_pre_candidates_one_gives_way(replica: int, gives_way: bool) -> N
 
 
 def test_a_replica_with_more_entries_campaigns_when_it_is_asked() -> None:
-    """Nobody can win without its vote, and it gives it to nobody."""
+    """No other candidate can win without this replica's vote, and it rejects all of them."""
     cluster = Cluster(4)
     cluster.isolate(4)
     cluster.restart_with(3, chain([1, 1]), 1)
@@ -222,8 +230,9 @@ def test_a_replica_with_more_entries_campaigns_when_it_is_asked() -> None:
 
 
 def test_a_follower_whose_leader_campaigns_goes_first() -> None:
-    """It has asked whether the leader still leads. The leader takes that for a campaign, and gives up its
-    own."""
+    """The follower has sent a pre-vote to check whether its leader still leads. The former leader treats that
+    as a campaign, and abandons its own.
+    """
     cluster = Cluster(3)
     cluster.elect(3)
     node, leader = cluster.nodes[2], cluster.nodes[3]

@@ -29,7 +29,7 @@ def test_a_script_prints_its_recorded_output(path: Path) -> None:
 
 
 def test_a_script_detects_a_regression_that_violates_no_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Canary: without hints the logs still come to agree, one index at a time."""
+    """Disable conflict hints. The logs still converge, one index at a time, so only the script notices."""
     text = (GOLDEN / "conflict_hints.txt").read_text()
     monkeypatch.setattr(
         RaftLog, "find_conflict_by_term", lambda self, index, term: min(index - 1, self.last_index)

@@ -16,7 +16,9 @@ def no_answers(message: Message) -> bool:
 
 
 def behind(**settings: Any) -> Cluster:
-    """Leader 1 has 30 entries, none of them in memory; follower 3 has none of them and can be reached."""
+    """Return a group whose leader 1 has 30 entries that are not in memory. Follower 3 is reachable, and has
+    none of them.
+    """
     cluster = Cluster(3, cache_bytes_max=0, **settings)
     cluster.elect(1)
     cluster.isolate(3)
@@ -37,7 +39,7 @@ def test_entries_below_memory_are_loaded_one_request_at_a_time() -> None:
     leader.peer_restored(3, cluster.now)
     ready = leader.ready()
     (probe,) = ready.messages
-    assert probe.entries == (), "a guess does not load"
+    assert probe.entries == (), "a probe should not carry entries that would have to be loaded"
     assert ready.loads == ()
     cluster.deliver(probe)
     cluster.settle(only=no_answers)
@@ -46,7 +48,7 @@ def test_entries_below_memory_are_loaded_one_request_at_a_time() -> None:
     assert ready.loads == (LoadRequest(3, 2, 200),)
     assert ready.messages == ()
     cluster.propose(1, b"x")
-    assert leader.ready().loads == (), "one at a time"
+    assert leader.ready().loads == (), "only one load should be in flight for a follower"
     entries = cluster.log_of(1)[1:4]
     leader.on_loaded(3, entries)
     sent = [message for message in leader.ready().messages if message.to == 3 and message.entries]
@@ -75,11 +77,13 @@ def test_a_loaded_entry_waits_for_room_in_the_window() -> None:
     room = 100 - progress.inflight_bytes
     assert 0 < room < log[3].size
     assert leader.ready().loads == (LoadRequest(3, 4, room),)
-    leader.on_loaded(3, log[3:4])  # storage reads one at least
+    leader.on_loaded(3, log[3:4])  # Storage returns at least one entry, even if it exceeds the limit.
     assert progress.inflight_messages == 1
     assert progress.inflight_bytes <= 100
     cluster.propose(1, b"x")
-    assert leader.ready().loads == (), "it would not fit again"
+    assert leader.ready().loads == (), (
+        "the entry should not be loaded again while it does not fit in the window"
+    )
     leader.step(AppendResponse(1, 3, 1, 3), cluster.now)
     assert leader.ready().loads == (LoadRequest(3, 4, 100),)
     leader.on_loaded(3, log[3:5])
@@ -124,13 +128,14 @@ def test_loads_that_come_too_late_are_dropped() -> None:
             cluster.take_ready(replica)
             cluster.sync(replica)
     cluster.loads.clear()
-    leader.on_loaded(3, chain([9], first=2, prev_crc=log[0].crc))  # cut before this term began
+    # This entry was truncated before the current term began.
+    leader.on_loaded(3, chain([9], first=2, prev_crc=log[0].crc))
     ready = leader.ready()
     assert not [message for message in ready.messages if message.to == 3 and message.entries]
-    assert len(ready.loads) == 1, "asked again"
+    assert len(ready.loads) == 1, "the leader should request the load again"
     leader.on_loaded(3, [])
     assert len(leader.ready().loads) == 1
-    leader.on_loaded(3, log[5:6])  # not where the follower stands
+    leader.on_loaded(3, log[5:6])  # This is not the entry that the follower needs next.
     assert len(leader.ready().loads) == 1
     cluster.serve_load()
     leader.on_loaded(3, log[1:])
@@ -139,7 +144,7 @@ def test_loads_that_come_too_late_are_dropped() -> None:
 
 
 def test_entries_that_the_host_evicts_are_dropped_from_the_in_memory_log() -> None:
-    """Only what is durable."""
+    """Only durable entries are evicted."""
     cluster = Cluster(3)
     cluster.elect(1)
     for number in range(5):

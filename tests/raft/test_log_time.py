@@ -29,7 +29,7 @@ def append(cluster: Cluster, leader: int, wall_ms: int = BEGIN_MS) -> int:
 
 def test_log_time_starts_at_the_wall_clock_and_then_advances_independently() -> None:
     time = LogTime(0, 50)
-    assert time.at(60) == 0, "no entry has a time"
+    assert time.at(60) == 0, "the log time should be 0 before the first entry"
     assert time.begin(BEGIN_MS, 100) == BEGIN_MS
     assert time.begin(7, 130) == time.at(130) == BEGIN_MS + 30
     time.on_entry_received(BEGIN_MS + 9, 200)
@@ -41,14 +41,18 @@ def test_a_new_leader_counts_from_when_it_received_the_last_entry(cluster: Clust
     assert append(cluster, 1) == BEGIN_MS
     cluster.settle()
     came = cluster.now
-    cluster.advance(50)  # not long enough for an election
+    cluster.advance(50)  # This is too short for an election timeout.
     cluster.nodes[1].step_down(cluster.now)
-    assert cluster.elect(2).last_leader_time_ms == BEGIN_MS + cluster.now - came, "also without a record"
+    assert cluster.elect(2).last_leader_time_ms == BEGIN_MS + cluster.now - came, (
+        "the new leader's no-op should advance the log time too"
+    )
     assert append(cluster, 2, wall_ms=5) == BEGIN_MS + cluster.now - came
 
 
 def test_entries_never_appear_too_old_across_leader_changes_and_restarts() -> None:
-    """Random leaders, some of which were just started, with clocks that show anything."""
+    """The leaders are chosen at random, some have just restarted, and their wall clocks show arbitrary
+    times.
+    """
     rng = random.Random(7)
     for _ in range(50):
         now, made = 0, []
@@ -63,6 +67,6 @@ def test_entries_never_appear_too_old_across_leader_changes_and_restarts() -> No
             assert not made or time_ms >= made[-1][1]
             made.append((now, time_ms))
             for other in range(3):
-                if other != leader:  # messages take their time
+                if other != leader:  # Followers may receive the entry with a delay.
                     known[other].on_entry_received(time_ms, now + rng.choice([0, 0, 5]))
             now += 5

@@ -35,7 +35,7 @@ CONF = ConfState((1, 2, 3))
 
 
 def quorums(conf: ConfState) -> Iterator[frozenset[int]]:
-    """Every set of replicas that may decide, by the definition: more than half of each half."""
+    """Yield every quorum, by its definition: a majority of both the new and the outgoing voters."""
     members = sorted({*conf.voters, *conf.outgoing})
     for size in range(1, len(members) + 1):
         for chosen in itertools.combinations(members, size):
@@ -44,7 +44,7 @@ def quorums(conf: ConfState) -> Iterator[frozenset[int]]:
 
 
 class Quorums(RuleBasedStateMachine):
-    """One leader's or candidate's view while the configuration changes under it."""
+    """Checks how a leader or candidate counts acknowledgements and votes while the configuration changes."""
 
     @initialize(voters=st.frozensets(REPLICAS, min_size=1, max_size=5))
     def begin(self, voters: frozenset[int]) -> None:
@@ -68,13 +68,13 @@ class Quorums(RuleBasedStateMachine):
     @precondition(lambda self: not self.conf.is_joint)
     @rule(voters=SOME, learners=SOME)
     def change(self, voters: frozenset[int], learners: frozenset[int]) -> None:
-        """As a leader would; whoever is to vote is made a learner first."""
+        """Change the configuration as a leader would, by making each new voter a learner first."""
         before, old = list(quorums(self.conf)), self.conf
         try:
             ready = enter(self.conf, old.voters, (voters | learners) - {*old.voters})
         except ConfigError:
             ready = old
-        assert list(quorums(ready)) == before, "learners do not count"
+        assert list(quorums(ready)) == before, "adding learners should not change the quorums"
         try:
             self.conf = enter(ready, voters, learners - voters)
         except ConfigError:
@@ -95,7 +95,9 @@ class Quorums(RuleBasedStateMachine):
         assert not {*self.conf.voters} & {*self.conf.learners}
 
     def meets(self, one: list[frozenset[int]], other: list[frozenset[int]]) -> None:
-        """No two sets that may decide are without a common member: two leaders cannot both be elected."""
+        """Check that the quorums of two configurations always intersect, so that they cannot elect two
+        leaders.
+        """
         assert all(a & b for a in one for b in other)
 
     @invariant()
@@ -116,16 +118,18 @@ class Quorums(RuleBasedStateMachine):
 
 
 class Log(RuleBasedStateMachine):
-    """RaftLog against a list of all entries. What storage would know (durable) is kept beside it."""
+    """Compares RaftLog with a plain list of all entries. The durable index is tracked separately."""
 
     def __init__(self) -> None:
         super().__init__()
         self.model: list[Entry] = []
-        """Entry i is at i - 1. What was dropped stays here; what a snapshot skipped is made up."""
+        """Entry i is at position i - 1. Dropped entries stay in the list, and entries that a snapshot skipped
+        are invented.
+        """
         self.first, self.term, self.durable = 1, 1, 0
         self.first_since_restart = 1
         self.handed: list[Entry] = []
-        """What storage was given, as it would hold it."""
+        """The log that storage would hold, given the entries that were handed to it."""
         self.applied: list[Entry] = []
         self.log = RaftLog(MemoryDisk(CONF, HardState(1, 0, 0)).recovered())
 
@@ -143,7 +147,7 @@ class Log(RuleBasedStateMachine):
     @precondition(lambda self: self.log.last_index > self.log.commit)
     @rule(back=st.integers(0, 5), count=st.integers(0, 3))
     def conflict(self, back: int, count: int) -> None:
-        """A new leader's entries replace some that are not committed."""
+        """Replace some uncommitted entries with those of a new leader."""
         index = max(self.log.commit + 1, self.log.last_index - back)
         self.log.truncate(index)
         del self.model[index - 1 :]
@@ -160,7 +164,7 @@ class Log(RuleBasedStateMachine):
             del self.handed[entries[0].index - 1 :]
             self.handed += entries
         assert self.handed[: self.log.persisting] == self.model, (
-            "storage learns of a cut with what comes next"
+            "storage should learn of a truncation from the next entries that it is given"
         )
 
     @precondition(lambda self: self.durable < self.log.last_index)
@@ -185,7 +189,7 @@ class Log(RuleBasedStateMachine):
 
     @rule(part=PART)
     def quiet_times(self, part: float) -> None:
-        """Disk and state machine catch up."""
+        """Let the disk and the state machine catch up."""
         self.commit(part)
         self.sync(1.0)
         self.apply()
@@ -201,7 +205,7 @@ class Log(RuleBasedStateMachine):
     @precondition(lambda self: min(self.log.applied, self.durable) >= self.first)
     @rule(part=PART)
     def drop_prefix(self, part: float) -> None:
-        """Storage drops applied and durable entries; to drop those that it has not got is nothing."""
+        """Drop a prefix of the applied and durable entries. Dropping the same prefix again has no effect."""
         most = min(self.log.applied, self.durable) + 1 - self.first
         for first in (self.first, self.first + round(most * part)):
             self.log.drop_prefix(first, self.model[first - 2].crc if first > 1 else 0)
@@ -209,7 +213,7 @@ class Log(RuleBasedStateMachine):
 
     @rule(beyond=st.integers(1, 4))
     def take_over_a_snapshot(self, beyond: int) -> None:
-        """It lies behind the log's end; what it skips no longer matters."""
+        """Restore a snapshot whose index is beyond the end of the log."""
         index = self.log.last_index + beyond
         self.term += 1
         self.model += self.next_entries(beyond, index - beyond + 1)
@@ -220,7 +224,9 @@ class Log(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """What is not durable is lost; the state machine is where the log begins."""
+        """Restart the log. Unsynced entries are lost, and the state machine resumes at the start of the
+        log.
+        """
         del self.model[max(self.durable, self.log.commit) :]
         disk = MemoryDisk(CONF, HardState(self.term, 0, self.log.commit), self.model[self.first - 1 :])
         if self.first > 1:
@@ -233,20 +239,24 @@ class Log(RuleBasedStateMachine):
 
     @rule()
     def stranger(self) -> None:
-        """An entry off the chain is refused and nothing changes."""
+        """Check that an entry that does not continue the CRC chain is rejected."""
         with pytest.raises(LogDiverged):
             self.log.append(chain([self.term], first=self.log.last_index + 1, prev_crc=self.log.last_crc ^ 1))
 
     @rule(back=st.integers(-2, 20), older=st.integers(-1, 6))
     def hint(self, back: int, older: int) -> None:
-        """Where this log has a term of at most ``term`` at or below ``at``, by looking at each entry."""
+        """Compare ``find_conflict_by_term`` with a linear search for the last entry up to ``at`` whose term
+        is at most ``term``.
+        """
         at, term = self.log.last_index - back, self.term - older
         found = [i for i in range(self.first, min(at, len(self.model)) + 1) if self.model[i - 1].term <= term]
         assert self.log.find_conflict_by_term(at, term) == max(found, default=self.first - 1)
 
     @rule(back=st.integers(0, 9), count=st.integers(0, 5), frames=st.integers(0, 6), less=st.integers(0, 1))
     def read(self, back: int, count: int, frames: int, less: int) -> None:
-        """Entries by number, and by bytes: as many as fit into those of some frames, or in one byte less."""
+        """Read entries by count and by size. The size limit is exactly that of ``frames`` entries, or one
+        byte less.
+        """
         log = self.log
         low = log.last_index - back
         known = log.offset <= low and low + count <= log.last_index + 1
@@ -282,18 +292,20 @@ class Log(RuleBasedStateMachine):
         assert not log.is_up_to_date(len(model) - 1, last.term if last else 0)
         known_ms = last.leader_time_ms if last else 0
         if len(model) < self.first == self.first_since_restart:
-            assert log.last_leader_time_ms in (0, known_ms), "recovery has not told the time before the log"
+            assert log.last_leader_time_ms in (0, known_ms), (
+                "an empty log should have the time of the last dropped entry, or 0 after a restart"
+            )
         else:
             assert log.last_leader_time_ms == known_ms
 
 
 class Configurations(RuleBasedStateMachine):
-    """ConfStack against the entries of a log, of which some hold configurations."""
+    """Compares ConfStack with a plain log in which some entries are configurations."""
 
     def __init__(self) -> None:
         super().__init__()
         self.log: list[ConfState | None] = []
-        """Element i is at index i + 1; what lies below ``base`` was let go."""
+        """Element i is the entry at index i + 1. The entries up to ``base`` count as dropped."""
         self.base, self.at_base, self.commit = 0, CONF, 0
         self.stack = ConfStack([(0, CONF)])
 
@@ -328,7 +340,9 @@ class Configurations(RuleBasedStateMachine):
         self.at_base, self.base = self.in_force(index), index
         self.stack.forget_below(index)
         if index:
-            assert sum(start <= index for start, _ in self.stack) == 1, "one is kept, the one in force there"
+            assert sum(start <= index for start, _ in self.stack) == 1, (
+                "only the configuration that is in force at the dropped index should be kept"
+            )
 
     @rule(beyond=st.integers(1, 3), voters=st.frozensets(REPLICAS, min_size=1))
     def take_over_a_snapshot(self, beyond: int, voters: frozenset[int]) -> None:
@@ -339,7 +353,7 @@ class Configurations(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """Storage keeps the pairs of the stack."""
+        """Rebuild the stack from its (index, configuration) pairs, which storage persists."""
         self.stack = ConfStack(list(self.stack))
 
     def in_force(self, index: int) -> ConfState:

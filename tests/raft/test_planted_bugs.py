@@ -128,7 +128,7 @@ def never_sends_again(patch: pytest.MonkeyPatch) -> None:
 
 
 def test_figure_8_catches_counting_entries_of_earlier_terms(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Too rare for the walk: it takes the figure's own steps."""
+    """The random walk hits this bug too rarely, so the test replays figure 8 of the Raft paper."""
     advance = leader.advance_commit
 
     def any_term(node: Node) -> None:

@@ -17,7 +17,7 @@ def test_progress_window_fills_and_frees() -> None:
     assert progress.window_bytes(4, 60) == 0
     assert progress.acknowledged(3)
     assert (progress.match, progress.next, progress.inflight_bytes) == (3, 5, 30)
-    assert not progress.acknowledged(2), "an old one"
+    assert not progress.acknowledged(2), "a stale acknowledgement should be ignored"
     progress.check()
 
 
@@ -31,10 +31,14 @@ def test_sending_entries_a_second_time_breaks_an_invariant() -> None:
 
 def test_progress_refusals() -> None:
     progress = Progress(2, 11, 0)
-    assert not progress.rejected(4, 2), "not the probe that is out"
+    assert not progress.rejected(4, 2), (
+        "a rejection that does not match the probe in flight should be ignored"
+    )
     assert progress.rejected(10, 6)
     assert progress.next == 7
-    assert progress.rejected(6, 6), "must go down by at least one"
+    assert progress.rejected(6, 6), (
+        "the rejection should be accepted even though its hint is no lower than the probe"
+    )
     assert progress.next == 6
     progress.acknowledged(5)
     progress.become_replicate()

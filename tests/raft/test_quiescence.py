@@ -27,14 +27,14 @@ LONG_MS = 600_000
 
 
 def group(voters: int = 3, *, seed: int = 0, learners: tuple[int, ...] = ()) -> Cluster:
-    """A group that 1 leads, still awake."""
+    """Return a group that replica 1 leads and that has not quiesced yet."""
     cluster = Cluster(voters, learners=learners, seed=seed, quiet_after_ms=300)
     cluster.elect(1)
     return cluster
 
 
 def quiet_group(voters: int = 3, *, seed: int = 0, learners: tuple[int, ...] = ()) -> Cluster:
-    """A group that 1 leads, at rest."""
+    """Return a quiesced group that replica 1 leads."""
     cluster = group(voters, seed=seed, learners=learners)
     cluster.advance(600)
     assert all(node.quiet for node in cluster.nodes.values())
@@ -47,7 +47,7 @@ def awake(cluster: Cluster) -> set[int]:
 
 
 def time_to_lead(cluster: Cluster, old: int, limit_ms: int = 10_000) -> int:
-    """Milliseconds until another than ``old`` leads."""
+    """Return the number of milliseconds until a replica other than ``old`` becomes the leader."""
     begin = cluster.now
     while cluster.now - begin < limit_ms:
         cluster.advance(10)
@@ -101,7 +101,7 @@ def test_a_busy_group_stays_awake() -> None:
 
 
 def test_a_leader_that_may_have_to_send_something_stays_awake() -> None:
-    """A follower's answer came just before the tick that would have let the group rest."""
+    """A follower's response arrives just before the tick at which the group would have quiesced."""
     cluster = group()
     cluster.advance(250)
     leader = cluster.nodes[1]
@@ -150,7 +150,7 @@ def test_a_leader_does_not_quiesce_with_an_unconfirmed_follower(
     hinder: Callable[[Cluster], None],
 ) -> None:
     cluster = group()
-    cluster.cut_links.add((3, 1))  # whatever else: it does not answer
+    cluster.cut_links.add((3, 1))  # In every case, the responses of replica 3 are lost.
     hinder(cluster)
     cluster.propose(1, b"x")
     for _ in range(50):
@@ -224,7 +224,7 @@ def test_a_group_does_not_quiesce_during_a_transfer_or_with_an_unsynced_log() ->
 
 @pytest.mark.parametrize("slow", [1, 2])
 def test_a_group_does_not_quiesce_while_a_disk_is_behind(slow: int) -> None:
-    """Two disks commit; the third replica answers heartbeats, but holds nothing of it for certain."""
+    """Two replicas commit the entry. The third responds to heartbeats, but has not synced the entry."""
     cluster = group()
     entry = cluster.propose(1, b"x")[0]
     for _ in range(12):
@@ -258,7 +258,10 @@ def test_a_follower_that_disagrees_answers_and_so_wakes_the_leader() -> None:
     assert not node.quiet
     cluster.settle()
     assert cluster.of(HeartbeatResponse, sender=3, last_index=1)
-    assert awake(cluster) == {3}, "its log is as long as the leader's: the answer may be an old one"
+    assert awake(cluster) == {3}, (
+        "the leader should stay quiesced: the follower's log is as long as its own, so the response may "
+        "be stale"
+    )
     cluster.nodes[1].step(HeartbeatResponse(1, 3, 1, 0, 0), cluster.now)
     assert awake(cluster) == {1, 3}
     cluster.advance(600)
@@ -266,7 +269,7 @@ def test_a_follower_that_disagrees_answers_and_so_wakes_the_leader() -> None:
 
 
 def test_a_follower_quiesces_again_after_a_failed_campaign() -> None:
-    """It has acknowledged nothing since, and need not."""
+    """The follower has acknowledged nothing since its campaign, and does not need to."""
     cluster = quiet_group()
     cluster.nodes[3].campaign(cluster.now)
     cluster.advance(700)
@@ -287,7 +290,9 @@ def test_a_proposal_wakes_the_group_and_commits_without_delay() -> None:
     cluster.beat()
     cluster.advance(250)
     assert [node.applied for node in cluster.nodes.values()] == [entry.index] * 3
-    assert cluster.nodes[1].role is Role.LEADER, "nobody is blamed for the silence"
+    assert cluster.nodes[1].role is Role.LEADER, (
+        "the quiesced period should not count as a loss of the quorum"
+    )
     cluster.advance(600)
     assert awake(cluster) == set()
     assert {node.term for node in cluster.nodes.values()} == {1}
@@ -334,7 +339,7 @@ def test_any_message_wakes_a_leader(message: VoteRequest) -> None:
     assert not node.quiet
     assert node.role is Role.LEADER
     cluster.advance(150)
-    assert awake(cluster) == {1, 2, 3}, "its heartbeat wakes the others"
+    assert awake(cluster) == {1, 2, 3}, "the leader's heartbeat should wake the followers"
 
 
 def test_a_duplicate_quiesce_message_wakes_no_replica() -> None:
@@ -347,7 +352,7 @@ def test_a_duplicate_quiesce_message_wakes_no_replica() -> None:
 def test_connection_changes_wake_only_the_affected_replicas() -> None:
     cluster = quiet_group()
     cluster.nodes[2].peer_lost(3, cluster.now)
-    assert cluster.nodes[2].quiet, "not its leader"
+    assert cluster.nodes[2].quiet, "losing the connection to another follower should not wake a follower"
     cluster.nodes[2].peer_lost(1, cluster.now)
     assert not cluster.nodes[2].quiet
     cluster.nodes[1].peer_lost(3, cluster.now)
@@ -393,7 +398,7 @@ def test_a_followers_timeout_counts_from_the_last_sign_of_life() -> None:
     assert max(seen) - min(seen) > 700
     late = quiet_group().nodes[2]
     late.wake(2 * LONG_MS, {1: LONG_MS})
-    assert late.deadline_ms == 2 * LONG_MS, "at once, and not in the past"
+    assert late.deadline_ms == 2 * LONG_MS, "an overdue deadline should be set to the current time"
 
 
 def test_a_quiesced_leader_that_steps_down_transfers_leadership() -> None:
@@ -440,7 +445,9 @@ def test_a_leader_cut_off_steps_down_and_another_is_elected() -> None:
     cluster.advance(5000)
     cluster.isolate(1)
     cluster.advance(1250)
-    assert cluster.nodes[1].role is not Role.LEADER, "it lost its quorum an election timeout ago"
+    assert cluster.nodes[1].role is not Role.LEADER, (
+        "the leader should step down one election timeout after losing its quorum"
+    )
     assert time_to_lead(cluster, old=1) <= 1100
     cluster.heal()
     cluster.advance(2000)
@@ -449,7 +456,7 @@ def test_a_leader_cut_off_steps_down_and_another_is_elected() -> None:
 
 
 def test_a_restarted_leader_is_no_longer_treated_as_leader() -> None:
-    """It is back within the election timeout, so it was never silent; but it leads no more."""
+    """The broker restarts within the election timeout, so it never appears silent, but it no longer leads."""
     cluster = quiet_group()
     cluster.advance(5000)
     cluster.crash(1)
@@ -471,7 +478,9 @@ def test_a_lost_quiesce_message_is_recovered_from() -> None:
 
 
 def test_a_leader_that_stepped_down_unnoticed_is_no_longer_treated_as_leader() -> None:
-    """Its answers are lost, so it steps down; its host is well and heard. Its own pre-vote ends its lease."""
+    """The followers' responses are lost, so the leader steps down, but its host still sends heartbeats. The
+    former leader's own pre-vote ends its lease.
+    """
     cluster = quiet_group()
     cluster.cut_links |= {(2, 1), (3, 1)}
     cluster.advance(1300)
@@ -506,7 +515,7 @@ def test_a_pre_vote_is_refused_while_the_leaders_host_is_heard() -> None:
 
 
 def test_the_lease_ends_without_heartbeats_from_the_leaders_host() -> None:
-    """The other side of the claim: it is the host's word that the lease lived on."""
+    """In a quiesced group, only the heartbeats of the leader's host keep the lease alive."""
 
     def answer(heard_ms: int) -> VoteResponse:
         node: RawNode = quiet_group().nodes[2]

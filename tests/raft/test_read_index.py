@@ -50,7 +50,7 @@ def test_a_leader_cut_off_confirms_no_read() -> None:
     cluster.advance(5000)
     cluster.heal()
     cluster.advance(500)
-    assert cluster.reads[1] == [], "and none after it has lost office"
+    assert cluster.reads[1] == [], "the read should not be confirmed after the leader is deposed"
 
 
 def test_an_answer_to_an_earlier_heartbeat_confirms_nothing() -> None:

@@ -38,7 +38,9 @@ def no_answers(message: Message) -> bool:
 
 
 def with_logs(leader: list[int], others: dict[int, list[int]], term: int, **settings: Any) -> Cluster:
-    """A group of len(others) + 1 whose replica 1 has ``leader`` as its log."""
+    """Create a group from lists of terms: ``leader`` is the log of replica 1, and ``others`` has the other
+    logs.
+    """
     cluster = Cluster(len(others) + 1, **settings)
     cluster.restart_with(1, chain(leader), term)
     for replica, terms in others.items():
@@ -62,7 +64,7 @@ def test_figure_7_each_follower_is_brought_in_line(name: str) -> None:
 
 def test_figure_7_all_followers_at_once() -> None:
     cluster = with_logs(FIGURE_7_LEADER, dict(enumerate(FIGURE_7.values(), start=2)), term=7)
-    cluster.elect(1)  # with the votes of a, b, e and f
+    cluster.elect(1)  # Followers a, b, e and f of the figure grant their votes.
     for replica in cluster.nodes:
         assert cluster.log_of(replica) == cluster.log_of(1)
         assert cluster.nodes[replica].commit == 11
@@ -80,8 +82,11 @@ def test_figure_7_a_longer_or_newer_log_does_not_vote_for_the_leader(name: str) 
 
 
 def test_figure_8_an_old_entry_on_a_majority_is_not_committed_by_counting() -> None:
-    """(a) S1 leads term 2 and replicates index 2 to S2 only; (b) S5 leads term 3 and appends another entry
-    there; (c) S1 leads term 4 and spreads its entry of term 2 to a majority, but nothing of term 4."""
+    """Replay figure 8 of the Raft paper.
+
+    (a) S1 leads term 2, and replicates index 2 to S2 only. (b) S5 leads term 3, and appends a different entry
+    at index 2. (c) S1 leads term 4, and a majority acknowledges its entry of term 2, but no entry of term 4.
+    """
     cluster = Cluster(5)
     for replica, terms in {1: [1, 2], 2: [1, 2], 3: [1], 4: [1], 5: [1, 3]}.items():
         cluster.restart_with(replica, chain(terms), term=3)
@@ -99,11 +104,15 @@ def test_figure_8_an_old_entry_on_a_majority_is_not_committed_by_counting() -> N
     leader.step(AppendResponse(1, 2, 4, 2), cluster.now)
     leader.step(AppendResponse(1, 3, 4, 2), cluster.now)
     assert [leader.progress[replica].match for replica in (2, 3)] == [2, 2]
-    assert leader.commit == 0, "index 2 of term 2 is on a majority, yet may still be overwritten (d)"
+    assert leader.commit == 0, (
+        "index 2 of term 2 should not be committed, because it can still be overwritten (step d)"
+    )
     leader.step(AppendResponse(1, 2, 4, 3), cluster.now)
     assert leader.commit == 0
     leader.step(AppendResponse(1, 3, 4, 3), cluster.now)
-    assert leader.commit == 3, "(e): with one of its own term on a majority, all below are committed"
+    assert leader.commit == 3, (
+        "an entry of the current term on a majority should commit all earlier entries (step e)"
+    )
 
 
 def test_figure_8_d_the_old_entry_is_overwritten() -> None:
@@ -111,7 +120,7 @@ def test_figure_8_d_the_old_entry_is_overwritten() -> None:
     for replica, terms in {1: [1, 2, 4], 2: [1, 2], 3: [1, 2], 4: [1], 5: [1, 3]}.items():
         cluster.restart_with(replica, chain(terms), term=4)
     cluster.crash(1)
-    cluster.elect(5)  # votes of 2, 3 and 4
+    cluster.elect(5)  # Replicas 2, 3 and 4 grant their votes.
     for replica in (2, 3, 4):
         assert cluster.terms_of(replica) == [1, 3, 5]
     cluster.start(1)
@@ -125,10 +134,12 @@ def test_figure_8_d_the_old_entry_is_overwritten() -> None:
 @pytest.mark.parametrize(
     ("leader", "follower", "refusals"),
     [
-        ([1] * 50, [1] * 2, 1),  # far behind: its hint says where it ends
-        ([1] * 2 + [5] * 60, [1] * 2 + [3] * 40, 1),  # a long foreign term is skipped by one hint
-        ([1, 2, 3, 4, 5, 6], [1, 1, 1, 1, 1, 1], 1),  # and so is the leader's side
-        ([1] * 5 + [2] * 5 + [4] * 5, [1] * 3 + [3] * 20, 2),  # one per term that the other has not
+        ([1] * 50, [1] * 2, 1),  # The follower is far behind, and its hint says where its log ends.
+        ([1] * 2 + [5] * 60, [1] * 2 + [3] * 40, 1),  # One hint skips a long term that only the follower has.
+        # One hint also skips the terms that only the leader has.
+        ([1, 2, 3, 4, 5, 6], [1, 1, 1, 1, 1, 1], 1),
+        # Each term that the other log lacks costs one rejection.
+        ([1] * 5 + [2] * 5 + [4] * 5, [1] * 3 + [3] * 20, 2),
     ],
 )
 def test_hints_find_the_meeting_point_in_few_round_trips(
@@ -213,7 +224,7 @@ def test_an_entry_that_does_not_follow_halts_the_replica(cluster: Cluster) -> No
 
 
 def streaming(**settings: Any) -> Cluster:
-    """A group whose leader 1 streams to all, at rest."""
+    """Return an idle group whose leader 1 has all followers in the REPLICATE state."""
     cluster = Cluster(3, **settings)
     cluster.elect(1)
     assert all(progress.state is ProgressState.REPLICATE for progress in cluster.nodes[1].progress.values())
@@ -249,7 +260,9 @@ def test_the_window_holds_messages_back_and_acknowledgements_open_it() -> None:
     leader.step(AppendResponse(1, 2, 1, 2), cluster.now)
     cluster.settle(only=no_answers)
     sent = cluster.of(AppendRequest, to=2)
-    assert [entry.index for entry in sent[2].entries] == [4, 5, 6], "what waited goes as one"
+    assert [entry.index for entry in sent[2].entries] == [4, 5, 6], (
+        "the entries that were held back should be sent in one message"
+    )
 
 
 def test_the_byte_window_is_exceeded_only_by_a_single_entry() -> None:
@@ -266,7 +279,9 @@ def test_the_byte_window_is_exceeded_only_by_a_single_entry() -> None:
     assert leader.commit == 6
     cluster.propose(1, b"", bytes(1000))
     cluster.settle(only=no_answers)
-    assert leader.progress[2].inflight_messages == 1, "the big one waits for an empty window"
+    assert leader.progress[2].inflight_messages == 1, (
+        "the oversized entry should wait until the window is empty"
+    )
     cluster.advance(400)
     assert leader.commit == 8
 
@@ -278,7 +293,7 @@ def test_proposals_above_the_uncommitted_limit_are_busy_but_one_entry_always_fit
     last = (leader.last_index, leader.last_crc)
     with pytest.raises(Busy, match="limit of 1000"):
         cluster.propose(1, b"")
-    assert (leader.last_index, leader.last_crc) == last, "nothing happened"
+    assert (leader.last_index, leader.last_crc) == last, "a rejected proposal should not change the log"
     cluster.settle()
     cluster.propose(1, bytes(500))
     with pytest.raises(Busy):
@@ -298,7 +313,7 @@ def test_a_new_leader_counts_what_it_inherits_as_uncommitted() -> None:
 
 
 def test_only_leaders_take_proposals(cluster: Cluster) -> None:
-    """They name no leader: clients took a replica's id for a broker's, and looked for that one (seed 164)."""
+    """The error names no leader, because clients would mistake the leader's replica id for a broker id."""
     with pytest.raises(NotLeader):
         cluster.propose(2, b"x")
     cluster.elect(1)
@@ -316,7 +331,9 @@ def test_log_time_never_goes_backwards(cluster: Cluster) -> None:
     cluster.advance(50)
     node.step_down(cluster.now)
     cluster.nodes[3].peer_lost(1, cluster.now)
-    assert cluster.elect(2).last_leader_time_ms == 650, "the no-op has what has passed since the last entry"
+    assert cluster.elect(2).last_leader_time_ms == 650, (
+        "the no-op's time should include the 50 ms since the last entry"
+    )
 
 
 # -- news of commits -----------------------------------------------------------------------------------------
@@ -425,12 +442,12 @@ def test_a_lost_connection_stops_sending_and_a_restored_one_probes_immediately()
     leader.peer_lost(2, cluster.now)
     cluster.propose(1, b"y")
     cluster.settle()
-    assert len(cluster.of(AppendRequest, to=2)) <= 2, "nothing after the loss"
+    assert len(cluster.of(AppendRequest, to=2)) <= 2, "nothing should be sent after the connection is lost"
     assert leader.progress[2].state is ProgressState.PROBE
     cluster.heal()
     leader.peer_restored(2, cluster.now)
     cluster.settle()
-    assert cluster.nodes[2].applied == 3, "without waiting for a heartbeat"
+    assert cluster.nodes[2].applied == 3, "the follower should catch up without waiting for a heartbeat"
     leader.peer_lost(77, cluster.now)
     leader.peer_restored(77, cluster.now)
     cluster.nodes[2].peer_restored(1, cluster.now)
@@ -447,7 +464,9 @@ def test_an_answer_proves_that_the_connection_is_back() -> None:
 
 
 def test_a_response_that_arrives_after_its_connection_was_lost_does_not_stall_replication() -> None:
-    """It says where the logs meet while nothing can be sent: nobody asked again until the next proposal."""
+    """The response ends the probe at a time when nothing can be sent. Replication must resume without waiting
+    for the next proposal.
+    """
     cluster = streaming()
     leader = cluster.nodes[1]
     leader.peer_lost(2, cluster.now)
@@ -465,7 +484,8 @@ def test_a_follower_that_forgot_what_it_acknowledged_counts_no_longer() -> None:
     cluster.propose(1, b"x", b"y")
     cluster.settle()
     leader = cluster.nodes[1]
-    cluster.disks[3] = MemoryDisk(cluster.conf, HardState(1, 1, 0))  # a power cut with flush=interval
+    # Simulate a power failure with flush=interval.
+    cluster.disks[3] = MemoryDisk(cluster.conf, HardState(1, 1, 0))
     cluster.start(3)
     leader.peer_lost(3, cluster.now)
     leader.peer_restored(3, cluster.now, forgot=True)
@@ -480,33 +500,38 @@ def test_stale_and_unexpected_responses_are_ignored() -> None:
     leader = cluster.nodes[1]
     leader.step(AppendResponse(1, 42, 1, 1), cluster.now)
     leader.step(HeartbeatResponse(1, 42, 1), cluster.now)
-    leader.step(AppendResponse(1, 2, 1, 1, True, 0, 0), cluster.now)  # refused what it has accepted since
+    # This stale response rejects an index that the follower has since accepted.
+    leader.step(AppendResponse(1, 2, 1, 1, True, 0, 0), cluster.now)
     assert leader.progress[2].state is ProgressState.REPLICATE
     leader.peer_lost(2, cluster.now)
     leader.progress[2].match = 1
-    leader.step(AppendResponse(1, 2, 1, 0), cluster.now)  # an old answer: says nothing of the probe
+    leader.step(AppendResponse(1, 2, 1, 0), cluster.now)  # This stale response does not belong to the probe.
     assert leader.progress[2].state is ProgressState.PROBE
     with pytest.raises(AssertionError, match="beyond the end of the log"):
         leader.step(AppendResponse(1, 2, 1, 99), cluster.now)
 
 
 def test_a_commit_may_wait_for_the_next_entries_or_heartbeat() -> None:
-    """Without announce_commits no message is sent for a commit alone."""
+    """Without ``announce_commits``, no message is sent only to announce a commit."""
     cluster = Cluster(3, announce_commits=False)
     node = cluster.elect(1)
     cluster.advance(200)
     base = node.commit
     followers = [cluster.nodes[2], cluster.nodes[3]]
-    assert [follower.commit for follower in followers] == [base, base], "a heartbeat told them"
+    assert [follower.commit for follower in followers] == [base, base], (
+        "the followers should learn the commit index from a heartbeat"
+    )
     cluster.sent.clear()
     cluster.propose(1, b"a")
     cluster.settle()
     assert node.commit == base + 1
-    assert len(cluster.of(AppendRequest)) == 2, "the entry to each follower, and nothing more"
+    assert len(cluster.of(AppendRequest)) == 2, "the leader should send only one append to each follower"
     assert [follower.commit for follower in followers] == [base, base]
     cluster.propose(1, b"b")
     cluster.settle()
-    assert [follower.commit for follower in followers] == [base + 1, base + 1], "the next entry told them"
+    assert [follower.commit for follower in followers] == [base + 1, base + 1], (
+        "the followers should learn the commit index from the next append"
+    )
     cluster.advance(200)
     assert [follower.commit for follower in followers] == [base + 2, base + 2]
 

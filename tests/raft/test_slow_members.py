@@ -20,8 +20,9 @@ from tests.raft.raft_cluster import Cluster
 
 
 def let_time_out(node: RawNode, *alive: int, answered_ms: int = 0) -> None:
-    """The node's timer runs out, and the host has just heard the brokers of these members. They have answered
-    what was sent to them until ``answered_ms``."""
+    """Advance to the node's next deadline. The brokers of the members in ``alive`` have just sent a
+    heartbeat, and have responded to everything that was sent to them until ``answered_ms``.
+    """
     now = node.deadline_ms
     node.tick(now, lambda member: now if member in alive else 0, lambda _: answered_ms)
 
@@ -78,7 +79,9 @@ def test_a_leader_whose_broker_falls_silent_gets_no_extra_time() -> None:
     let_time_out(node, 1)
     asked_ms = node.deadline_ms
     node.wake(asked_ms, {1: asked_ms - 1000})
-    assert node.deadline_ms <= asked_ms + 1000, "the timeout counts from when the broker was last heard"
+    assert node.deadline_ms <= asked_ms + 1000, (
+        "the timeout should count from the last heartbeat of the leader's broker"
+    )
     let_time_out(node)
     assert node.role is Role.PRE_CANDIDATE
 
@@ -95,7 +98,9 @@ def test_a_candidate_repeats_its_request_only_to_voters_that_will_not_respond() 
     assert [request.to for request in cluster.of(VoteRequest, sender=1, pre=True)] == [2, 3, 2]
     node.campaign(now, lambda _: now, lambda _: -1)
     cluster.settle()
-    assert len(cluster.of(VoteRequest, sender=1, pre=True)) == 3, "an answer may still come"
+    assert len(cluster.of(VoteRequest, sender=1, pre=True)) == 3, (
+        "the request should not be repeated while a response may still arrive"
+    )
     node.step(VoteResponse(1, 2, 1, True, True), cluster.now)
     cluster.settle()
     assert (node.role, node.term) == (Role.CANDIDATE, 1)
@@ -131,7 +136,7 @@ def test_a_slow_follower_gets_one_heartbeat_at_a_time() -> None:
     assert len(cluster.of(Heartbeat, sender=1, to=2)) == 1
     let_time_out(node, 2, 3, answered_ms=node.deadline_ms)
     cluster.settle()
-    assert len(cluster.of(Heartbeat, sender=1, to=2)) == 2, "that one was lost"
+    assert len(cluster.of(Heartbeat, sender=1, to=2)) == 2, "a lost heartbeat should be sent again"
 
 
 def test_members_of_a_new_group_wait_for_the_first_voter() -> None:
@@ -141,7 +146,9 @@ def test_members_of_a_new_group_wait_for_the_first_voter() -> None:
         let_time_out(node, 1, 3)
         assert (node.role, node.term) == (Role.FOLLOWER, 0)
     let_time_out(node, 1, answered_ms=1000)
-    assert node.role is Role.PRE_CANDIDATE, "its broker had time enough"
+    assert node.role is Role.PRE_CANDIDATE, (
+        "the node should campaign once the first voter's broker has had enough time"
+    )
 
 
 def test_the_first_voter_gets_more_time_after_each_response() -> None:
@@ -151,16 +158,20 @@ def test_the_first_voter_gets_more_time_after_each_response() -> None:
         node.step(VoteRequest(2, 1, 1, 0, 0, pre), node.deadline_ms - 1)
         left_ms = node.deadline_ms
         let_time_out(node, 1, answered_ms=left_ms)
-        assert node.role is Role.FOLLOWER, "the answer has not even left"
+        assert node.role is Role.FOLLOWER, "the node should not campaign before its response is sent"
         cluster.settle(only=lambda _: False)
         let_time_out(node, 1, answered_ms=left_ms + 900)
-        assert node.role is Role.FOLLOWER, "the next request may be on its way"
+        assert node.role is Role.FOLLOWER, (
+            "the node should not campaign while the next request may be in flight"
+        )
     let_time_out(node, 1, answered_ms=node.deadline_ms)
     assert node.role is Role.PRE_CANDIDATE
 
 
 def test_a_vote_does_not_prevent_supporting_the_next_candidate() -> None:
-    """Whoever has this node's vote may be unable to win, while the next one needs this node."""
+    """The candidate that got this node's vote may be unable to win, and the next candidate may need this
+    node.
+    """
     cluster = Cluster(3)
     node = cluster.nodes[2]
     node.step(VoteRequest(2, 1, 1, 0, 0), 0)
@@ -171,7 +182,7 @@ def test_a_vote_does_not_prevent_supporting_the_next_candidate() -> None:
 
 
 def test_a_member_that_asks_again_and_again_is_not_waited_for() -> None:
-    """It reaches this node, and perhaps no other one, which this node might reach."""
+    """The member may be able to reach only this node, whereas this node may be able to reach a majority."""
     cluster = Cluster(3)
     node = cluster.nodes[2]
     begun_ms = node.deadline_ms
@@ -185,8 +196,9 @@ def test_a_member_that_asks_again_and_again_is_not_waited_for() -> None:
 
 
 def test_a_node_that_votes_abandons_its_own_campaign() -> None:
-    """A pre-candidate has learned of a term from a candidate's refusal, and the vote request came late. With
-    the pre-votes that it gets then, it deposed the leader that it had just elected."""
+    """A pre-candidate learns of a new term from a candidate's rejection, and then receives that candidate's
+    vote request. If it continued its own campaign, it would depose the leader that it has just voted for.
+    """
     cluster = Cluster(3)
     node = cluster.nodes[3]
     node.step(VoteResponse(3, 1, 1, False, True), 0)
@@ -199,7 +211,9 @@ def test_a_node_that_votes_abandons_its_own_campaign() -> None:
 
 
 def test_a_leader_appends_nothing_while_its_successor_may_yet_campaign() -> None:
-    """Otherwise the successor deposes it and is not elected, because its log is too short."""
+    """Otherwise the successor would depose the leader, and then lose the election because its log is too
+    short.
+    """
     cluster = Cluster(3)
     cluster.advance(100)
     node = cluster.elect(1)
@@ -217,7 +231,7 @@ def test_a_leader_appends_nothing_while_its_successor_may_yet_campaign() -> None
 
 @pytest.mark.parametrize(("answered", "timeouts"), [(True, 1), (False, 4)])
 def test_a_successor_that_does_not_campaign_is_not_waited_for(answered: bool, timeouts: int) -> None:
-    """Its broker has dealt with everything, or no message reaches it, although it is heard."""
+    """The successor's broker sends heartbeats, but it has either processed all messages or receives none."""
     cluster = Cluster(3)
     cluster.advance(100)
     node = cluster.elect(1)
@@ -250,7 +264,7 @@ def test_a_candidate_with_the_longer_log_does_not_yield() -> None:
     cluster.settle()
     cluster.heal()
     cluster.isolate(1)
-    cluster.advance(1000)  # the leases are over
+    cluster.advance(1000)  # The leases expire.
     for replica in (2, 3):
         cluster.nodes[replica].campaign(cluster.now, lambda _: cluster.now)
     cluster.settle()
@@ -258,7 +272,7 @@ def test_a_candidate_with_the_longer_log_does_not_yield() -> None:
 
 
 def test_a_candidate_that_cannot_campaign_yields() -> None:
-    """Its disk may stall, or its broker be out of service."""
+    """The candidate's disk may be stalled, or its broker may be out of service."""
     cluster = Cluster(3)
     node = cluster.nodes[1]
     node.campaign(0, lambda _: 1)
@@ -272,8 +286,10 @@ def test_a_candidate_that_cannot_campaign_yields() -> None:
 def test_the_expected_leader_is_reported() -> None:
     cluster = Cluster(3)
     node = cluster.nodes[2]
-    assert node.expected_leader == 1, "the first voter of a new group campaigns first"
+    assert node.expected_leader == 1, "the first voter of a new group should be expected to lead"
     node.step(VoteRequest(2, 3, 1, 0, 0), 0)
-    assert (node.leader, node.expected_leader) == (0, 3), "it has this node's vote"
+    assert (node.leader, node.expected_leader) == (0, 3), (
+        "the candidate that the node voted for should be expected to lead"
+    )
     cluster.elect(3)
     assert (node.leader, node.expected_leader) == (3, 3)

@@ -18,7 +18,9 @@ from tests.raft.raft_cluster import Cluster, chain
 
 
 def behind() -> Cluster:
-    """Leader 1 and follower 2 have dropped the first ten entries; follower 3 has one of them."""
+    """Return a group in which leader 1 and follower 2 have dropped ten entries, and follower 3 has only the
+    first.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(3)
@@ -42,8 +44,10 @@ def test_a_snapshot_is_requested_for_a_follower_that_is_too_far_behind() -> None
     sent = len(cluster.of(AppendRequest, to=3))
     cluster.propose(1, b"z")
     cluster.advance(1000, snapshots=False)
-    assert len(cluster.of(AppendRequest, to=3)) == sent, "nothing is sent meanwhile"
-    assert cluster.snapshots_wanted == [(1, 3)], "and it is asked for once"
+    assert len(cluster.of(AppendRequest, to=3)) == sent, (
+        "no appends should be sent while a snapshot is pending"
+    )
+    assert cluster.snapshots_wanted == [(1, 3)], "the snapshot should be requested only once"
     cluster.settle()
     assert cluster.nodes[3].applied == 12
     assert cluster.nodes[3].first_index == 11
@@ -82,7 +86,9 @@ def test_a_snapshot_interrupted_by_a_lost_connection_is_resent_on_reconnect() ->
     assert cluster.snapshots_wanted == [(1, 3)]
     leader = cluster.nodes[1]
     leader.peer_lost(3, cluster.now)
-    assert leader.progress[3].state is ProgressState.SNAPSHOT, "its host still has to end it"
+    assert leader.progress[3].state is ProgressState.SNAPSHOT, (
+        "the transfer should stay pending until the host ends it"
+    )
     leader.peer_restored(3, cluster.now)
     cluster.settle(snapshots=False)
     assert cluster.snapshots_wanted == [(1, 3), (1, 3)]
@@ -96,7 +102,9 @@ def test_an_acknowledgement_ends_a_snapshot_transfer_without_the_hosts_report() 
     cluster.advance(500, snapshots=False)
     leader = cluster.nodes[1]
     leader.step(AppendResponse(1, 3, 1, 5), cluster.now)
-    assert leader.progress[3].state is ProgressState.SNAPSHOT, "not far enough"
+    assert leader.progress[3].state is ProgressState.SNAPSHOT, (
+        "an acknowledgement below the snapshot's index should not end the transfer"
+    )
     leader.step(AppendResponse(1, 3, 1, 10), cluster.now)
     assert leader.progress[3].state is ProgressState.REPLICATE
 
@@ -118,7 +126,7 @@ def test_installing_a_snapshot_replaces_the_log_and_configuration() -> None:
     node.step(InstallSnapshot(3, 1, 2, snapshot), 0)
     assert node.leader == 1
     append = node.ready().append
-    assert append is not None, "term 2"
+    assert append is not None, "the node should write the new term 2"
     assert node.restore(snapshot, 0, leader_time_ms=5000)
     assert (node.first_index, node.last_index, node.commit, node.applied, node.durable_index) == (
         10,
@@ -129,7 +137,7 @@ def test_installing_a_snapshot_replaces_the_log_and_configuration() -> None:
     )
     assert (node.conf, node.last_crc, node.last_leader_time_ms) == (four, 1234, 5000)
     assert node.conf_at(9) == four
-    assert node.ready().messages == (), "not before term 2 is durable"
+    assert node.ready().messages == (), "the node should not respond before term 2 is durable"
     node.on_durable(append.sequence)
     assert node.ready().messages == (AppendResponse(1, 3, 2, 9),)
     entry = chain([2], first=10, prev_crc=1234)
@@ -146,7 +154,9 @@ def test_a_snapshot_that_the_log_already_contains_only_advances_the_commit_index
     assert (node.last_index, node.commit, node.applied) == (3, 2, 0)
     cluster.settle()
     assert node.applied == 2
-    assert not node.restore(Snapshot(1, 1, log[0].crc, cluster.conf), 0), "older than what is committed"
+    assert not node.restore(Snapshot(1, 1, log[0].crc, cluster.conf), 0), (
+        "a snapshot below the commit index should be ignored"
+    )
     assert node.commit == 2
     cluster.settle()
     assert cluster.of(AppendResponse)[-1].index == 2
@@ -163,7 +173,7 @@ def test_a_dropped_prefix_under_a_streaming_follower_leads_to_a_snapshot() -> No
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(3)
-    for _ in range(30):  # more than the window of messages to 3
+    for _ in range(30):  # This is more than fits in the window of replica 3.
         cluster.propose(1, b"x")
         cluster.settle()
     leader = cluster.nodes[1]
@@ -191,5 +201,5 @@ def test_only_what_is_durable_and_applied_is_dropped() -> None:
     node = cluster.nodes[1]
     with pytest.raises(AssertionError):
         node.on_prefix_dropped(node.durable_index + 2, 0)
-    node.on_prefix_dropped(5, 0)  # long gone
+    node.on_prefix_dropped(5, 0)  # This prefix was already dropped, so the call has no effect.
     assert node.first_index == 11

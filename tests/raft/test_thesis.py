@@ -32,11 +32,13 @@ def test_every_claim_listed_in_claims_has_a_test() -> None:
     for section, claim, name in ELSEWHERE:
         module, test = name.split(".")
         tests = importlib.import_module(f"tests.raft.{module}")
-        assert callable(getattr(tests, test, None)), f"{section} {claim}: no {name}"
+        assert callable(getattr(tests, test, None)), (
+            f"the test {name} for section {section} ({claim}) does not exist"
+        )
 
 
 def silent(message: Message) -> bool:
-    """For ``settle``: no answer to an append arrives."""
+    """A filter for ``settle`` that drops all responses to appends."""
     return not isinstance(message, AppendResponse)
 
 
@@ -58,8 +60,7 @@ def silent(message: Message) -> bool:
 )
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE])
 def test_3_3_a_higher_term_is_adopted_and_makes_a_follower(message: Message, role: Role) -> None:
-    """If one server's term is smaller it takes the larger one; a candidate with a stale term reverts to
-    follower."""
+    """A server adopts any higher term that it sees, and a candidate with a stale term becomes a follower."""
     cluster = Cluster(3)
     node = cluster.nodes[1]
     if role is Role.CANDIDATE:
@@ -81,7 +82,7 @@ def test_3_3_a_leader_with_a_stale_term_reverts_to_follower() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_3_3_messages_that_come_twice_do_no_harm(seed: int) -> None:
-    """RPCs are idempotent: each of these arrives again, at once and late."""
+    """RPCs are idempotent. Every message is delivered twice in a row, and some are delivered again later."""
     cluster = Cluster(3, seed=seed, append_bytes_max=100)
     late: list[Message] = []
 
@@ -130,7 +131,9 @@ def test_3_4_a_candidate_refuses_a_leader_of_an_older_term_and_goes_on() -> None
 
 
 def test_3_5_a_leader_never_overwrites_or_deletes_its_own_entries() -> None:
-    """Leader append-only. Refusals, losses, restored connections and stale words move its followers only."""
+    """This is the Leader Append-Only property. Rejections and lost or stale messages never change the
+    leader's entries.
+    """
     cluster = Cluster(3)
     for replica, terms in {1: [1, 1, 2, 2], 2: [1, 1, 1, 1, 1], 3: []}.items():
         cluster.restart_with(replica, chain(terms), term=2)
@@ -150,8 +153,9 @@ def test_3_5_a_leader_never_overwrites_or_deletes_its_own_entries() -> None:
 
 
 def test_3_5_a_follower_commits_no_further_than_it_has_compared() -> None:
-    """AppendEntries, step 5. The leader says that 2 is committed; what the follower has there is of a deposed
-    one."""
+    """This is step 5 of AppendEntries. The leader has committed index 2, but the follower's entry at that
+    index comes from a deposed leader.
+    """
     cluster = Cluster(3)
     node = cluster.restart_with(2, chain([1, 1]), term=2)
     node.step(AppendRequest(2, 1, 2, 1, 1, -1, 2), cluster.now)
@@ -159,7 +163,9 @@ def test_3_5_a_follower_commits_no_further_than_it_has_compared() -> None:
 
 
 def test_3_5_log_matching_equal_index_and_term_imply_equal_prefixes() -> None:
-    """All logs that five replicas can get in three terms, whatever arrives of each leader's entries."""
+    """Random elections and message loss give five replicas different logs, which are then compared in
+    pairs.
+    """
     cluster = Cluster(5, seed=11)
     for number in range(60):
         leader = cluster.random.choice(list(cluster.nodes))
@@ -170,7 +176,9 @@ def test_3_5_log_matching_equal_index_and_term_imply_equal_prefixes() -> None:
                 cluster.propose(replica, b"%d" % number)
         cluster.advance(400, only=lambda message: cluster.random.random() < 0.5)
     logs = [cluster.log_of(replica) for replica in cluster.nodes]
-    assert len({tuple(cluster.terms_of(replica)) for replica in cluster.nodes}) > 1, "they do differ"
+    assert len({tuple(cluster.terms_of(replica)) for replica in cluster.nodes}) > 1, (
+        "the test should produce logs that differ"
+    )
     for one, other in itertools.combinations(logs, 2):
         common = [index for index, (a, b) in enumerate(zip(one, other, strict=False)) if a.term == b.term]
         if common:
@@ -180,7 +188,9 @@ def test_3_5_log_matching_equal_index_and_term_imply_equal_prefixes() -> None:
 
 @pytest.mark.parametrize("holders", list(itertools.combinations(range(1, 6), 3)), ids=str)
 def test_3_6_3_a_server_that_lacks_a_committed_entry_cannot_be_elected(holders: tuple[int, ...]) -> None:
-    """Leader completeness: the majority that holds it and the majority that votes have a member in common."""
+    """This is the Leader Completeness property: any majority of voters includes a replica that has the
+    entry.
+    """
     cluster = Cluster(5)
     for replica in cluster.nodes:
         cluster.restart_with(replica, chain([1, 2] if replica in holders else [1, 1]), term=2)
@@ -194,7 +204,7 @@ def test_3_6_3_a_server_that_lacks_a_committed_entry_cannot_be_elected(holders: 
 
 
 def test_3_8_the_commit_index_may_be_lost() -> None:
-    """It is safe to start again from zero: the next leader finds out."""
+    """The commit index can safely restart at zero, because the next leader determines it again."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -214,7 +224,10 @@ def test_3_8_the_commit_index_may_be_lost() -> None:
 
 
 def joint_group() -> tuple[Cluster, RawNode]:
-    """1 leads 1 2 3; the joint configuration with 1 4 5 is in all five logs and not committed."""
+    """Return a group and its leader 1, in the middle of a change from the voters {1, 2, 3} to {1, 4, 5}.
+
+    The joint configuration is in all five logs, but is not committed.
+    """
     cluster = Cluster(3, learners=(4, 5))
     leader = cluster.elect(1)
     leader.propose_conf([1, 4, 5], [], cluster.now)
@@ -242,7 +255,7 @@ def test_4_3_a_joint_configuration_elects_with_both_majorities(
     leader.step_down(cluster.now)
     cluster.wire.clear()
     cluster.isolate(*reachable)
-    cluster.advance(1000, only=lambda message: False)  # leases end
+    cluster.advance(1000, only=lambda message: False)  # The leases expire.
     candidate = reachable[-1]
     cluster.nodes[candidate].step(TimeoutNow(candidate, 1, cluster.nodes[candidate].term), cluster.now)
     cluster.settle()
@@ -261,7 +274,9 @@ def test_4_3_a_server_of_either_configuration_may_lead(replica: int) -> None:
     assert node.role is Role.LEADER
     cluster.advance(1000)
     assert cluster.leader().conf == ConfState((1, 4, 5))
-    assert cluster.leader().id in (1, 4, 5), "one that is in the old half only leaves office at the end"
+    assert cluster.leader().id in (1, 4, 5), (
+        "a leader that is only in the old configuration should step down after the change"
+    )
 
 
 def test_4_3_entries_go_to_both_halves_and_clients_are_served_meanwhile() -> None:
@@ -280,7 +295,7 @@ def test_4_3_entries_go_to_both_halves_and_clients_are_served_meanwhile() -> Non
 
 
 def test_6_4_step_2_a_read_uses_the_commit_index_at_its_arrival() -> None:
-    """What is committed while the heartbeats are under way need not be waited for."""
+    """The read does not have to wait for entries that are committed while its heartbeats are in flight."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.propose(1, b"x")
@@ -297,7 +312,7 @@ def test_6_4_step_2_a_read_uses_the_commit_index_at_its_arrival() -> None:
 
 
 def test_6_4_step_4_a_read_index_may_be_returned_before_it_is_applied() -> None:
-    """The host waits for its state machine; the core only says for what."""
+    """The core only reports the read index. The host waits until its state machine has applied that index."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
     cluster.propose(1, b"x")
@@ -318,7 +333,7 @@ def test_9_6_the_term_rises_only_with_a_majority_that_would_vote() -> None:
     cluster = Cluster(5)
     node = cluster.nodes[1]
     node.campaign(0)
-    assert node.ready().append is None, "nothing durable changes"
+    assert node.ready().append is None, "a pre-vote should write nothing to disk"
     node.step(VoteResponse(1, 2, 1, True, True), 1)
     assert (node.role, node.term) == (Role.PRE_CANDIDATE, 0)
     node.step(VoteResponse(1, 3, 1, True, True), 1)
@@ -339,7 +354,7 @@ def test_9_6_answering_a_pre_vote_changes_nothing() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_10_2_2_pipelined_entries_may_arrive_in_any_order(seed: int) -> None:
-    """The consistency check refuses what comes too early; the leader goes back and sends it again."""
+    """The consistency check rejects an append that arrives too early, and the leader then resends it."""
     cluster = Cluster(3, seed=seed, append_bytes_max=1, inflight_messages_max=8)
     leader = cluster.elect(1)
     for _ in range(5):

@@ -70,7 +70,7 @@ def test_a_transfer_survives_the_end_of_a_joint_phase_unless_the_target_loses_it
         cluster.settle(only=lambda message: not isinstance(message, AppendResponse))
         assert leader.conf.is_joint
         leader.transfer_leadership(2, cluster.now)
-        cluster.cut_links |= {(2, 1)}  # it holds all, and cannot say so
+        cluster.cut_links |= {(2, 1)}  # Replica 2 has all entries, but its acknowledgements are lost.
         for follower in (3, 4):
             leader.step(AppendResponse(1, follower, 1, 2), cluster.now)
         assert not leader.conf.is_joint

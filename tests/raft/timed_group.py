@@ -52,7 +52,9 @@ class Host:
         return self.heard.get(member, 0) if member in self.connected and member not in self.silent else 0
 
     def answered_ms(self, member: int) -> int:
-        """A heartbeat tells of what was answered one or two beats ago."""
+        """Return the time up to which the member has responded to messages. Heartbeats report this up to two
+        intervals late.
+        """
         heard = self.heard.get(member, 0)
         return (
             heard - 2 * BEAT_MS - self.group.busy_ms
@@ -80,7 +82,7 @@ class Host:
             self.work()
 
     def beat(self) -> None:
-        """Tell the others that this broker lives, and look for silent ones."""
+        """Send a heartbeat to the other brokers, and check which of them have fallen silent."""
         if not self.is_running:
             return
         group = self.group
@@ -122,7 +124,7 @@ class Host:
         self.work()
 
     def link(self, member: int, *, is_up: bool) -> None:
-        """The connection to another broker opened or broke."""
+        """Handle the opening or the loss of the connection to another broker."""
         if is_up == (member in self.connected):
             return
         if is_up:
@@ -136,7 +138,7 @@ class Host:
         self.work()
 
     def work(self) -> None:
-        """What the broker's loop does for a replica: send, write, apply."""
+        """Send messages, write entries and apply them, as a broker's event loop does for a replica."""
         group, node = self.group, self.node
         while node.has_ready():
             ready = node.ready()
@@ -175,7 +177,7 @@ class Host:
 
 
 class TimedGroup:
-    """Replicas 1 to ``voters``; see the module."""
+    """A Raft group of the replicas 1 to ``voters``, which runs in virtual time."""
 
     def __init__(
         self, voters: int, seed: int, *, busy_ms: int = 0, sync_ms: tuple[int, int] = (1, 5)
@@ -199,7 +201,9 @@ class TimedGroup:
         heapq.heappush(self.events, (self.now + delay_ms, next(self.sequence), work))
 
     def carry(self, sender: Host, to: int, work: Callable[[Host], None]) -> None:
-        """Messages of a connection arrive in order, unless it breaks."""
+        """Deliver a message after a random delay. A connection keeps its messages in order, unless it
+        breaks.
+        """
         receiver = self.hosts.get(to)
         link = sender.replica, to
         arrival = max(self.last_arrival.get(link, 0), self.now + self.random.randint(1, 3 + self.busy_ms))
@@ -243,7 +247,7 @@ class TimedGroup:
         self.cut = {(a, b) for a in self.disks for b in self.disks if (a in side) != (b in side)}
 
     def run(self, ms: int, until: Callable[[], bool] = lambda: False) -> int:
-        """Let time pass until the condition holds. Returns how long that took."""
+        """Advance the clock until the condition holds, by at most ``ms``. Return the elapsed time."""
         begin = self.now
         while self.events and self.events[0][0] <= begin + ms and not until():
             self.now, _, work = heapq.heappop(self.events)
@@ -253,13 +257,13 @@ class TimedGroup:
         return self.now - begin
 
     def leader(self, among: Sequence[int] = ()) -> int:
-        """Who serves; 0: nobody."""
+        """Return the id of the serving leader, or 0 if there is none."""
         return next(
             (r for r, host in self.hosts.items() if host.node.serving and (not among or r in among)), 0
         )
 
     def write(self, count: int) -> None:
-        """Entries that not every replica may have when the next thing happens."""
+        """Propose ``count`` entries, without waiting for them to reach every replica."""
         for _ in range(count):
             leader = self.leader()
             if leader:

@@ -45,8 +45,10 @@ RULE = "----"
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """Some commands with the comments before them, and what they should print (comments alone print
-    nothing)."""
+    """A group of commands, with the comments before them and their expected output.
+
+    A block that has only comments has no output.
+    """
 
     head: tuple[str, ...]
     expected: tuple[str, ...]
@@ -60,7 +62,7 @@ class Block:
 
 
 def parse(text: str) -> list[Block]:
-    """The blocks of a script."""
+    """Split a script into blocks."""
     blocks = []
     for part in text.strip().split("\n\n"):
         lines = part.strip("\n").split("\n")
@@ -70,7 +72,7 @@ def parse(text: str) -> list[Block]:
 
 
 def play(text: str) -> str:
-    """The script with what its commands print now."""
+    """Run a script, and return it with the actual output in place of the expected output."""
     stage = Stage()
     played = []
     for block in parse(text):
@@ -98,7 +100,8 @@ def entry_words(entry: Entry) -> str:
     if entry.kind == FrameKind.CONF:
         return f"{place} {conf_words(decode_conf(entry.payload))}"
     payload = bytes(entry.payload).decode().rstrip(".")
-    return place if payload == place else f"{place} {payload}"  # entries of ``chain`` say no more
+    # The payload of an entry from ``chain`` only repeats its index and term.
+    return place if payload == place else f"{place} {payload}"
 
 
 def entries_words(entries: tuple[Entry, ...]) -> str:
@@ -106,7 +109,7 @@ def entries_words(entries: tuple[Entry, ...]) -> str:
 
 
 def message_words(message: Message) -> str:
-    """``sender->to Kind term, what else it says``; entries are index/term."""
+    """Format a message as ``sender->to Kind term, details``. Entries are shown as ``index/term``."""
     words = f"{message.sender}->{message.to} {type(message).__name__} term {message.term}"
     match message:
         case VoteRequest():
@@ -153,13 +156,13 @@ def append_words(append: Append) -> str:
 
 
 class Told(Cluster):
-    """A cluster that tells all that happens in it."""
+    """A cluster that records a line of output for each event."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         self.lines: list[str] = []
         self.hidden: tuple[type, ...] = ()
         self.stalled: set[int] = set()
-        """Their disks sync only when a command says so."""
+        """The replicas whose disks sync only on a ``sync`` command."""
         self.told_ms = 0
         super().__init__(*args, **settings)
 
@@ -209,13 +212,15 @@ class Told(Cluster):
 
 
 class Stage:
-    """Runs commands, one line at a time; their words are replicas (``3``) or options (``terms=1,1,2``)."""
+    """Runs the commands of a script. Arguments are positional (``3``) or options (``terms=1,1,2``)."""
 
     def __init__(self) -> None:
         self.group = Told(1)
 
     def run(self, line: str) -> list[str]:
-        """Run one command; what it prints. A refusal of the core is printed, not raised."""
+        """Run one command and return its output. A RaftlogError becomes part of the output, and is not
+        raised.
+        """
         name, *words = line.split()
         options = dict(word.split("=", 1) for word in words if "=" in word)
         plain = [word for word in words if "=" not in word]
@@ -233,19 +238,19 @@ class Stage:
     # -- the group and its parts
 
     def nodes_(self, voters: str, learners: str = "", spares: str = "", **settings: str) -> None:
-        """``nodes 3 [learners=4,5] [spares=6] [setting=value]``: a new group."""
+        """``nodes 3 [learners=4,5] [spares=6] [setting=value]`` creates a new group."""
         given = {name: int(value) for name, value in settings.items()}
         self.group = Told(int(voters), learners=numbers(learners), spares=numbers(spares), **given)
         self.group.tell(conf_words(self.group.conf))
 
     def log_(self, replica: str, terms: str = "", term: str = "0", commit: str = "0") -> None:
-        """``log 2 terms=1,1,4 term=4``: give a replica a past, all of it durable."""
+        """``log 2 terms=1,1,4 term=4`` restarts replica 2 with this log and term on its disk."""
         self.group.restart_with(int(replica), chain(numbers(terms)), int(term), int(commit))
         self.raft_log_(replica)
 
     def crash_(self, *replicas: str) -> None:
         for replica in numbers(*replicas):
-            self.group.disks[replica].pending.clear()  # nothing unsynced survives
+            self.group.disks[replica].pending.clear()  # All unsynced writes are lost.
             self.group.crash(replica)
 
     def start_(self, *replicas: str) -> None:
@@ -254,17 +259,23 @@ class Stage:
             self.status_(str(replica))
 
     def power_cut_(self, replica: str, keep: str) -> None:
-        """``power-cut 2 keep=1``: it comes back, amnesiac, with the first ``keep`` entries that it had
-        acknowledged; nobody is connected to it."""
+        """``power-cut 2 keep=1`` restarts replica 2 as an amnesiac with only its first ``keep`` entries.
+
+        Its peers are not connected to it until ``reconnect``.
+        """
         power_cut(self.group, int(replica), int(keep))
         self.status_(replica)
 
     def reconnect_(self, replica: str) -> None:
-        """``reconnect 2``: all notice 2's new incarnation and forget what the former one acknowledged."""
+        """``reconnect 2`` connects the peers to the new incarnation of replica 2. They discard the
+        acknowledgements of the previous one.
+        """
         reconnect(self.group, int(replica))
 
     def hide_(self, *kinds: str) -> None:
-        """``hide Heartbeat``: messages of these types happen without being told; without any: tell all."""
+        """``hide Heartbeat`` omits messages of these types from the output. ``hide`` alone shows all
+        again.
+        """
         self.group.hidden = tuple(getattr(types, kind) for kind in kinds)
 
     # -- inputs
@@ -273,7 +284,7 @@ class Stage:
         self.group.nodes[int(replica)].campaign(self.group.now)
 
     def elect_(self, replica: str) -> None:
-        """``elect 1``: a whole campaign in one line."""
+        """``elect 1`` runs a whole election, and prints only its result."""
         told, self.group.lines = self.group.lines, []
         node = self.group.elect(int(replica))
         self.group.lines = told
@@ -283,7 +294,7 @@ class Stage:
         self.group.propose(int(replica), *(payload.encode() for payload in payloads))
 
     def conf_(self, replica: str, voters: str, learners: str = "") -> None:
-        """``conf 1 voters=1,2 learners=3``: propose this configuration."""
+        """``conf 1 voters=1,2 learners=3`` makes replica 1 propose this configuration."""
         node = self.group.nodes[int(replica)]
         node.propose_conf(numbers(voters), numbers(learners), self.group.now)
 
@@ -298,7 +309,7 @@ class Stage:
         self.group.nodes[int(replica)].step_down(self.group.now)
 
     def drop_prefix_(self, replica: str, index: str) -> None:
-        """``drop-prefix 1 5``: take a snapshot at 5 and drop the log up to there."""
+        """``drop-prefix 1 5`` makes replica 1 take a snapshot at index 5 and drop its log up to there."""
         self.group.drop_prefix(int(replica), int(index))
 
     def peer_lost_(self, replica: str, peer: str) -> None:
@@ -314,18 +325,21 @@ class Stage:
             self.group.take_ready(replica)
 
     def sync_(self, replica: str, count: str = "") -> None:
-        """``sync 2 [1]``: the disk syncs its oldest writes (default: all) and says so."""
+        """``sync 2 [1]`` syncs the oldest writes of replica 2 (by default all), and notifies the node."""
         self.group.sync_now(int(replica), int(count) if count else None)
 
     def stall_(self, *replicas: str) -> None:
-        """``stall 1``: from now on this disk syncs only on ``sync``; without any: all sync again."""
+        """``stall 1`` makes the disk of replica 1 sync only on ``sync``. ``stall`` alone resumes all
+        disks.
+        """
         self.group.stalled = set(numbers(*replicas))
 
     def deliver_(
         self, to: str, kind: str = "", *, sender: str = "", drop: str = "no", count: str = "0"
     ) -> None:
-        """``deliver 2 [AppendRequest] [sender=1] [count=1] [drop=yes]``: what is under way to 2 arrives, or
-        is lost."""
+        """``deliver 2 [AppendRequest] [sender=1] [count=1] [drop=yes]`` delivers or drops the matching
+        messages that are in flight to replica 2.
+        """
         left = int(count) or len(self.group.wire)
         for message in list(self.group.wire):
             wanted = kind in ("", type(message).__name__) and sender in ("", str(message.sender))
@@ -338,11 +352,13 @@ class Stage:
                     self.group.deliver(message)
 
     def stabilize_(self, drop: str = "", snapshots: str = "yes") -> None:
-        """``stabilize [drop=AppendResponse,…] [snapshots=no]``: all that can happen without time passing."""
+        """``stabilize [drop=AppendResponse,…] [snapshots=no]`` does all pending work without advancing the
+        clock.
+        """
         self.group.settle(snapshots=snapshots == "yes", only=self._passes(drop))
 
     def advance_(self, ms: str, drop: str = "", snapshots: str = "yes") -> None:
-        """``advance 1000``: time passes, and what it brings about happens."""
+        """``advance 1000`` advances the clock by 1000 ms, and does all work that becomes due."""
         self.group.advance(int(ms), snapshots=snapshots == "yes", only=self._passes(drop))
 
     def _passes(self, drop: str) -> Callable[[Message], bool]:
@@ -357,17 +373,17 @@ class Stage:
         return passes
 
     def tick_(self, replica: str) -> None:
-        """``tick 2``: time passes until 2's timer runs out; 2 alone notices."""
+        """``tick 2`` advances the clock to the next deadline of replica 2, and ticks only that replica."""
         node = self.group.nodes[int(replica)]
         self.group.now = max(self.group.now, node.deadline_ms)
         node.tick(self.group.now)
 
     def send_snapshot_(self, *, fail: str = "no") -> None:
-        """``send-snapshot [fail=yes]``: a leader's host brings the snapshot that is asked for, or fails."""
+        """``send-snapshot [fail=yes]`` delivers the oldest requested snapshot, or fails its transfer."""
         self.group.serve_snapshot(fail=fail == "yes")
 
     def partition_(self, *replicas: str) -> None:
-        """``partition 1 2``: nothing passes between these and the others."""
+        """``partition 1 2`` disconnects these replicas from the others."""
         self.group.isolate(*numbers(*replicas))
 
     def heal_(self) -> None:
@@ -403,5 +419,5 @@ class Stage:
 
 
 def numbers(*words: str) -> list[int]:
-    """Numbers in words, with commas between them."""
+    """Parse arguments that are comma-separated lists of integers into one list."""
     return [int(number) for word in words for number in word.split(",") if number]
