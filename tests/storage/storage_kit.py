@@ -36,10 +36,11 @@ SMALL = StorageConfig(
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run in virtual time."""
+    """Run a coroutine in virtual time, and return its result."""
     loop = SimLoop(1)
     task = loop.run_as("test", work)
-    gc.disable()  # stores on disks that crashed are never closed: they go when the loop does
+    # Stores on crashed disks are never closed, so they must not be collected before the loop is closed.
+    gc.disable()
     try:
         loop.run_until(task.done, 600.0)
         loop.kill("test")
@@ -54,7 +55,9 @@ def spec(replica_id: int = 1, *, segment_bytes: int = 4096, partition: int = 0) 
 
 
 def batch(base_offset: int, count: int, size: int, timestamp_ms: int, fill: int = 0) -> bytes:
-    """Bytes laid out as a RecordBatch v2 of so many records (its crc is not looked at by storage)."""
+    """Return a RecordBatch v2 of ``count`` records and ``size`` bytes. Its CRC is 0, which storage
+    ignores.
+    """
     head = struct.pack(
         ">qiibIhiqqqhii",
         base_offset,
@@ -72,20 +75,20 @@ def batch(base_offset: int, count: int, size: int, timestamp_ms: int, fill: int 
         count,
     )
     small = bytes([2 * (RECORD_BYTES_MIN - 1)]) + bytes(RECORD_BYTES_MIN - 1)
-    left = size - len(head) - (count - 1) * len(small) - 3  # the last record's length takes three bytes
+    left = size - len(head) - (count - 1) * len(small) - 3  # The last record's length takes three bytes.
     assert left >= RECORD_BYTES_MIN - 1, f"{count} records do not fit into {size} bytes"
     last = bytes([left << 1 & 0x7F | 0x80, left >> 6 & 0x7F | 0x80, left >> 13])
     return head + small * (count - 1) + last + bytes([fill % 251]) * left
 
 
 class Writer:
-    """Makes the entries that follow a log's last one, as a leader would."""
+    """Creates the next entries of a log, as a leader would."""
 
     def __init__(self, log: ReplicaLog) -> None:
         self.log = log
         self.sequence = 0
         self.acknowledged = 0
-        """Index up to which entries were reported durable."""
+        """The index up to which entries were reported as durable."""
         self.errors: list[BaseException] = []
 
     def entry(
@@ -100,7 +103,7 @@ class Writer:
         payload: bytes | None = None,
         previous: Entry | None = None,
     ) -> Entry:
-        """The entry at ``index`` (default: the next), after what the log holds before it."""
+        """Create an entry that continues the log at ``index``, which defaults to the next index."""
         log = self.log
         index = log.last_index + 1 if index is None else index
         crc, offset = self.before(index) if previous is None else (previous.crc, end_offset(previous))
@@ -110,30 +113,30 @@ class Writer:
         return Entry.create(crc, kind, term, index, index * 10, payload)
 
     def before(self, index: int) -> tuple[int, int]:
-        """(crc of the entry before ``index``, record offset there)."""
+        """Return the CRC and the end offset of the entry before ``index``."""
         log, memory = self.log, self.log.tail
         if index - 1 >= memory.first_index:
             return memory.at(index - 1).crc, memory.ends[index - 1 - memory.first_index]
-        assert index - 1 == log.flushed_index, "the entry before is no longer in memory"
+        assert index - 1 == log.flushed_index, "the previous entry is no longer in memory"
         return log.flushed.crc, log.flushed.offset
 
 
 def end_offset(entry: Entry) -> int:
-    """Record offset after a batch."""
+    """Return the offset that follows the last record of the entry's batch."""
     return batch_fields(entry.frame)[0]
 
 
 async def append(
     store: BrokerStore, log: ReplicaLog, entries: Sequence[Entry] = (), hard_state: HardState | None = None
 ) -> None:
-    """Append and wait until it is durable."""
+    """Append entries, and wait until they are durable."""
     await submit(store, log, entries, hard_state)
 
 
 def submit(
     store: BrokerStore, log: ReplicaLog, entries: Sequence[Entry] = (), hard_state: HardState | None = None
 ) -> asyncio.Future[None]:
-    """Append; the future is done when it is durable."""
+    """Append entries, and return a future that completes when they are durable."""
     future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def done(error: BaseException | None) -> None:
@@ -145,15 +148,17 @@ def submit(
             future.set_exception(error)
 
     store.append(log, Append(0, hard_state, tuple(entries)), done)
-    asyncio.get_running_loop().call_soon(store.start_write)  # what is submitted together is one write
-    future.add_done_callback(lambda told: told.cancelled() or told.exception())  # nobody need ask
+    # Appends that are submitted in the same iteration of the event loop share one write.
+    asyncio.get_running_loop().call_soon(store.start_write)
+    # Retrieve any exception, so that asyncio does not log it if the future is never awaited.
+    future.add_done_callback(lambda told: told.cancelled() or told.exception())
     return future
 
 
 async def grow(
     store: BrokerStore, log: ReplicaLog, count: int, *, term: int = 1, size: int = 100, commit: bool = True
 ) -> list[Entry]:
-    """Append ``count`` batches one by one; returns them."""
+    """Append ``count`` batches one at a time, and return their entries."""
     made = []
     for _ in range(count):
         entry = Writer(log).entry(term, size=size)
@@ -165,7 +170,7 @@ async def grow(
 
 
 async def contents(log: ReplicaLog) -> list[bytes]:
-    """Every frame of the log, through the reading side."""
+    """Read and return every frame of the log."""
     frames: list[bytes] = []
     index = log.first_index
     while index <= log.last_index:
@@ -177,13 +182,13 @@ async def contents(log: ReplicaLog) -> list[bytes]:
 
 
 def snapshot_at(log: ReplicaLog, index: int) -> Snapshot:
-    """A snapshot of some state machine at an entry that is in memory."""
+    """Return a snapshot with dummy state at ``index``. That entry must be in memory."""
     entry = log.tail.at(index)
     return Snapshot(index, entry.term, entry.crc, log.conf_at(index), b"state at %d" % index)
 
 
 async def reopen(store: BrokerStore, disk: SimDisk, *, clean: bool = True) -> tuple[BrokerStore, SimDisk]:
-    """Stop the store, or cut its power, and open what is left."""
+    """Close the store, or cut its power if ``clean`` is False. Return the reopened store and its disk."""
     if clean:
         await store.close()
     else:
@@ -192,5 +197,5 @@ async def reopen(store: BrokerStore, disk: SimDisk, *, clean: bool = True) -> tu
 
 
 def frames_in(buffers: Sequence[Buffer]) -> list[int]:
-    """Indexes of the frames in contiguous buffers."""
+    """Return the indexes of the frames in the concatenated buffers."""
     return [header.index for header, _ in iter_frames(b"".join(buffers))]

@@ -19,12 +19,12 @@ AUTOGROUP = Path("/proc/self/autogroup")
 
 
 def own_session() -> bytes:
-    """What the scheduler knows of this process's session."""
+    """Return the scheduler's autogroup and nice value for this process's session."""
     return AUTOGROUP.read_bytes()
 
 
 async def describe(disk: Disk, request: bytes) -> bytes:
-    """Say where this runs."""
+    """Write the request to a file, and return the id and the nice value of this process."""
     await disk.replace_file("written", request)
     return b"%d %d" % (os.getpid(), os.nice(0))
 
@@ -49,7 +49,7 @@ async def wait_forever(disk: Disk, request: bytes) -> bytes:
 
 
 async def pid_in(folder: Path) -> int:
-    """The id of the process that waits, once it does."""
+    """Wait until the child process has written its id, and return that id."""
     while not (folder / "pid").exists():  # noqa: ASYNC110 - another process makes it
         await asyncio.sleep(0.01)
     return int((folder / "pid").read_text())
@@ -87,7 +87,7 @@ def test_the_childs_session_has_lower_priority_than_the_brokers(tmp_path: Path) 
         disk = RealDisk(tmp_path)
         answer = await disk.run_in_subprocess(describe_session, b"")
         assert answer.endswith(b" nice 10\n")
-        assert answer != own_session(), "the broker's session has kept its own"
+        assert answer != own_session(), "the priority of the broker's own session should not change"
         await disk.close()
 
     asyncio.run(main())

@@ -23,19 +23,19 @@ from simulator.environment.disk import SECTOR_BYTES, CrashMode, Op, SimDisk, Ste
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, grow, run, spec
 
 State = tuple[tuple[int, int], tuple[int, ...]]
-"""((term, vote), crc of each entry)."""
+"""A replica's state, as ((term, vote), the CRC of each entry)."""
 
 
 class Recorder:
-    """Submits appends, notes in the trace what was submitted and what was acknowledged."""
+    """Submits appends, and records in the disk's trace when each was submitted and acknowledged."""
 
     def __init__(self, disk: SimDisk, store: BrokerStore) -> None:
         self.disk = disk
         self.store = store
         self.states: dict[int, list[State]] = {}
-        """Of each replica: the state after each of its records, the initial one first."""
+        """For each replica, its initial state and then its state after each journal record."""
         self.after: dict[int, list[int]] = {}
-        """Of each replica: how many records there are after each append."""
+        """For each replica, the number of its journal records after each append."""
 
     def watch(self, replica_id: int) -> None:
         self.states[replica_id] = [((0, 0), ())]
@@ -66,7 +66,9 @@ class Recorder:
         return future
 
     def allowed(self, trace: list[Step]) -> dict[int, tuple[int, int]]:
-        """Replica -> (fewest, most) records that may have survived a crash after ``trace``."""
+        """Return, for each replica, the minimum and maximum number of records that a crash after ``trace``
+        may leave.
+        """
         fewest: dict[int, int] = {}
         most: dict[int, int] = {}
         for step in trace:
@@ -82,8 +84,9 @@ class Recorder:
 
 
 async def workload(disk: SimDisk, seed: int, steps: int = 45) -> Recorder:
-    """Two replicas: small and large entries, several appends at once, truncations, votes, commits,
-    flushes."""
+    """Run random operations on two replicas: small, large and concurrent appends, truncations, votes, commits
+    and flushes.
+    """
     rng = random.Random(seed)
     store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
     recorder = Recorder(disk, store)
@@ -124,7 +127,10 @@ def _some_entries(rng: random.Random, writer: Writer, term: int, index: int) -> 
 
 
 async def check(disk: SimDisk, recorder: Recorder, trace: list[Step], *, deep: bool = True) -> None:
-    """Open what the crash left and compare; when ``deep``, verify it, write more, stop, and compare again."""
+    """Open the crashed disk, and check that each log is in an allowed state.
+
+    With ``deep``, also verify the disk, append more entries, and check that they survive a restart.
+    """
     allowed = recorder.allowed(trace)
     report = await verify(disk.copy()) if deep else None
     store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
@@ -178,7 +184,7 @@ def test_crash_at_every_step(mode: CrashMode) -> None:
 
 @pytest.mark.slow
 def test_crashes_in_many_random_workloads() -> None:
-    """Fewer points, more workloads."""
+    """This test runs more workloads than the exhaustive one, but samples only a few crash points in each."""
 
     async def main() -> None:
         for seed in range(100, 110):
@@ -195,13 +201,13 @@ def test_crashes_in_many_random_workloads() -> None:
 
 
 def _last_write(trace: list[Step]) -> int:
-    """Number of the step that wrote the journal's last write with an entry of both replicas."""
+    """Return the position of the last journal write in the trace."""
     return max(n for n, step in enumerate(trace) if _is_journal_write(step))
 
 
 @pytest.mark.slow
 def test_every_prefix_of_the_last_gathered_write() -> None:
-    """Byte by byte: whatever part of the last write reached the disk, what came before it is complete."""
+    """The last write is cut off after each of its bytes in turn. All earlier writes must stay complete."""
 
     async def main() -> None:
         disk = SimDisk(record=True)
@@ -233,8 +239,9 @@ def test_every_prefix_of_the_last_gathered_write() -> None:
 
 
 def test_stale_bytes_behind_a_torn_tail_never_come_back() -> None:
-    """A write whose first sector is lost leaves its other sectors on the disk. What is written over it by the
-    next incarnation must not make them valid again."""
+    """A write whose first sector is lost leaves its other sectors on the disk. Writes after the restart must
+    not make those sectors valid again.
+    """
 
     async def main() -> None:
         disk = SimDisk()
@@ -255,7 +262,7 @@ def test_stale_bytes_behind_a_torn_tail_never_come_back() -> None:
         store = await BrokerStore.open(survivor, SMALL, disk_id=DISK_ID)
         assert store.logs[1].last_index == 1
         assert survivor.content(path) == kept
-        # The same entries again: their records have the same sizes.
+        # Append the first entry again, so that the new record ends where a stale one begins.
         await append(store, store.logs[1], [entries[0]])
         again = await BrokerStore.open(survivor.kill(), SMALL, disk_id=DISK_ID)
         assert again.logs[1].last_index == 2
@@ -264,7 +271,9 @@ def test_stale_bytes_behind_a_torn_tail_never_come_back() -> None:
 
 
 def test_truncated_entries_stay_truncated() -> None:
-    """etcd-io/etcd#22442: replay must not resurrect entries that a later leader replaced, flushed or not."""
+    """Replay must not restore entries that a later leader replaced, whether or not they were flushed (see
+    etcd-io/etcd#22442).
+    """
 
     async def main(flush: Callable[[int], bool]) -> None:
         disk = SimDisk()
@@ -292,8 +301,9 @@ def test_truncated_entries_stay_truncated() -> None:
 
 
 def test_large_frame_never_overwrites_one_that_a_crash_would_bring_back() -> None:
-    """A truncating append goes through the journal: until it is durable, the replaced frame's bytes must
-    survive."""
+    """An append that truncates the log is written to the journal, not directly to the segment, because the
+    replaced frame must stay intact until the append is durable.
+    """
 
     async def main() -> None:
         disk = SimDisk()
@@ -317,7 +327,6 @@ def test_large_frame_never_overwrites_one_that_a_crash_would_bring_back() -> Non
 
 
 def test_the_simulated_disk_keeps_synced_writes_and_may_lose_unsynced_ones() -> None:
-    """The simulated disk itself: what is not synced may be lost, what is synced is not."""
 
     async def main() -> None:
         disk = SimDisk()
@@ -335,7 +344,7 @@ def test_the_simulated_disk_keeps_synced_writes_and_may_lose_unsynced_ones() -> 
 
 @pytest.mark.parametrize("mode", [CrashMode.RANDOM, CrashMode.PREFIX])
 def test_the_simulated_disk_tears_writes_only_at_sector_boundaries(mode: CrashMode) -> None:
-    """The simulated disk itself: of a write across sectors any of them may be kept, never part of one."""
+    """A crash may keep or lose each sector of an unsynced write, but never a part of a sector."""
 
     async def kept(seed: int) -> bytes:
         disk = SimDisk(random.Random(seed))
@@ -356,8 +365,9 @@ def test_the_simulated_disk_tears_writes_only_at_sector_boundaries(mode: CrashMo
 
 
 def test_the_only_whole_journal_file_stays_until_there_is_another() -> None:
-    """The power fails in the first write of a new file, whose header is then valid and whose checkpoints are
-    not complete; the next start finds no room for a file of its own; and the power fails again."""
+    """The power fails during the first write to a new journal file, which gets a valid header but incomplete
+    checkpoints. The next start has no room for another file, and then the power fails again.
+    """
 
     async def main() -> None:
         disk = SimDisk(record=True)

@@ -36,8 +36,9 @@ from tests.storage.storage_kit import (
 
 @pytest.mark.parametrize("size", [200, 3000], ids=["through the journal", "straight to the segment"])
 def test_writes_wait_on_a_full_disk_and_complete_when_space_is_freed(size: int) -> None:
-    """Writes wait with a typed fault, reads go on; once there is room all that waited is durable, in
-    order."""
+    """Writes wait while the store reports StorageFull, and reads still work. Once there is room, the waiting
+    writes become durable in order.
+    """
 
     async def main() -> None:
         disk = SimDisk()
@@ -53,7 +54,7 @@ def test_writes_wait_on_a_full_disk_and_complete_when_space_is_freed(size: int) 
                 cleared.set()
 
         store.on_fault = on_fault
-        await store.flush()  # so that it is the journal that meets the limit
+        await store.flush()  # Flush first, so that the journal is what runs out of space.
         disk.capacity = disk.used_bytes
         order: list[int] = []
 
@@ -71,7 +72,7 @@ def test_writes_wait_on_a_full_disk_and_complete_when_space_is_freed(size: int) 
         assert store.fault.retriable
         assert not futures[-1].done()
         assert store.oldest_pending_since is not None
-        assert await contents(log) == expected, "reads go on"
+        assert await contents(log) == expected, "reads should still work on a full disk"
         disk.capacity = None
         await asyncio.gather(*futures)
         assert order == list(range(1, len(futures) + 1))
@@ -148,7 +149,7 @@ def test_closing_a_full_store_fails_the_waiting_writes() -> None:
 
 
 class FullAtTheIndex(SimDisk):
-    """Has no room when the index of a segment is to be written."""
+    """A disk that, while ``full`` is set, has no room for the index files of segments."""
 
     full = False
 
@@ -175,7 +176,7 @@ def test_a_segment_whose_index_did_not_fit_is_sealed_later_and_can_be_dropped() 
         assert log.flushed_index == log.last_index
         assert len(log.segments) > 2
         await log.drop_prefix(log.last_index)
-        assert log.first_index > 1, "nothing can be dropped, for ever"
+        assert log.first_index > 1, "the prefix should have been dropped"
         assert all(segment.sealed for segment in log.segments[:-1])
         await store.close()
 
@@ -187,8 +188,9 @@ def test_a_segment_whose_index_did_not_fit_is_sealed_later_and_can_be_dropped() 
 
 @pytest.mark.parametrize("fault", ["sync", "write"])
 def test_a_failed_write_or_sync_fails_the_store_for_good(fault: str) -> None:
-    """Never retried: after a failed sync the kernel has dropped the pages, and the next sync would claim
-    success."""
+    """The store never retries, because the kernel drops the pages after a failed sync, and the next sync
+    would report success.
+    """
 
     async def main() -> None:
         disk = SimDisk()
@@ -206,11 +208,11 @@ def test_a_failed_write_or_sync_fails_the_store_for_good(fault: str) -> None:
             assert isinstance(result, StorageFailed)
         assert isinstance(store.fault, StorageFailed)
         assert faults == [store.fault]
-        with pytest.raises(StorageFailed):  # the device works again, the store does not
+        with pytest.raises(StorageFailed):  # The device works again, but the store stays failed.
             await append(store, log, [Writer(log).entry(1)])
         with pytest.raises(StorageFailed):
             await store.create(spec(2))
-        assert (await contents(log))[:5] == expected, "reads go on"
+        assert (await contents(log))[:5] == expected, "reads should still work after the failure"
         await store.close()
         store = await BrokerStore.open(disk.crash(CrashMode.NONE), SMALL, disk_id=DISK_ID)
         assert (await contents(store.logs[1]))[:5] == expected
@@ -240,7 +242,9 @@ def test_a_failed_lazy_flush_fails_the_store() -> None:
 def test_a_store_that_fails_while_the_journal_begins_a_file_writes_no_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The new file would begin with checkpoints that speak of appends that were given up (seed 67)."""
+    """Otherwise the new file would begin with checkpoints that refer to abandoned appends (simulator seed
+    67).
+    """
 
     async def main() -> None:
         disk = SimDisk()
@@ -271,7 +275,7 @@ def test_a_store_that_fails_while_the_journal_begins_a_file_writes_no_more(
 
 @pytest.mark.parametrize("pauses", range(5))
 def test_a_truncation_while_large_frames_are_placed_closes_no_file_under_the_journal(pauses: int) -> None:
-    """The journal opens one segment after another; the new leader's entries may come at any moment."""
+    """The journal opens several segments in turn, and a new leader's entries may arrive at any point."""
 
     async def main() -> None:
         disk = SimDisk(read_latency=0.002)
@@ -290,7 +294,9 @@ def test_a_truncation_while_large_frames_are_placed_closes_no_file_under_the_jou
         told.append(submit(store, log, [fresh]))
         await asyncio.gather(*told)
         assert store.fault is None
-        assert [segment.file for segment in before] == [None, None], "left open for ever"
+        assert [segment.file for segment in before] == [None, None], (
+            "the files of the truncated segments should be closed"
+        )
         store = await BrokerStore.open(disk.crash(CrashMode.NONE), SMALL, disk_id=DISK_ID)
         assert await contents(store.logs[1]) == [*kept, bytes(fresh.frame)]
         assert store.logs[2].last_index == 1
@@ -327,7 +333,10 @@ def test_a_missing_file_fails_the_store_with_an_error(monkeypatch: pytest.Monkey
 
 
 async def _filled() -> tuple[SimDisk, dict[int, list[bytes]]]:
-    """A stopped broker with something of everything, and a journal with entries that are in no segment."""
+    """Return the disk of a crashed broker and the frames of its logs.
+
+    The disk has every kind of file, and its journal has entries that are in no segment yet.
+    """
     disk = SimDisk()
     await store_identity(disk, Identity("cluster", "name", 1, DISK_ID, 1, b"secret", 1))
     store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
@@ -340,14 +349,16 @@ async def _filled() -> tuple[SimDisk, dict[int, list[bytes]]]:
     await grow(store, first, 12, commit=False, term=2)
     await grow(store, second, 3, size=2500, commit=False, term=2)
     expected = {1: await contents(first), 2: await contents(second)}
-    await asyncio.sleep(SMALL.idle_sync_mark_seconds * 3)  # the mark behind the last write
+    # Wait for the sync mark that follows the last write.
+    await asyncio.sleep(SMALL.idle_sync_mark_seconds * 3)
     return disk.crash(CrashMode.NONE), expected
 
 
 @pytest.mark.slow
 def test_flips_everywhere_are_noticed_or_harmless() -> None:
-    """One flipped bit at a time, in every file: the store refuses, calls the replica damaged, fails the read,
-    or what it reads is right. All of it is there, or the loss was announced."""
+    """Flip one bit at a time, in every file. The store must fail to open, report the replica as damaged, fail
+    the read, or return all data correctly.
+    """
 
     async def main() -> None:
         pristine, expected = await _filled()
@@ -367,8 +378,8 @@ def test_flips_everywhere_are_noticed_or_harmless() -> None:
                 if outcome != "right":
                     assert reported, (path, position, outcome)
                 elif suffix in ("seg", "idx", "snap") or path in ("MANIFEST", "IDENTITY"):
-                    # Read correctly all the same (a sealed segment's index, an old snapshot): verify still
-                    # tells.
+                    # The store read the data correctly, because it did not need the damaged index or old
+                    # snapshot. ``verify`` must still report the damage.
                     assert reported or suffix == "seg", (path, position)
         assert outcomes["right"] > 20
         assert outcomes["refused"] > 20
@@ -390,7 +401,7 @@ async def _try(disk: SimDisk, expected: dict[int, list[bytes]]) -> str:
         except DamagedData:
             outcome = "read failed"
             continue
-        assert found == expected[replica_id], "neither wrong data nor a silent loss"
+        assert found == expected[replica_id], "the log has wrong data, or has lost entries without an error"
     await store.close()
     return outcome
 
@@ -418,7 +429,7 @@ def test_flip_in_the_last_write_may_be_a_torn_tail_until_a_mark_covers_it() -> N
                 await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
             assert caught.value.path == path
             assert 0 < caught.value.position <= last
-            assert disk.content(path) == before, "never truncated below a floor"
+            assert disk.content(path) == before, "recovery should not truncate data that a sync mark covers"
 
     run(main())
 
@@ -482,7 +493,9 @@ def test_a_missing_index_is_rebuilt() -> None:
 
 
 def test_reads_work_despite_a_damaged_index() -> None:
-    """The arrays are looked at when a read first needs them: the frames say the same."""
+    """An index is checked when a read first needs it. If it is damaged, the frames provide the same
+    information.
+    """
 
     async def main() -> None:
         disk, expected = await _filled()

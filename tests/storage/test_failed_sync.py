@@ -74,9 +74,11 @@ def test_rewriting_in_place_after_a_failed_sync_does_not_reach_the_disk(way: str
 @pytest.mark.parametrize("flush_bytes", [SMALL.flush_bytes, 4 * SMALL.journal_bytes], ids=["soon", "late"])
 @pytest.mark.parametrize("seed", range(40))
 def test_failed_syncs_at_any_moment_lose_no_acknowledged_entry(seed: int, flush_bytes: int) -> None:
-    """It does so at any moment, under the journal, the lazy flush or a start; pages leave the memory at any
-    later one; processes are killed; in the end the power goes. The journal may need several files until its
-    entries are flushed."""
+    """Syncs fail at random moments: in the journal, in the background flush or during a start.
+
+    Pages are evicted from the cache at any later time, processes are killed, and finally the power fails. The
+    unflushed entries may span several journal files.
+    """
 
     config = replace(SMALL, flush_bytes=flush_bytes)
 
@@ -128,7 +130,8 @@ def test_failed_syncs_at_any_moment_lose_no_acknowledged_entry(seed: int, flush_
 
 def test_entries_rewritten_after_a_failed_sync_do_not_replace_later_ones() -> None:
     """After a failed sync, the newest journal file gets copies of large entries, some of which older files
-    have referred to. Once these files are gone, later entries are still there."""
+    refer to. When the older files are removed, the entries after the copied ones must remain.
+    """
 
     async def main() -> None:
         disk = SimDisk()
@@ -154,7 +157,9 @@ def test_entries_rewritten_after_a_failed_sync_do_not_replace_later_ones() -> No
             again = await BrokerStore.open(disk.copy(), SMALL, disk_id=DISK_ID)
             assert not again.damaged
             assert await contents(again.logs[1]) == expected
-        assert newest == min(path for path in disk.paths() if path.startswith("journal")), "with the copies"
+        assert newest == min(path for path in disk.paths() if path.startswith("journal")), (
+            "the file with the copies should now be the oldest journal file"
+        )
         await store.close()
 
     run(main())
@@ -214,7 +219,9 @@ def test_a_sync_that_fails_with_no_space_is_not_retried() -> None:
 
 
 def test_each_lane_has_an_open_file_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not a duplicate: those share their position in the file, and what they have been told."""
+    """A duplicated descriptor is not enough, because duplicates share the file position, and a sync error is
+    reported to only one of them.
+    """
     synced: list[int] = []
     monkeypatch.setattr(os, "fdatasync", synced.append)
 
@@ -260,7 +267,9 @@ async def _cut(disk: RealDisk) -> None:
 def test_a_sync_that_fails_with_no_space_is_a_storage_failure(
     action: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever took it for a full device would try again, and be told that all is well."""
+    """If the error were StorageFull, the caller would retry, and the next sync would wrongly report
+    success.
+    """
     (tmp_path / "there").write_bytes(b"123")
     (tmp_path / "folder").mkdir()
 
@@ -278,7 +287,7 @@ def test_a_sync_that_fails_with_no_space_is_a_storage_failure(
 def test_a_small_file_is_recreated_after_running_out_of_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There it may be tried again, for the next try writes another file."""
+    """A retry is safe here, because it writes a new temporary file."""
 
     async def main() -> None:
         disk = RealDisk(tmp_path)

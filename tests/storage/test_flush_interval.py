@@ -25,7 +25,7 @@ from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, 
 
 INTERVAL_MS = 200
 CALM = replace(SMALL, idle_sync_mark_seconds=60.0, journal_bytes=1 << 20, flush_bytes=1 << 20)
-"""No mark of an idle journal comes to the help of a sync that is forgotten."""
+"""Settings under which neither an idle journal's sync mark nor a flush can hide a missing sync."""
 SIZES = pytest.mark.parametrize("size", [300, 5000], ids=["in the journal", "straight to the segment"])
 
 
@@ -41,7 +41,7 @@ async def reopen(disk: SimDisk) -> tuple[BrokerStore, ReplicaLog]:
 async def three_entries(
     disk: SimDisk, wanted: ReplicaSpec | None = None
 ) -> tuple[BrokerStore, ReplicaLog, list[Entry]]:
-    """A store whose replica 1 holds three synced entries of term 1."""
+    """Create a store whose replica 1 has three synced entries of term 1."""
     store = await BrokerStore.open(disk, CALM, disk_id=DISK_ID)
     log = await store.create(wanted or loose())
     entries = await grow(store, log, 3)
@@ -58,10 +58,10 @@ def test_an_entry_is_confirmed_when_written_and_synced_within_the_interval(size:
         loop = asyncio.get_running_loop()
         began, syncs = loop.time(), disk.syncs
         await append(store, log, [Writer(log).entry(1, size=size)])
-        assert disk.syncs == syncs, "confirmed before any sync"
+        assert disk.syncs == syncs, "the entry should be confirmed without a sync"
         assert disk.unsynced_bytes >= size
         assert loop.time() == began
-        assert log.durable_index == 3, "storage itself does not take it for durable"
+        assert log.durable_index == 3, "the entry should not count as durable before it is synced"
         await asyncio.sleep(INTERVAL_MS / 1000 - 0.002)
         assert disk.syncs == syncs
         await asyncio.sleep(0.005)
@@ -69,7 +69,7 @@ def test_an_entry_is_confirmed_when_written_and_synced_within_the_interval(size:
         assert log.durable_index == 4
         syncs = disk.syncs
         await asyncio.sleep(10.0)
-        assert disk.syncs == syncs, "nothing is left to sync"
+        assert disk.syncs == syncs, "an idle store should not sync"
         await store.close()
 
     run(scenario())
@@ -91,15 +91,21 @@ def test_load_does_not_postpone_the_sync() -> None:
                 gaps.append(loop.time() - synced_at)
                 synced_at, syncs = loop.time(), disk.syncs
         assert len(gaps) >= 9
-        assert max(gaps) <= INTERVAL_MS / 1000 + 0.005, "the least interval of what is unsynced counts"
-        assert min(gaps) >= INTERVAL_MS / 1000 - 0.005, "and no more syncs than that"
+        assert max(gaps) <= INTERVAL_MS / 1000 + 0.005, (
+            "the shortest interval of any unsynced replica should apply"
+        )
+        assert min(gaps) >= INTERVAL_MS / 1000 - 0.005, (
+            "the store should not sync more often than the interval requires"
+        )
         await store.close()
 
     run(scenario())
 
 
 def test_a_background_flush_does_not_trigger_an_early_sync() -> None:
-    """The journal notes that, but need not hurry while no older file waits to be removed."""
+    """The journal records the flush, but does not need to sync that record unless an older file is waiting to
+    be removed.
+    """
 
     async def scenario() -> None:
         disk = SimDisk(latency=0.001)
@@ -160,7 +166,7 @@ def test_a_write_that_needs_a_sync_also_syncs_all_earlier_writes(what: str) -> N
             await store.flush()
         assert disk.unsynced_bytes == 0
         await append(store, log, [Writer(log).entry(max(1, log.hard_state.term))], log.hard_state)
-        assert disk.unsynced_bytes, "the commit index alone, or nothing new, is not synced for its own sake"
+        assert disk.unsynced_bytes, "an append without a new term or vote should not cause a sync"
         await store.close()
 
     run(scenario())
@@ -180,7 +186,7 @@ def test_a_killed_process_loses_nothing(size: int) -> None:
         assert await contents(log) == held
         assert not log.amnesiac
         _, log = await reopen(disk.crash(CrashMode.NONE))
-        assert await contents(log) == held, "recovery made durable what it read"
+        assert await contents(log) == held, "recovery should have synced the entries that it read"
 
     run(scenario())
 
@@ -216,14 +222,17 @@ def test_a_power_cut_loses_the_last_interval_at_most(seed: int, mode: CrashMode,
 @pytest.mark.parametrize("mode", [CrashMode.NONE, CrashMode.RANDOM])
 @pytest.mark.parametrize("seed", range(20))
 def test_a_truncation_that_is_lost_brings_the_old_log_back_whole(seed: int, mode: CrashMode) -> None:
-    """What is not synced may not overwrite, flush or release anything that recovery would then miss."""
+    """Until a truncation is synced, it must not overwrite, flush or release any old entry, because recovery
+    needs the old entries if the truncation is lost.
+    """
 
     async def scenario() -> None:
         random = Random(seed)
         disk = SimDisk(random)
         store, log, _ = await three_entries(disk)
         await grow(store, log, 4, size=random.choice([300, 5000]), commit=False)
-        await append(store, log, (), HardState(2, 0, 3))  # synced, and with it all before
+        # A new term is synced, together with all earlier writes.
+        await append(store, log, (), HardState(2, 0, 3))
         synced = await contents(log)
         fresh = Writer(log).entry(2, index=random.randint(4, 7), size=5000)
         await append(store, log, [fresh])
@@ -231,7 +240,7 @@ def test_a_truncation_that_is_lost_brings_the_old_log_back_whole(seed: int, mode
             await append(store, log, [Writer(log).entry(2, size=random.choice([300, 5000]))])
         log.set_committed(log.last_index)
         await store._flusher.flush_all()
-        assert log.flushed_index == fresh.index - 1, "what is not synced stays out of the segments"
+        assert log.flushed_index == fresh.index - 1, "unsynced entries should not be flushed to segments"
         written = await contents(log)
         _, log = await reopen(disk.crash(mode))
         found = await contents(log)
@@ -262,7 +271,9 @@ def test_journal_files_roll_and_are_removed_with_few_syncs() -> None:
 @pytest.mark.quick_cases(*range(2))
 @pytest.mark.parametrize("seed", range(10))
 def test_a_file_begins_only_when_the_one_before_is_synced(seed: int) -> None:
-    """Its header says so; were it not true, recovery would take a torn tail for damage."""
+    """A new file's header declares that the previous file is synced. If that were false, recovery would
+    mistake a torn write for damage.
+    """
 
     async def scenario() -> None:
         disk = SimDisk(record=True)
@@ -336,13 +347,15 @@ def test_amnesia_lasts_until_it_is_cured() -> None:
         disk = disk.crash()
         store, log = await reopen(disk)
         assert log.amnesiac
-        assert not store.logs[2].amnesiac, "it syncs before it confirms"
+        assert not store.logs[2].amnesiac, (
+            "a replica that syncs before it confirms should not become amnesiac"
+        )
         disk = disk.kill()
         store, log = await reopen(disk)
-        assert log.amnesiac, "killed before it was cured, in the same boot"
+        assert log.amnesiac, "the replica should stay amnesiac after a kill"
         await store.close()
         store, log = await reopen(disk)
-        assert log.amnesiac, "a clean stop cures nothing"
+        assert log.amnesiac, "the replica should stay amnesiac after a clean stop"
         await log.clear_amnesia()
         assert not log.amnesiac
         disk = disk.kill()
@@ -350,7 +363,7 @@ def test_amnesia_lasts_until_it_is_cured() -> None:
         assert not log.amnesiac
         await store.close()
         _, log = await reopen(disk.crash())
-        assert not log.amnesiac, "the power was cut after a clean stop"
+        assert not log.amnesiac, "a power failure after a clean stop should not cause amnesia"
 
     run(scenario())
 
@@ -372,12 +385,12 @@ def test_a_removed_replica_is_remembered_no_longer() -> None:
 
 @SIZES
 def test_a_sync_without_room_fails_the_store_and_leaves_what_can_be_read(size: int) -> None:
-    """What was written before it, too, is written elsewhere by the next start."""
+    """The next start also rewrites the unsynced entries that were written before the failed sync."""
 
     async def scenario() -> None:
         disk = SimDisk(Random(1))
         store, log, _ = await three_entries(disk)
-        for _ in range(20):  # the journal's next pages have no blocks yet
+        for _ in range(20):  # These entries reach journal pages that have no disk blocks yet.
             await append(store, log, [Writer(log).entry(1, size=300)])
         await append(store, log, [Writer(log).entry(1, size=size)])
         held = await contents(log)
@@ -389,7 +402,7 @@ def test_a_sync_without_room_fails_the_store_and_leaves_what_can_be_read(size: i
         disk = disk.kill()
         _, log = await reopen(disk)
         assert await contents(log) == held
-        assert log.amnesiac, "it may not have been so lucky"
+        assert log.amnesiac, "the replica should be amnesiac, because the failed sync could have lost entries"
         _, log = await reopen(disk.crash(CrashMode.NONE))
         assert await contents(log) == held
 
@@ -416,8 +429,9 @@ def test_a_failed_sync_makes_the_replica_amnesiac() -> None:
 @pytest.mark.quick_cases(*range(3))
 @pytest.mark.parametrize("seed", range(12))
 def test_a_torn_write_commits_nothing_that_was_about_to_be_replaced(seed: int) -> None:
-    """A follower replaces entries by ones that its leader has committed already: term, vote and commit index
-    stand before them in the journal, and the power may go between the two."""
+    """A follower replaces entries with ones that its leader has already committed. In the journal, the new
+    commit index precedes the new entries, and the power may fail between the two.
+    """
 
     async def scenario() -> None:
         disk = SimDisk(Random(seed), latency=0.01)
@@ -453,7 +467,7 @@ def test_a_torn_checkpoint_commits_nothing_that_was_about_to_be_replaced(seed: i
         log.set_committed(4)
         await asyncio.sleep(0.005)
         after = await BrokerStore.open(disk.crash(CrashMode.PREFIX), config, disk_id=DISK_ID)
-        assert sequence == 1, "the last append begins the second file"
+        assert sequence == 1, "the journal should be in its first file until the last append"
         log = after.logs[1]
         commit = log.recovered.hard_state.commit
         assert commit <= 3 or log.tail.at(4).crc == fresh.crc
@@ -463,8 +477,10 @@ def test_a_torn_checkpoint_commits_nothing_that_was_about_to_be_replaced(seed: i
 
 
 def test_removing_a_replica_loses_no_entries_of_other_replicas() -> None:
-    """Its last frame was in a segment, and unsynced; gone with the segment it passed for the torn end of the
-    journal, behind which others had synced entries."""
+    """The removed replica's last frame is in a segment and is not synced. Once the segment is deleted,
+    recovery must not mistake the missing frame for the torn end of the journal, because other replicas have
+    synced entries after it.
+    """
 
     async def scenario() -> None:
         disk = SimDisk(latency=0.001)

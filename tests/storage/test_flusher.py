@@ -20,7 +20,7 @@ COUNT = 50
 
 
 class SegmentDisk(SimDisk):
-    """Notes when, how much, and whether with a sync the flush writes to segments."""
+    """Records the time, the size and the ``sync`` flag of each write to a segment."""
 
     def __init__(self) -> None:
         super().__init__(random.Random(1))
@@ -34,7 +34,7 @@ class SegmentDisk(SimDisk):
 
 @pytest.mark.parametrize("is_behind", [False, True])
 def test_a_flush_writes_small_parts_and_syncs_the_last(is_behind: bool) -> None:
-    """Each sync of the journal waits for what the device was given before."""
+    """A journal sync has to wait for all data that was sent to the device before it."""
 
     async def main() -> None:
         disk = SegmentDisk()
@@ -50,7 +50,9 @@ def test_a_flush_writes_small_parts_and_syncs_the_last(is_behind: bool) -> None:
         assert sum(sizes) >= COUNT * FRAME_BYTES
         assert max(sizes) <= PART_BYTES
         assert disk.parts[-1][2]
-        assert [sync for _, _, sync in disk.parts].count(True) == 1, "each sync delays the journal's"
+        assert [sync for _, _, sync in disk.parts].count(True) == 1, (
+            "the flush should sync only once, because each sync delays the journal"
+        )
         times = [time for time, _, _ in disk.parts]
         pauses = [after > before for before, after in itertools.pairwise(times)]
         assert all(pauses) if not is_behind else not pauses[0]

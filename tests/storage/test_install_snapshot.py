@@ -33,7 +33,7 @@ CHUNK = 700
 
 
 async def leader(entries: int = 120) -> tuple[BrokerStore, ReplicaLog]:
-    """A log of term 2 with a snapshot at each segment's end, and its first segments dropped."""
+    """Create a log of term 2 that has a snapshot at the end of each segment, and drop its first segments."""
     store = await BrokerStore.open(SimDisk(), SMALL, disk_id=DISK_ID)
     log = await store.create(spec(1))
     for _ in range(entries):
@@ -50,7 +50,7 @@ async def leader(entries: int = 120) -> tuple[BrokerStore, ReplicaLog]:
 
 
 async def image(log: ReplicaLog) -> bytes:
-    """The bytes of the snapshot at the oldest kept segment's base, read in chunks."""
+    """Read the snapshot just before the log's first entry in chunks, and return its bytes."""
     data = b""
     total = 1
     while len(data) < total:
@@ -60,8 +60,9 @@ async def image(log: ReplicaLog) -> bytes:
 
 
 async def follower(disk: SimDisk) -> tuple[BrokerStore, ReplicaLog]:
-    """A log of term 1 that parted from the leader's: 8 entries committed and flushed, some large ones
-    above."""
+    """Create a log of term 1 that diverges from the leader's. Eight entries are committed and flushed, and
+    the uncommitted rest includes large ones.
+    """
     store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
     other, log = await store.create_many([spec(7), spec(1)])
     await grow(store, other, 3)
@@ -79,7 +80,7 @@ async def take_over(log: ReplicaLog, source: ReplicaLog) -> LogSnapshot:
 
 
 async def copy_rest(store: BrokerStore, log: ReplicaLog, source: ReplicaLog) -> None:
-    """The entries behind the snapshot, as append messages bring them."""
+    """Append the entries that follow the snapshot, as replication would."""
     while log.last_index < source.last_index:
         entries = await source.entries(log.last_index + 1, source.last_index + 1, 2000)
         await append(store, log, entries, HardState(2, 0, log.committed))
@@ -101,12 +102,14 @@ def test_the_log_continues_after_the_snapshot() -> None:
             first - 1,
         )
         assert (log.start_offset, log.end_offset) == (source.start_offset, source.start_offset)
-        assert log.hard_state.term == 1, "what earlier appends said of term and vote stays"
+        assert log.hard_state.term == 1, "installing a snapshot should not change the term"
         await copy_rest(store, log, source)
         expected = await contents(source)
         assert await contents(log) == expected
         await store.flush()
-        assert [s.path for s in log.segments] == [s.path for s in source.segments], "segments align"
+        assert [s.path for s in log.segments] == [s.path for s in source.segments], (
+            "the segments should begin at the same indexes as the leader's"
+        )
         names = await disk.list("replicas/1")
         assert not [
             name for name in names if name.endswith((".seg", ".snap")) and int(name[:16], 16) < first - 1
@@ -133,7 +136,9 @@ def test_an_empty_replica_installs_a_snapshot_and_can_serve_one() -> None:
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
         log = await store.create(spec(1))
         await take_over(log, source)
-        assert await image(log) == await image(source), "the same bytes: it can be handed on"
+        assert await image(log) == await image(source), (
+            "the replica should serve the same snapshot bytes that it received"
+        )
         store, disk = await reopen(store, disk, clean=False)
         log = store.logs[1]
         assert (log.recovered.first_index, log.recovered.last_index) == (
@@ -172,7 +177,9 @@ def test_an_invalid_or_unwanted_snapshot_changes_nothing() -> None:
 
 
 def test_earlier_appends_are_durable_before_a_snapshot_is_installed() -> None:
-    """``accept`` is asked when nothing is on its way, so no late sync can speak of the log that was."""
+    """``accept`` is called only when no write is in flight, so a late sync cannot refer to the replaced
+    log.
+    """
 
     async def main() -> None:
         _, source = await leader()
@@ -245,7 +252,7 @@ def test_a_crash_at_every_step_leaves_the_old_log_or_the_new_one(mode: CrashMode
 
 
 def test_old_journal_files_are_not_needed_any_more() -> None:
-    """Entries that were never committed hold on to journal files; the snapshot that replaces them lets go."""
+    """Uncommitted entries prevent the removal of journal files, until a snapshot replaces those entries."""
 
     async def main() -> None:
         _, source = await leader()
@@ -270,7 +277,9 @@ def test_a_prefix_is_dropped_only_below_a_valid_snapshot() -> None:
         ends = [segment.last_index for segment in log.segments[:-1]]
         disk.flip(f"replicas/1/{ends[3]:016x}.snap", 30)
         await log.drop_prefix(ends[3])
-        assert log.first_index == ends[2] + 1, "the one at the fourth border is damaged"
+        assert log.first_index == ends[2] + 1, (
+            "the log should start after the third snapshot, because the fourth is damaged"
+        )
         await log.drop_prefix(ends[4] - 1)
         assert log.first_index == ends[2] + 1
         await log.drop_prefix(ends[4])
@@ -283,7 +292,9 @@ def test_a_prefix_is_dropped_only_below_a_valid_snapshot() -> None:
 
 
 def test_the_configuration_before_the_first_entry_is_known_after_recovery() -> None:
-    """Though the newest snapshot, from which the state is restored, stands further up."""
+    """The state is restored from the newest snapshot, which has a later configuration than the log's
+    start.
+    """
 
     async def main() -> None:
         store, log = await leader()
@@ -315,7 +326,9 @@ def test_the_configuration_before_the_first_entry_is_known_after_recovery() -> N
 
 
 def test_a_snapshot_of_another_timeline_is_ignored() -> None:
-    """The power went before the log began behind it. All others were lost; the group went on from here."""
+    """The power fails after a snapshot is received, but before it is installed. All other replicas are then
+    lost, and the group continues from this replica's log.
+    """
 
     async def main() -> None:
         other = await BrokerStore.open(SimDisk(), SMALL, disk_id=DISK_ID)

@@ -1,5 +1,6 @@
-"""A process is killed during a write. Its successor reads bytes that only the page cache holds, and then
-the power is cut: the successor must not have acknowledged them before a sync."""
+"""A process is killed during a write, and the next process reads bytes that are only in the page cache. It
+must sync them before it acknowledges them, because the power may still fail.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +17,9 @@ from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, 
 
 @pytest.mark.parametrize("size", [300, 5000], ids=["in the journal", "straight to the segment"])
 def test_data_left_by_a_failed_sync_is_rewritten(size: int) -> None:
-    """After a failed sync the system shows pages as written that the device never got, and syncing them again
-    does nothing: what recovery believes must be written anew."""
+    """After a failed sync, the kernel marks pages as clean although the device never got them, so another
+    sync does nothing. Recovery must therefore rewrite the data that it relies on.
+    """
 
     async def scenario() -> None:
         disk = SimDisk(Random(1))
@@ -31,8 +33,9 @@ def test_data_left_by_a_failed_sync_is_rewritten(size: int) -> None:
         disk = disk.kill()
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
         log = store.logs[1]
-        assert log.last_index == 4, "the operating system shows what was written"
-        await append(store, log, [Writer(log).entry(2)])  # its mark says: all before is synced
+        assert log.last_index == 4, "recovery should find the entry in the page cache"
+        # The sync mark of this write declares that all earlier writes are synced.
+        await append(store, log, [Writer(log).entry(2)])
         read = await contents(log)
 
         store = await BrokerStore.open(disk.crash(CrashMode.NONE), SMALL, disk_id=DISK_ID)
@@ -49,21 +52,22 @@ def test_data_read_by_recovery_is_synced_before_it_is_acknowledged(size: int, mo
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
         log = await store.create(spec())
         await grow(store, log, 3, commit=False)
-        disk.latency = 1.0  # the write is there at once, its sync comes later
+        disk.latency = 1.0  # The write is visible immediately, but its sync takes a second.
         entry = Writer(log).entry(1, size=size)
         doomed = submit(store, log, [entry])
         for _ in range(100):
             await asyncio.sleep(0)
         assert any(bytes(entry.frame) in disk.content(path) for path in disk.paths())
         disk = disk.kill()
-        assert not doomed.done(), "killed before the sync"
+        assert not doomed.done(), "the process should have been killed before the sync"
 
         disk.latency = 0.0
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
         log = store.logs[1]
-        assert log.last_index == 4, "the operating system holds what was written"
+        assert log.last_index == 4, "recovery should find the entry in the page cache"
         read = await contents(log)
-        await append(store, log, [Writer(log).entry(2)])  # its mark says: all before is synced
+        # The sync mark of this write declares that all earlier writes are synced.
+        await append(store, log, [Writer(log).entry(2)])
         read = await contents(log)
 
         store = await BrokerStore.open(disk.crash(mode), SMALL, disk_id=DISK_ID)

@@ -24,7 +24,7 @@ TERM = 1000
 
 
 def received(size: int, total: int, group: int) -> Iterator[bytes]:
-    """Messages of a leader with so many entries each, as they come from its connection."""
+    """Yield a leader's encoded append requests, each with ``group`` entries of ``size`` bytes."""
     crc, offset = 0, 1_000_000
     for first in range(1, total + 1, group):
         entries = []
@@ -51,7 +51,7 @@ def test_counted_memory_matches_what_entries_actually_use(size: int, group: int)
         for number, chunk in enumerate(chunks):
             head.messages[0] = (3, 1, 2, TERM, number * group, TERM, log.last_crc, 0)
             head.lengths[0] = len(chunk)
-            buffer = bytes(bytearray(chunk))  # a copy, as if it had come from a socket
+            buffer = bytes(bytearray(chunk))  # Copy the chunk, as if it had come from a socket.
             entries = decode_messages(head, memoryview(buffer))[0].entries  # type: ignore[union-attr]
             log.append(entries)
             for entry in entries:
@@ -113,7 +113,9 @@ def test_entries_that_share_a_buffer_are_evicted_together() -> None:
 
 
 def test_a_removed_replica_leaves_nothing_in_memory() -> None:
-    """Its entries go at once, also from the Raft core. The rest goes when nobody refers to it."""
+    """The entries are freed immediately, also in the Raft core. The log object is freed with its last
+    reference.
+    """
 
     async def main() -> None:
         store = await BrokerStore.open(SimDisk(), replace(SMALL, cache_bytes=1 << 20), disk_id=DISK_ID)
@@ -129,7 +131,7 @@ def test_a_removed_replica_leaves_nothing_in_memory() -> None:
         assert goes.tail.entries
         await store.remove(2, metadata_index=1)
         assert (goes.tail.entries, evicted) == ([], [last])
-        assert goes.try_read(0, last, 1 << 20) == [], "who is still reading finds nothing"
+        assert goes.try_read(0, last, 1 << 20) == [], "a read of a removed log should return nothing"
         del goes, log
         assert store.entries_memory_bytes == before // 2
         gc.collect()

@@ -17,7 +17,7 @@ ENTRIES = 100
 
 
 async def two_alike(disk: SimDisk) -> tuple[BrokerStore, ReplicaLog, ReplicaLog]:
-    """Two partitions whose frames have the same sizes, indexes and terms at the same positions."""
+    """Create two partitions whose frames have the same sizes, indexes and terms at the same positions."""
     store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
     logs = await store.create_many([spec(1), spec(2, partition=1)])
     for log in logs:
@@ -28,13 +28,15 @@ async def two_alike(disk: SimDisk) -> tuple[BrokerStore, ReplicaLog, ReplicaLog]
 
 
 def misdirect(disk: SimDisk, one: ReplicaLog, other: ReplicaLog, start: int, end: int) -> None:
-    """Bytes of the other's first segment stand in the first one's."""
+    """Overwrite a range of the first segment of ``one`` with the same range of ``other``."""
     data = disk.content(other.segments[0].path)[start:end]
     disk.overwrite(one.segments[0].path, start, data)
 
 
 async def check_reads(log: ReplicaLog, frames: list[bytes]) -> int:
-    """Whatever is read, in pieces of any size, is what was written. Returns how many reads failed."""
+    """Check that every read, of any size, either fails or returns the original frames. Return how many
+    failed.
+    """
     failed = 0
     for size in (1, 500, 1 << 20):
         for index in range(1, len(frames) + 1):
@@ -69,12 +71,14 @@ def test_frames_of_another_log_are_not_handed_out(start: int, end: int) -> None:
 
 def test_the_crc_chains_of_different_groups_never_match() -> None:
     origins = {spec(replica, partition=part).origin_crc for replica in (1, 2) for part in (0, 1)}
-    assert len(origins) == 2, "by group, not by replica"
+    assert len(origins) == 2, "the first CRC should depend on the partition, but not on the replica"
 
 
 @pytest.mark.parametrize("of_another_replica", [False, True])
 def test_an_index_file_of_another_segment_is_ignored(of_another_replica: bool) -> None:
-    """Found by seed 20097: recovery followed it from segment to segment, for ever."""
+    """Recovery used to follow such an index from segment to segment in an endless loop (simulator seed
+    20097).
+    """
 
     async def scenario() -> None:
         disk = SimDisk()

@@ -28,7 +28,7 @@ from tests.storage.storage_kit import (
 
 
 async def filled(disk: SimDisk, *, records: int = 3) -> tuple[BrokerStore, ReplicaLog, list[Entry]]:
-    """60 batches of three records each, with no-ops between, most of them in segments and out of memory."""
+    """Create a log of 60 batches with no-ops between them. Most are in segments, and no longer in memory."""
     store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
     log = await store.create(spec(1))
     entries: list[Entry] = []
@@ -97,7 +97,7 @@ def test_try_read_says_when_it_would_block() -> None:
         disk.cached = False
         assert log.try_read(0, 90, 100) is None
         assert await log.read(0, 90, 100)
-        assert log.try_read(log.end_offset - 1, 90, 100), "the newest entries are in memory"
+        assert log.try_read(log.end_offset - 1, 90, 100), "the newest entries should be readable from memory"
 
     run(main())
 
@@ -135,7 +135,8 @@ def test_find_time() -> None:
         disk = SimDisk()
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
         log = await store.create(spec(1))
-        times = [(n * 37) % 1000 + n * 5 for n in range(80)]  # producers' clocks do not agree
+        # The timestamps are out of order, as with producers whose clocks differ.
+        times = [(n * 37) % 1000 + n * 5 for n in range(80)]
         for n, time in enumerate(times):
             payload = batch(n, 1, 150, time)
             await append(store, log, [Writer(log).entry(1, payload=payload)])
@@ -174,12 +175,12 @@ def test_entries_read_by_recovery_are_evicted_like_the_rest() -> None:
         _, found = await restore_replica(log, PartitionState)
         entry = log.tail.at(3)
         assert found.tail[2] is entry
-        del found  # the core has it
+        del found  # In a broker, only the Raft core would keep these entries.
         log.set_committed(5)
         await store.flush()
         log.tail.evict(5)
         mine = Entry.create(0, FrameKind.NOOP, 1, 1, 0, b"")
-        assert sys.getrefcount(entry) == sys.getrefcount(mine), "somebody else holds it for ever"
+        assert sys.getrefcount(entry) == sys.getrefcount(mine), "an evicted entry is still referenced"
         await store.close()
 
     run(main())

@@ -35,7 +35,8 @@ def test_store_on_a_real_directory(tmp_path: Path) -> None:
         assert [await contents(small), await contents(large)] == expected
         await store.close()
         assert not (await verify(RealDisk(tmp_path))).problems
-        # A second life that is killed, not stopped: the directory's lock goes with the process only.
+        # The second store is not stopped cleanly. Normally, only the end of its process would release the
+        # directory's lock.
         store = await BrokerStore.open(RealDisk(tmp_path), SMALL, disk_id=DISK_ID)
         assert store.was_clean
         assert [await contents(log) for log in store.logs.values()] == expected
@@ -52,8 +53,11 @@ def test_store_on_a_real_directory(tmp_path: Path) -> None:
 def test_abort_has_the_same_effect_as_a_kill(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What was acknowledged is there, nothing is logged or left running, and the directory is free."""
-    monkeypatch.setattr(real_disk, "_SHORT_SYNCED_BYTES_MAX", -1)  # so that there is something under way
+    """Acknowledged entries survive, nothing is logged, no task keeps running, and the directory is
+    unlocked.
+    """
+    # Run every write in a thread, so that one can be in flight during the abort.
+    monkeypatch.setattr(real_disk, "_SHORT_SYNCED_BYTES_MAX", -1)
 
     async def main() -> None:
         store = await BrokerStore.open(RealDisk(tmp_path), SMALL, disk_id=DISK_ID)
@@ -61,10 +65,11 @@ def test_abort_has_the_same_effect_as_a_kill(
         expected = [bytes(entry.frame) for entry in await grow(store, log, 80, size=900)]
         last = Writer(log).entry(1)
         late = submit(store, log, [last])
-        waiting = asyncio.ensure_future(store._journal.checkpoint([log]))  # someone who waits for the journal
+        # This task is waiting for the journal during the abort.
+        waiting = asyncio.ensure_future(store._journal.checkpoint([log]))
         await store.abort()
         await store.abort()
-        if late.done():  # its sync was faster
+        if late.done():  # The entry's sync finished before the abort.
             expected.append(bytes(last.frame))
         assert waiting.cancelled() or waiting.cancelling() or not waiting.done()
         assert {task.get_name() for task in asyncio.all_tasks()} & {
@@ -77,7 +82,7 @@ def test_abort_has_the_same_effect_as_a_kill(
         await again.close()
 
     asyncio.run(main())
-    # A producer of another test says when it is collected that it was never closed.
+    # Ignore the warnings that unclosed producers of other tests log when they are garbage-collected.
     assert not [each for each in caplog.records if each.name != "raftlog.client"]
 
 
@@ -159,7 +164,7 @@ def test_the_identity_file_is_readable_only_by_its_owner(tmp_path: Path) -> None
 
 
 def test_errors_are_typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And after each of them the next valid request succeeds."""
+    """After each error, the next valid request succeeds."""
 
     async def main() -> None:
         disk = RealDisk(tmp_path)
@@ -273,7 +278,8 @@ def test_files_closed_under_an_operation_stay_open_until_it_ends(tmp_path: Path)
         write = asyncio.ensure_future(disk.commit([Write(file, 0, [b"x" * 100_000])]))
         await asyncio.sleep(0)
         file.close()
-        other = await disk.open("b", create=True)  # would be given the same descriptor
+        # This file would reuse the descriptor if the first were already closed.
+        other = await disk.open("b", create=True)
         await write
         assert await disk.file_size("a") == 100_000
         assert await disk.file_size("b") == 0
@@ -303,7 +309,7 @@ def test_sync_durations_are_measured(tmp_path: Path) -> None:
         for number in range(3):
             await disk.commit([Write(file, number, (b"x",))])
         await disk.commit([Write(file, 3, (b"y",))], sync=False)
-        assert disk.syncs.count == 3, "what is only written is no sync"
+        assert disk.syncs.count == 3, "a write without a sync should not be counted"
         taken = disk.syncs.take()
         assert len(taken) == 3
         assert all(seconds > 0 for seconds in taken)
@@ -316,7 +322,9 @@ def test_sync_durations_are_measured(tmp_path: Path) -> None:
 def test_background_writes_are_sent_to_the_device_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Linux would collect it for seconds, and syncs would then wait for all of it."""
+    """Otherwise Linux would buffer the writes for seconds, and a sync would then have to wait for all of
+    them.
+    """
     advised: list[tuple[int, int, int]] = []
     monkeypatch.setattr(os, "posix_fadvise", lambda _fd, *advice: advised.append(advice))
 
@@ -326,7 +334,7 @@ def test_background_writes_are_sent_to_the_device_immediately(
         await disk.write([Write(file, 5, (b"ab", b"c"))], sync=False)
         assert advised == [(5, 3, os.POSIX_FADV_DONTNEED)]
         await disk.write([Write(file, 8, (b"d",))])
-        assert len(advised) == 1, "a sync waits for the device"
+        assert len(advised) == 1, "a synced write should need no fadvise call"
         file.close()
         await disk.close()
 
@@ -334,7 +342,7 @@ def test_background_writes_are_sent_to_the_device_immediately(
 
 
 class Clock:
-    """A perf_counter by which each commit takes ``seconds``."""
+    """A fake ``perf_counter`` that makes each commit appear to take ``seconds``."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -346,7 +354,7 @@ class Clock:
 
 
 async def lanes(disk: RealDisk, file: DiskFile, sizes: list[int], *, sync: bool = True) -> list[str]:
-    """On which thread each of these commits was carried out, begun one after another without a pause."""
+    """Start commits of the given sizes back to back, and return where each ran: "loop" or "thread"."""
     loop = asyncio.get_running_loop()
     here = threading.current_thread()
     found: list[str] = []
@@ -354,7 +362,7 @@ async def lanes(disk: RealDisk, file: DiskFile, sizes: list[int], *, sync: bool 
 
     def done(number: int, error: BaseException | None) -> None:
         assert error is None
-        assert threading.current_thread() is here, "told on the loop"
+        assert threading.current_thread() is here, "the callback should run on the event loop's thread"
         ends[number].set_result(None)
 
     for number, size in enumerate(sizes):
@@ -373,7 +381,7 @@ def test_a_small_commit_is_done_at_once_and_a_large_one_in_a_thread(
         disk = RealDisk(tmp_path)
         file = await disk.open("a", create=True)
         assert await lanes(disk, file, [400, 400]) == ["loop", "loop"]
-        # in order: a small one does not overtake a large one
+        # Commits stay in order, so a small one does not overtake a large one.
         assert await lanes(disk, file, [1 << 20, 400]) == ["thread", "thread"]
         assert await lanes(disk, file, [400]) == ["loop"]
         file.close()
@@ -385,20 +393,22 @@ def test_a_small_commit_is_done_at_once_and_a_large_one_in_a_thread(
 def test_unsynced_writes_run_inline_unless_they_are_slow(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A system with too much that waits for its devices holds up whoever writes more."""
+    """When the kernel has too many dirty pages, it blocks writers, so even an unsynced write can be slow."""
     clock = Clock()
     monkeypatch.setattr(real_disk.time, "perf_counter", clock)
 
     async def main() -> None:
         disk = RealDisk(tmp_path)
         file = await disk.open("a", create=True)
-        clock.seconds = 0.002  # long for a sync
+        clock.seconds = 0.002  # This would be too slow for a sync on the event loop.
         assert await lanes(disk, file, [1 << 20] * 30, sync=False) == ["loop"] * 30
         assert await lanes(disk, file, [3 << 20, 400], sync=False) == ["thread", "thread"]
         clock.seconds = 0.1
         assert await lanes(disk, file, [1 << 20, 1 << 20], sync=False) == ["loop", "thread"]
         clock.seconds = 0.0
-        assert await lanes(disk, file, [400]) == ["loop"], "syncs are judged by themselves"
+        assert await lanes(disk, file, [400]) == ["loop"], (
+            "slow unsynced writes should not move synced writes to a thread"
+        )
         file.close()
         await disk.close()
 
@@ -423,10 +433,10 @@ def test_unsynced_writes_are_written_back_before_many_accumulate(
         await write(3)
         await write(1, sync=True)
         await write(3)
-        assert disk._awaiting_write_back, "so it is under way to the next sync"
+        assert disk._awaiting_write_back, "the writes since the last sync should be waiting for write-back"
         await write(1)
         file.close()
-        await disk.close()  # waits for the threads
+        await disk.close()  # Closing waits for the disk's threads.
         assert advised == [(number * size, size, os.POSIX_FADV_DONTNEED) for number in (0, 1, 2, 0)]
         with pytest.raises(OSError, match="Bad file descriptor"):
             os.fstat(file.fd)  # type: ignore[attr-defined]
@@ -442,11 +452,13 @@ def test_a_slow_device_does_not_block_the_event_loop(tmp_path: Path, monkeypatch
         disk = RealDisk(tmp_path)
         file = await disk.open("a", create=True)
         clock.seconds = 0.1
-        assert await lanes(disk, file, [400]) == ["loop"], "nothing is known yet"
+        assert await lanes(disk, file, [400]) == ["loop"], (
+            "the first commit should run on the loop, because the device's speed is still unknown"
+        )
         assert await lanes(disk, file, [400]) == ["thread"]
         clock.seconds = 0.0001
         found = [(await lanes(disk, file, [400]))[0] for _ in range(60)]
-        assert found[0] == "thread", "one quick commit is no quick device"
+        assert found[0] == "thread", "one fast commit should not be enough to regard the device as fast"
         assert found[-1] == "loop"
         file.close()
         await disk.close()
@@ -485,7 +497,7 @@ def test_a_sync_failure_on_the_loop_is_reported_like_one_in_a_thread(
 def test_a_directory_that_cannot_be_locked_says_why(
     call: str, number: int, kind: type[Exception], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As one on a file system that has become read-only. Afterwards it is free."""
+    """For example, the file system has become read-only. The failed attempt leaves the directory unlocked."""
 
     async def main() -> None:
         disk = RealDisk(tmp_path)
@@ -504,7 +516,7 @@ def _fail(number: int, *_: object) -> NoReturn:
 
 
 def test_cached_pages_are_read_without_a_copy(tmp_path: Path) -> None:
-    """Nor can who gets it change it."""
+    """The returned view is read-only."""
 
     async def main() -> None:
         disk = RealDisk(tmp_path)
@@ -517,7 +529,9 @@ def test_cached_pages_are_read_without_a_copy(tmp_path: Path) -> None:
         assert found.readonly
         assert (len(found), len(found.obj)) == (100, 100)
         assert found == bytes(range(50, 150))
-        assert file.try_read(150, 100) == bytes(range(150, 200)), "less at the end of the file"
+        assert file.try_read(150, 100) == bytes(range(150, 200)), (
+            "a read at the end of the file should be short"
+        )
         file.close()
         await disk.close()
 
@@ -527,7 +541,7 @@ def test_cached_pages_are_read_without_a_copy(tmp_path: Path) -> None:
 def test_the_files_of_a_journal_write_are_synced_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each sync waits here until all three are under way."""
+    """Each sync blocks at a barrier until all three are in flight."""
     meeting = threading.Barrier(3, timeout=30)
     monkeypatch.setattr(os, "fdatasync", lambda _: meeting.wait())
 
@@ -547,7 +561,7 @@ def test_the_files_of_a_journal_write_are_synced_together(
 def test_a_journal_write_fails_if_any_sync_fails_but_only_after_all_have_finished(
     broken: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its files may be closed as soon as it has failed."""
+    """The caller may close the files as soon as the write has failed."""
     meeting = threading.Barrier(3, timeout=30)
     ended: list[int] = []
 

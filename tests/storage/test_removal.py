@@ -14,7 +14,7 @@ CONTENT = os.urandom(5 * STEP_BYTES + 7)
 
 @pytest.fixture
 def freed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The sizes to which files were truncated."""
+    """Return a list that records the size to which each file is truncated."""
     sizes: list[int] = []
     truncate = os.ftruncate
     monkeypatch.setattr(os, "ftruncate", lambda fd, size: (sizes.append(size), truncate(fd, size)))

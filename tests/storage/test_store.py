@@ -76,7 +76,7 @@ def test_appends_that_wait_share_one_sync() -> None:
         assert disk.commits == before + 1
         assert store.pending_bytes == 0
         assert store.oldest_pending_since is None
-        # While a sync is under way, all that comes goes into the next one.
+        # All appends that arrive during a sync share the next one.
         disk.latency = 0.01
         first = submit(store, logs[0], [Writer(logs[0]).entry(1)])
         await asyncio.sleep(0.002)
@@ -113,7 +113,7 @@ def test_callbacks_come_in_order_and_only_after_the_sync() -> None:
             syncs = disk.syncs
             store.append(log, Append(n, None, (entry,)), lambda error, n=n: order.append(n))
             store.start_write()
-            assert log.last_index == n + 1, "readable at once"
+            assert log.last_index == n + 1, "the entry should be readable immediately"
             assert log.durable_index <= n
             if n % 7 == 0:
                 await asyncio.sleep(0.0015)
@@ -126,7 +126,9 @@ def test_callbacks_come_in_order_and_only_after_the_sync() -> None:
 
 
 def test_a_waiter_for_the_next_write_is_not_completed_by_the_current_one() -> None:
-    """The host begins the next write as soon as this one is settled: what waits for that is not durable."""
+    """The host starts the next write from the callback of the current one. A task that waits for the next
+    write must not be woken before that write is durable.
+    """
 
     async def main() -> None:
         disk = SimDisk(latency=0.01)
@@ -171,7 +173,9 @@ def test_a_callback_that_raises_stops_nothing() -> None:
 
 
 def test_idle_mark_covers_the_last_write() -> None:
-    """Damage to an acknowledged write is told from a torn tail once a mark has been written behind it."""
+    """Once a sync mark follows an acknowledged write, recovery can distinguish damage to it from a torn
+    write.
+    """
 
     async def main() -> None:
         disk = SimDisk()
@@ -180,7 +184,7 @@ def test_idle_mark_covers_the_last_write() -> None:
         await append(store, log, [Writer(log).entry(1)])
         before = disk.commits
         await asyncio.sleep(SMALL.idle_sync_mark_seconds * 6)
-        assert disk.commits == before + 1, "one mark, not one per interval"
+        assert disk.commits == before + 1, "an idle journal should write only one sync mark"
 
     run(main())
 
@@ -189,7 +193,7 @@ def test_idle_mark_covers_the_last_write() -> None:
 
 
 def test_segments_of_replicas_hold_equal_ranges() -> None:
-    """Whatever the timing of flushes, large frames and restarts: the same frames give the same files."""
+    """The same frames produce the same segment files, regardless of when they are flushed."""
 
     async def main() -> None:
         contents_of = []
@@ -215,7 +219,9 @@ def test_segments_of_replicas_hold_equal_ranges() -> None:
 
 
 def test_a_full_segment_is_sealed_even_if_nothing_follows() -> None:
-    """The crash came before the snapshot that belongs there: the next start makes up for it."""
+    """The broker stops before it saves the snapshot at the segment's end, so the next start must still
+    recognize that end.
+    """
 
     async def main() -> None:
         store = await BrokerStore.open(disk := SimDisk(), SMALL, disk_id=DISK_ID)
@@ -247,7 +253,9 @@ def test_snapshot_at_each_segment_end_is_written_once_synced() -> None:
         assert [i for i in range(1, 101) if log.is_segment_end(i)] == ends
         await store.flush()
         assert log.snapshots == ends
-        assert [i for i in range(1, 101) if log.is_segment_end(i)] == ends, "also once out of memory"
+        assert [i for i in range(1, 101) if log.is_segment_end(i)] == ends, (
+            "the segment ends should still be known after a flush"
+        )
         store, disk = await reopen(store, disk, clean=False)
         found = store.logs[1].snapshot
         assert found is not None
@@ -282,7 +290,7 @@ def test_a_damaged_snapshot_falls_back_to_an_older_one() -> None:
 
 
 def test_a_snapshot_replaces_older_ones_within_segments() -> None:
-    """Those at the ends of segments stay: the log can begin behind them."""
+    """Snapshots at the ends of segments are kept, because the log can start after them."""
 
     async def main() -> None:
         disk = SimDisk()
@@ -320,7 +328,7 @@ def test_drop_prefix_drops_whole_segments_below_a_snapshot() -> None:
         await store.flush()
         await log.drop_prefix(60)
         assert len(log.segments) > 1
-        assert log.first_index == 1, "no snapshot covers it"
+        assert log.first_index == 1, "nothing should be dropped without a snapshot that covers it"
         while len(entries) < 100:
             entries += await grow(store, log, 1)
             if log.is_segment_end(len(entries)):
@@ -349,8 +357,9 @@ def test_drop_prefix_drops_whole_segments_below_a_snapshot() -> None:
 
 
 def test_drop_prefix_keeps_a_segment_of_which_nothing_is_flushed_yet() -> None:
-    """It ends, as far as it is flushed, where the one before it ends; its entries are in the journal, and the
-    next segment has begun already (seed 4100579)."""
+    """The flushed part of such a segment ends where the previous segment ends. Its entries are in the
+    journal, and the next segment has already begun (simulator seed 4100579).
+    """
 
     async def main() -> None:
         disk = SimDisk()
@@ -438,7 +447,9 @@ def test_remove() -> None:
         for clean in (False, True):
             store, disk = await reopen(store, disk, clean=clean)
             assert list(store.logs) == [2]
-            assert store.metadata_index == 70, "by older metadata it would come back"
+            assert store.metadata_index == 70, (
+                "the metadata index should be stored, or older metadata would recreate the replica"
+            )
             assert not store.lost
             assert len(await contents(store.logs[2])) == 60
         assert not [p for p in disk.paths() if p.startswith("replicas/1/")]
@@ -491,14 +502,14 @@ def test_a_reboot_without_a_clean_stop_is_noticed() -> None:
         assert not store.rebooted
         disk = disk.kill()
         store = await BrokerStore.open(disk, disk_id=DISK_ID)
-        assert not store.rebooted, "only the process was killed"
+        assert not store.rebooted, "a killed process should not count as a reboot"
         disk = disk.crash()
         store = await BrokerStore.open(disk, disk_id=DISK_ID)
         assert store.rebooted
         await store.close()
         disk = disk.crash()
         store = await BrokerStore.open(disk, disk_id=DISK_ID)
-        assert not store.rebooted, "it had stopped in good order"
+        assert not store.rebooted, "a reboot after a clean stop should not be reported"
 
     run(main())
 
@@ -529,6 +540,6 @@ def test_recovery_after_a_clean_stop_reads_little_again(monkeypatch: pytest.Monk
         await grow(store, log, 1)
         assert len(await contents(log)) == 101
 
-    run(main(1, 100))  # what is little stays in the journal
+    run(main(1, 100))  # A small amount of entries stays in the journal at a clean stop.
     monkeypatch.setattr(store_module, "_RECOVERY_READ_BYTES_MAX", 0)
     run(main(0, 0))

@@ -31,7 +31,7 @@ class Machine(RuleBasedStateMachine):
         self.loop = SimLoop(1)
         self.disk = SimDisk(random.Random(1))
         self.model: list[bytes] = []
-        """Frames; element i is index i + 1. Prefixes that were dropped stay here."""
+        """The expected frames. Element i has index i + 1, and dropped prefixes stay in the list."""
         self.committed = 0
         self.term = 1
         self.run(self.open(create=True))
@@ -54,7 +54,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(sizes=SIZES, back=st.integers(0, 4), first=FIRST)
     def append(self, sizes: list[int], back: int, first: FrameKind) -> None:
-        """The next entries; sometimes those of a new leader, which replace uncommitted ones."""
+        """Append entries, sometimes those of a new leader that replace uncommitted ones."""
         index = max(self.committed + 1, self.log.last_index + 1 - back)
         if index <= self.log.last_index:
             self.term += 1

@@ -21,7 +21,7 @@ NOTE = bytes(range(16))
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder that passes for one in memory."""
+    """Return a folder that ``volatile_note`` regards as a tmpfs mount."""
     folder = tmp_path / "shm"
     folder.mkdir()
     mounts = tmp_path / "mounts"
@@ -59,7 +59,9 @@ def test_notes_of_directories_that_are_gone_are_removed(tmp_path: Path, folder: 
     VolatileNote(tmp_path, "boot", b"disk").write(NOTE)
     assert VolatileNote(gone, "boot", b"killed").read() == b""
     assert VolatileNote(used, "boot", b"killed").read() == NOTE
-    assert VolatileNote(gone, "boot", b"running").read() == NOTE, "its process runs"
+    assert VolatileNote(gone, "boot", b"running").read() == NOTE, (
+        "the note of a running process should be kept"
+    )
 
 
 @pytest.mark.parametrize("why", ["on a disk", "no such folder", "no mounts", "read-only", "another user's"])
@@ -116,7 +118,7 @@ def test_a_killed_process_has_lost_nothing_if_the_note_says_so(
         assert store.logs[1].last_index == 3
         assert store.logs[1].amnesiac is not is_kept
         await store.close()
-        assert not os.listdir(folder), "a clean stop leaves nothing"
+        assert not os.listdir(folder), "a clean stop should remove the note"
         store = await BrokerStore.open(RealDisk(tmp_path / "data"), SMALL, disk_id=DISK_ID)
         assert store.logs[1].amnesiac is not is_kept
         await store.close()

@@ -19,8 +19,10 @@ from tests.storage.test_flush_interval import CALM
 
 
 async def synced(random: Random | None = None) -> tuple[SimDisk, str, int, int]:
-    """A store was used and has just synced an entry with a new term and vote. Returns its disk, the journal's
-    path, and where the last write begins and ends in it."""
+    """Create a store whose last write synced an entry with a new term and vote.
+
+    Return the disk, the journal's path, and the start and end positions of that write.
+    """
     disk = SimDisk(random)
     store = await BrokerStore.open(disk, CALM, disk_id=DISK_ID)
     log = await store.create(spec(1))
@@ -45,19 +47,19 @@ def test_one_flipped_bit_leaves_every_replica_in_doubt(how: str) -> None:
             store = await BrokerStore.open(after, CALM, disk_id=DISK_ID)
             log, other = store.logs[1], store.logs[2]
             assert (log.hard_state.term, log.hard_state.vote) == (5, 7), (
-                "a vote that was sent is not forgotten"
+                "the term and the vote should survive the damage"
             )
             assert log.last_index == 4 or (log.amnesiac and log.is_doubtful)
             assert other.amnesiac is log.amnesiac
             again = await BrokerStore.open(after.kill(), CALM, disk_id=DISK_ID)
-            assert again.logs[1].amnesiac is log.amnesiac, "it is remembered"
+            assert again.logs[1].amnesiac is log.amnesiac, "the doubt should survive another restart"
             assert again.logs[1].hard_state == log.hard_state
 
     run(scenario())
 
 
 def test_a_torn_write_leaves_no_doubt() -> None:
-    """It reached the device up to some sector."""
+    """The write reaches the device up to a sector boundary, which recovery can distinguish from damage."""
 
     async def scenario() -> None:
         disk = SimDisk(latency=0.01)
@@ -109,11 +111,13 @@ def test_an_older_copy_of_a_directory_that_was_in_use_is_refused() -> None:
 
 
 class Killed(Exception):
-    """The process has ended."""
+    """Simulates the death of the process."""
 
 
 def test_a_start_that_drops_the_end_may_be_killed_at_any_step() -> None:
-    """The next one finds a shorter journal than was confirmed, and knows why."""
+    """The next start finds a journal that is shorter than what was confirmed, and must still mark the replica
+    as in doubt.
+    """
 
     async def scenario() -> None:
         steps, is_over = 0, False
@@ -136,7 +140,7 @@ def test_a_start_that_drops_the_end_may_be_killed_at_any_step() -> None:
             except Killed:
                 steps += 1
             again = await BrokerStore.open(after.kill(), CALM, disk_id=DISK_ID)
-            assert again.logs[1].is_doubtful, f"killed at step {steps}"
+            assert again.logs[1].is_doubtful, f"the replica should be in doubt after a kill at step {steps}"
             assert (again.logs[1].hard_state.term, again.logs[1].hard_state.vote) == (5, 7)
         assert steps > 3
 

@@ -42,7 +42,7 @@ def test_journal_files_are_released_and_used_again() -> None:
 
 
 def test_an_idle_group_with_uncommitted_entries_does_not_pin_journal_files() -> None:
-    """Entries that nobody commits are copied to the journal's head, so that old files can go."""
+    """Uncommitted entries are copied to the newest journal file, so that older files can be dropped."""
 
     async def main() -> None:
         disk = SimDisk()
@@ -69,7 +69,7 @@ def test_an_idle_group_with_uncommitted_entries_does_not_pin_journal_files() -> 
 
 
 def durable_part(disk: SimDisk) -> SimDisk:
-    """What a power cut would leave at least; the disk itself goes on."""
+    """Return a copy of the disk that has only its synced data. The original disk stays usable."""
     made = SimDisk()
     for path, node in disk._nodes.items():
         made.put(path, bytes(node.durable))
@@ -130,8 +130,10 @@ def test_one_append_larger_than_a_journal_file() -> None:
 
 
 def test_rewritten_entries_do_not_truncate_the_entries_after_them() -> None:
-    """The journal repeats what only its oldest file holds. The power may go when one entry of that is written
-    whole: those behind it are still in the old file, and were acknowledged."""
+    """The journal copies entries out of its oldest file, and the power may fail after only one is copied.
+
+    The later entries were acknowledged and are still in the old file, so replay must keep them.
+    """
 
     async def scenario() -> None:
         store = await BrokerStore.open(SimDisk(), SMALL, disk_id=DISK_ID)

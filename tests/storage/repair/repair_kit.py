@@ -22,7 +22,9 @@ async def open_store(disk: SimDisk | RealDisk) -> BrokerStore:
 async def filled(
     disk: SimDisk | RealDisk, *, count: int = ENTRIES, large: tuple[int, ...] = ()
 ) -> BrokerStore:
-    """A store with one replica in several segments, the last of them growing. The third ends early."""
+    """Create a store with one replica in several segments. The third segment ends early, and the last is
+    open.
+    """
     store = await open_store(disk)
     log = await store.create(spec())
     for number in range(count):
@@ -38,8 +40,7 @@ async def filled(
 
 
 async def repaired(store: BrokerStore, *peers: BrokerStore, bytes_max: int = 700, most: int = 20) -> int:
-    """Repair replica 1 with what the peers have; returns how many patches it took, which is less than
-    ``most``."""
+    """Repair replica 1 from the peers, and return the number of patches. Fail if it reaches ``most``."""
     patches = 0
     while (damage := await store.damage.next_damage(1)) is not None:
         assert isinstance(damage, BrokenLog), damage
@@ -72,7 +73,7 @@ def flip(disk: SimDisk, path: str, *positions: int) -> None:
 
 
 def flip_in(disk: SimDisk, paths: list[str], *places: float) -> None:
-    """Flip a bit at each of these parts of the files' frames."""
+    """Flip bits in the frames of each file. ``places`` are fractions of the frames' total size."""
     for path in paths:
         size = len(disk.content(path)) - SEGMENT_HEADER_BYTES
         flip(disk, path, *(SEGMENT_HEADER_BYTES + int(size * place) for place in places))
@@ -89,12 +90,12 @@ def remove(disk: SimDisk, *paths: str) -> None:
 
 
 def forget_indexes(disk: SimDisk) -> None:
-    """Without index files, recovery reads the frames of every segment."""
+    """Remove the index files, so that recovery has to read the frames of every segment."""
     remove(disk, *(path for path in disk.paths() if path.endswith(".idx")))
 
 
 async def crashed(store: BrokerStore, disk: SimDisk, mode: CrashMode = CrashMode.NONE) -> SimDisk:
-    """The power goes: what is left of the disk."""
+    """Simulate a power failure, and return the disk that it leaves."""
     left = disk.crash(mode)
     await store.abort()
     return left

@@ -71,13 +71,13 @@ def test_damage_is_repaired_to_the_same_bytes(name: str, indexed: bool) -> None:
         if not indexed:
             forget_indexes(disk)
         store = await open_store(disk)
-        if 1 in store.logs:  # recovery trusts index files: reading finds it
+        if 1 in store.logs:  # Recovery trusts the index files, so only a read finds the damage.
             assert indexed
             with pytest.raises(DamagedData):
                 await contents(store.logs[1])
         else:
             assert list(store.damaged) == [1]
-        # What one look finds is repaired; reading may find more.
+        # A repair fixes only the damage found so far, and the next read may find more.
         while True:
             assert await repaired(store, peer) > 0
             try:
@@ -97,7 +97,7 @@ def test_damage_is_repaired_to_the_same_bytes(name: str, indexed: bool) -> None:
 
 
 def test_repair_time_does_not_depend_on_log_length() -> None:
-    """Whatever is whole before the damage and behind it, it is not read for each patch."""
+    """The intact segments before and after the damage are not read again for each patch."""
 
     async def opens_per_patch(count: int) -> float:
         disk, other = SimDisk(), SimDisk()
@@ -140,7 +140,7 @@ def test_two_replicas_damaged_at_different_places_repair_each_other() -> None:
 
 
 def test_running_replicas_repair_each_other_frame_by_frame() -> None:
-    """Damaged side by side, they are all in the way of each other's reads."""
+    """The two replicas are damaged in alternating frames, so neither can supply a long range to the other."""
 
     async def main() -> None:
         disks = [SimDisk(), SimDisk()]
@@ -172,7 +172,7 @@ def test_entries_only_in_a_damaged_replicas_journal_can_repair_other_replicas() 
         disk, other = SimDisk(), SimDisk()
         store = await filled(disk, count=60)
         peer = await filled(other, count=30)
-        await grow(peer, peer.logs[1], 30)  # in its journal only
+        await grow(peer, peer.logs[1], 30)  # These entries are only in the peer's journal.
         assert [bytes(a) for a in await contents(peer.logs[1])] == await contents(store.logs[1])
         await store.close()
         other = await crashed(peer, other)
@@ -200,7 +200,8 @@ def test_large_frames_that_the_journal_refers_to_are_repaired() -> None:
         for number in range(30):
             await grow(store, log, 1, size=3000 if number in (20, 25) else 100, commit=number < 10)
         frames = await contents(log)
-        await grow(store, log, 1, commit=False)  # a mark says that what came before it was synced
+        # The sync mark of this write shows that all earlier writes were synced.
+        await grow(store, log, 1, commit=False)
         disk = await crashed(store, disk)
         for path in segments(disk):
             size = len(disk.content(path))
@@ -243,21 +244,24 @@ def test_repair_on_a_real_disk(tmp_path: Path) -> None:
 
 
 def test_unsynced_writes_of_a_killed_process_survive_while_the_replica_is_damaged() -> None:
-    """A large frame was written and not synced. Its replica is damaged elsewhere, so it sleeps when the
-    journal's mark next says that all is synced; then the power goes. Nobody else has that entry."""
+    """A process is killed after writing a large frame, but before syncing it.
+
+    The replica is damaged elsewhere, so it is not open when the journal's next sync mark declares everything
+    synced. Then the power fails. No peer has the entry, so it must have been synced locally.
+    """
 
     async def main() -> None:
         disk, other = SimDisk(), SimDisk()
         peer, store = await filled(other, count=60), await filled(disk, count=60)
         await store.create(spec(2, partition=1))
-        disk.latency = 1.0  # the write is there at once, its sync comes later
+        disk.latency = 1.0  # The write is visible immediately, but its sync takes a second.
         entry = Writer(store.logs[1]).entry(2, size=5000)
         doomed = submit(store, store.logs[1], [entry])
         for _ in range(100):
             await asyncio.sleep(0)
         assert any(bytes(entry.frame) in disk.content(path) for path in disk.paths())
         disk, killed = disk.kill(), store
-        assert not doomed.done(), "killed before the sync"
+        assert not doomed.done(), "the process should have been killed before the sync"
         await killed.abort()
         disk.latency = 0.0
         forget_indexes(disk)
@@ -278,7 +282,9 @@ def test_unsynced_writes_of_a_killed_process_survive_while_the_replica_is_damage
 
 
 async def diverged(disk: SimDisk, upto: int) -> BrokerStore:
-    """A store that holds the same up to ``upto`` and then a branch that was never committed."""
+    """Create a store that has the first ``upto`` entries of ``filled``, followed by different, uncommitted
+    ones.
+    """
     store = await filled(disk, count=upto)
     log = store.logs[1]
     for _ in range(ENTRIES - upto + 5):
@@ -300,7 +306,7 @@ def test_a_branch_that_was_never_committed_is_refused() -> None:
         store = await open_store(disk)
         with pytest.raises(BrokenLog):
             await repaired(store, wrong)
-        assert segments(disk) == damaged, "nothing of it came in"
+        assert segments(disk) == damaged, "nothing from the uncommitted branch should be written"
         await repaired(store, peer)
         assert segments(disk) == whole
         assert await contents(store.logs[1]) == frames
@@ -311,8 +317,7 @@ def test_a_branch_that_was_never_committed_is_refused() -> None:
 
 
 def test_a_frame_embedded_in_a_record_does_not_block_repair() -> None:
-    """Somebody keeps frames as values: one that checks, with a plausible index, stands in the middle of a
-    damaged range."""
+    """A record's value contains a valid frame with a plausible index, in the middle of the damaged range."""
 
     async def main() -> None:
         disks = [SimDisk(), SimDisk()]
@@ -345,7 +350,9 @@ def test_a_frame_embedded_in_a_record_does_not_block_repair() -> None:
 
 
 def test_misdirected_frames_of_another_log_do_not_block_repair() -> None:
-    """The peer has what they stand upon, and not the last entries: these are behind them in our own file."""
+    """The peer has the entries that were overwritten, but not the last ones. Those follow the misdirected
+    frames in the damaged file, and must be kept.
+    """
 
     async def main() -> None:
         disk, foreign, good = SimDisk(), SimDisk(), SimDisk()
@@ -434,7 +441,9 @@ def test_a_crash_in_the_middle_of_a_repair_is_harmless(name: str) -> None:
             store = await open_store(disk)
             await repaired(store, peer)
             assert segments(disk) == whole
-            assert not any(path.endswith("repair") for path in disk.paths()), "nothing is left aside"
+            assert not any(path.endswith("repair") for path in disk.paths()), (
+                "no temporary repair file should remain"
+            )
             await store.close()
             assert not (await verify(disk)).problems
         await peer.close()
@@ -446,8 +455,9 @@ def test_a_crash_in_the_middle_of_a_repair_is_harmless(name: str) -> None:
 
 
 def test_the_journal_preserves_a_damaged_replicas_state_across_files() -> None:
-    """Other replicas write on for many journal files; its term, vote and entries are still there, and no old
-    file is held back for it."""
+    """Another replica fills many journal files. The damaged replica keeps its term, vote and entries, without
+    preventing the removal of old files.
+    """
 
     async def main() -> None:
         disk, other = SimDisk(), SimDisk()
@@ -488,19 +498,26 @@ def test_the_journal_preserves_a_damaged_replicas_state_across_files() -> None:
 
 @pytest.mark.parametrize("damaged", ["first", "last"])
 def test_a_synced_large_frame_is_not_treated_as_torn_when_the_journal_repeats_it(damaged: str) -> None:
-    """Found by seed 3000026: the journal file that a start begins has all entries of a damaged replica once
-    more, above the floor. Killed before the next mark, a broker cut them off at the next start."""
+    """At a start, the new journal file repeats all entries of a damaged replica, and no sync mark covers them
+    yet.
+
+    If the broker is killed before the next mark, the next start must not truncate these entries as a torn
+    write. Simulator seed 3000026 found this bug.
+    """
 
     async def main() -> None:
         disk, other = SimDisk(), SimDisk()
         stores = [await filled(each, count=20) for each in (disk, other)]
         for store in stores:
             await grow(store, store.logs[1], 3, size=3000, commit=False)
-            await store.create(spec(2, partition=1))  # its mark says that all before is synced
+            # The sync mark of this write shows that all earlier writes were synced.
+            await store.create(spec(2, partition=1))
         (store, peer), log = stores, stores[0].logs[1]
         frames = await contents(log)
         place = log.direct_location(21 if damaged == "first" else 23)
-        assert place is not None, "it stands in the segment, and nothing of it is flushed"
+        assert place is not None, (
+            "the large frame should have been written directly to the segment, and not be flushed yet"
+        )
         path = segment_path(1, place.base_index, place.base_offset)
         disk = await crashed(store, disk)
         disk.flip(path, place.position + 1000)
@@ -510,7 +527,9 @@ def test_a_synced_large_frame_is_not_treated_as_torn_when_the_journal_repeats_it
             assert list(store.damaged) == [1]
             for _ in range(100):
                 await asyncio.sleep(0)
-            assert disk.commits_done == 1, "the file has begun, and no later mark tells of that"
+            assert disk.commits_done == 1, (
+                "only the first write of the new journal file should have happened, without a later sync mark"
+            )
             disk = await crashed(store, disk)
         store = await open_store(disk)
         await repaired(store, peer)

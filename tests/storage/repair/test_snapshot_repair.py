@@ -26,7 +26,7 @@ from tests.storage.storage_kit import append, contents, grow, run, snapshot_at, 
 
 
 async def uncompacted(disk: SimDisk, *, term: int = 1) -> BrokerStore:
-    """A store with a log of five segments and a snapshot at the end of each."""
+    """Create a store whose log has five segments, with a snapshot at the end of each full one."""
     store = await open_store(disk)
     log = await store.create(spec())
     while len(log.segments) < 5:
@@ -38,7 +38,7 @@ async def uncompacted(disk: SimDisk, *, term: int = 1) -> BrokerStore:
 
 
 async def compacted(disk: SimDisk) -> BrokerStore:
-    """A store whose log begins behind a snapshot; there is another one further on."""
+    """Create a store whose log starts after a snapshot, and has later snapshots too."""
     store = await uncompacted(disk)
     log = store.logs[1]
     await log.drop_prefix(log.segments[2].base_index - 1)
@@ -74,7 +74,7 @@ def test_a_log_without_any_snapshot_gets_one() -> None:
         await lend_snapshot(store, peer, damage)
         assert await store.damage.next_damage(1) is None
         assert await contents(store.logs[1]) == frames
-        # So is the one before its first entry, which a follower may need.
+        # The snapshot just before the log's first entry is repaired too, because a follower may need it.
         damage = await store.damage.next_damage(1)
         assert damage is not None
         await lend_snapshot(store, peer, damage)
@@ -162,8 +162,9 @@ def test_verify_distinguishes_repairable_from_fatal_damage() -> None:
 
 
 def test_a_damaged_replica_adopts_its_peers_log_start_if_its_log_continues_from_there() -> None:
-    """The others dropped what it lacks before it could be repaired. It keeps term, vote and what follows; a
-    crash on the way is harmless."""
+    """The peers have dropped the damaged entries before they could be repaired. The replica keeps its term,
+    its vote and the later entries, even if it crashes in the process.
+    """
 
     async def main() -> None:
         disk, other = SimDisk(), SimDisk()
@@ -189,7 +190,7 @@ def test_a_damaged_replica_adopts_its_peers_log_start_if_its_log_continues_from_
             assert (log.recovered.hard_state.term, log.recovered.hard_state.vote) == (7, 1)
             assert await contents(log) == await contents(peer.logs[1])
             assert first not in segments(disk)
-            disk = disk.kill()  # before the journal says where the log begins
+            disk = disk.kill()  # The journal has not recorded the new start of the log yet.
             store = await open_store(disk)
         await store.close()
         await peer.close()

@@ -30,7 +30,7 @@ def no_damage(replica_id: int, volume: Volume) -> None:
 
 
 async def take_step(partition: Partition[SimDisk], rng: random.Random) -> None:
-    """Do one of the things that happen to a partition."""
+    """Perform a random operation: a write, the end of a transaction, a no-op or a compaction."""
     step = rng.random()
     if step < 0.7:
         records = [
@@ -59,7 +59,7 @@ async def take_step(partition: Partition[SimDisk], rng: random.Random) -> None:
 
 
 async def check(partition: Partition[D]) -> None:
-    """What is read from volumes is what a dictionary says, from each offset on."""
+    """Check that reading the volumes from various offsets returns the records that the model expects."""
     reader = VolumeReader(partition.disk, CONFIG, no_damage)
     expected = partition.expected()
     assert await partition.read(reader) == expected
@@ -95,7 +95,7 @@ def test_the_newest_value_of_each_key_stays(seed: int, keys: int) -> None:
 
 
 def test_volumes_may_end_within_a_segment_of_another_replica() -> None:
-    """Segments begin elsewhere in a replica whose log began with a snapshot."""
+    """A replica whose log began with a snapshot can have different segment boundaries."""
 
     async def main() -> None:
         disks = [SimDisk(random.Random(1)) for _ in range(2)]
@@ -124,7 +124,7 @@ def test_volumes_may_end_within_a_segment_of_another_replica() -> None:
 
 
 def unfinished(partition: Partition[SimDisk]) -> list[str]:
-    """Volume files that are not among the partition's volumes."""
+    """Return the volume files on the disk that the partition does not refer to."""
     named = {volume_path(1, volume) for volume in partition.volumes}
     return [path for path in partition.disk.paths() if is_volume_name(path) and path not in named]
 
@@ -162,7 +162,7 @@ def test_a_compaction_can_be_cancelled_at_any_time() -> None:
             compaction.cancel()
             await asyncio.wait((compaction,))
             assert unfinished(partition) == []
-        assert seconds > 5  # it was throttled
+        assert seconds > 5  # Throttling made the compaction slow enough to be cancelled several times.
         await check(partition)
         await partition.store.close()
 
@@ -189,7 +189,7 @@ def test_a_large_volume_with_nothing_to_remove_is_not_rewritten() -> None:
 
 
 def test_compaction_delays_journal_syncs_only_briefly() -> None:
-    """While a device writes out megabytes for one sync, the journal's syncs take as long."""
+    """If compaction synced many megabytes at once, the journal's syncs would have to wait for all of them."""
 
     async def main() -> None:
         partition = await Partition.create(WatchedDisk(), replace(CONFIG, volume_bytes=128 << 20))

@@ -21,5 +21,7 @@ def test_more_keys_than_fit_into_memory_take_several_runs() -> None:
         newest.finish(kept)
         first = newest.end
         runs += 1
-    assert kept.mask(0, 2 * keys) == (1 << keys) - 1 << keys, "the second record of each key"
+    assert kept.mask(0, 2 * keys) == (1 << keys) - 1 << keys, (
+        "only the second record of each key should be kept"
+    )
     assert keys // limit < runs <= 2 * keys // limit

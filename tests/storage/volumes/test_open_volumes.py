@@ -15,7 +15,7 @@ from tests.storage.volumes.volume_kit import CONFIG, Partition
 
 
 class SlowDisk(RealDisk):
-    """Compacts in this process, and opens volumes only when it may."""
+    """A disk that compacts in this process, and does not finish opening a file until ``may_open`` is set."""
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
@@ -36,16 +36,17 @@ class SlowDisk(RealDisk):
 
 
 def open_volumes(folder: Path) -> list[str]:
-    """The volumes below a folder that this process has open, removed ones included."""
+    """Return the volume files under ``folder`` that this process has open, including removed ones."""
     found = []
     for each in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(FileNotFoundError):  # that of the listing itself
+        # The descriptor of the listing itself is already closed.
+        with contextlib.suppress(FileNotFoundError):
             found.append(os.readlink(f"/proc/self/fd/{each}"))
     return [path for path in found if path.startswith(str(folder)) and ".vol" in path]
 
 
 async def compacted(folder: Path) -> Partition[SlowDisk]:
-    """A partition that reads volumes."""
+    """Create a partition whose log is served from volumes."""
     partition = await Partition.create(SlowDisk(folder), replace(CONFIG, reserve_bytes=0))
     await write(partition)
     assert await partition.log.volumes.replace(partition.volumes, 0)
@@ -53,7 +54,7 @@ async def compacted(folder: Path) -> Partition[SlowDisk]:
 
 
 async def write(partition: Partition[SlowDisk]) -> None:
-    """Replace all values, and make volumes of that."""
+    """Write a new value for every key, and compact the partition."""
     for number in range(20):
         await partition.write([(b"%d" % number, b"value")])
     await partition.compact()

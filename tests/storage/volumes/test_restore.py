@@ -19,7 +19,7 @@ ANSWER_BYTES = 1000
 
 
 async def some_volume() -> tuple[Volume, bytes]:
-    """A volume with several granules, and its content."""
+    """Return a volume that has several granules, and the content of its file."""
     partition = await Partition.create(SimDisk(random.Random(1)))
     for number in range(60):
         await partition.write([(b"%d" % number, random.Random(number).randbytes(60))])
@@ -29,7 +29,7 @@ async def some_volume() -> tuple[Volume, bytes]:
 
 
 class Peer:
-    """Another replica, which sends little at a time."""
+    """Another replica, which serves its copy of a volume in small chunks."""
 
     def __init__(self, volume: Volume, content: bytes | None) -> None:
         self.disk = SimDisk()

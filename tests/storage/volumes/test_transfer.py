@@ -40,7 +40,7 @@ def test_a_volume_is_copied_and_survives_a_power_cut() -> None:
         source, target = disk(), disk()
         source.put(volume_path(1, VOLUME), CONTENT)
         assert not await has_volume(target, 2, VOLUME)
-        await (await send(source, target, VOLUME)).abort()  # changes nothing any more
+        await (await send(source, target, VOLUME)).abort()  # Aborting a finished transfer has no effect.
         after = target.crash(CrashMode.NONE)
         assert await has_volume(after, 2, VOLUME)
         assert await after.read_file(volume_path(2, VOLUME)) == CONTENT

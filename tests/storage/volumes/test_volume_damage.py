@@ -19,7 +19,7 @@ from tests.storage.volumes.volume_kit import CONFIG, Kept, Partition
 
 
 async def compacted(records: int = 60) -> Partition[SimDisk]:
-    """A partition with volumes, in which nothing is superseded."""
+    """Create a compacted partition in which every key is distinct, so that all records are kept."""
     partition = await Partition.create(SimDisk(random.Random(1)))
     for number in range(records):
         await partition.write([(b"%d" % number, b"value %d" % number)])
@@ -44,7 +44,7 @@ def test_a_flipped_bit_is_found_wherever_it_is() -> None:
             except DamagedData:
                 assert damaged[0] == (1, volume)
             else:
-                assert position < 36, "only the header is not needed for reading"
+                assert position < 36, "only damage in the header may go unnoticed by a read"
             assert found in ([], expected)
             disk.flip(path, position, 1 << position % 8)
         await check_volume(disk, path)

@@ -32,7 +32,7 @@ CONFIG = with_fields(SMALL, volume_bytes=1500, volume_index_interval_bytes=300)
 
 
 class WatchedDisk(SimDisk):
-    """Remembers how much of volumes it had to write at a time, and to sync."""
+    """Records the size of each write to a volume, and how many bytes each sync covers."""
 
     def __init__(self) -> None:
         super().__init__(random.Random(1))
@@ -52,7 +52,7 @@ class WatchedDisk(SimDisk):
 
 @dataclass(frozen=True)
 class Kept:
-    """One record as it was written."""
+    """A record, as it was written."""
 
     offset: int
     timestamp: int
@@ -62,7 +62,7 @@ class Kept:
 
 
 def decode(frames: Sequence[memoryview]) -> list[Kept]:
-    """The records in frames of volumes. Checks frames and batches on the way."""
+    """Verify the frames and batches that were read from volumes, and return their records."""
     found = []
     for buffer in frames:
         for header, at in iter_frames(buffer):
@@ -84,7 +84,7 @@ def decode(frames: Sequence[memoryview]) -> list[Kept]:
 
 @dataclass
 class Partition(Generic[D]):
-    """A leader's log, its state, and what its records are."""
+    """A leader's log and state, with a model of the records that it should contain."""
 
     disk: D
     store: BrokerStore
@@ -98,7 +98,7 @@ class Partition(Generic[D]):
     """Records of open transactions, by producer."""
     epochs: dict[int, int] = field(default_factory=dict)
     gone_below: int = 0
-    """Tombstones below were due in an earlier compaction."""
+    """An earlier compaction was allowed to remove the tombstones below this offset."""
     log_start: int = 0
 
     @classmethod
@@ -122,12 +122,12 @@ class Partition(Generic[D]):
         producer: int = -1,
         headers: Sequence[tuple[str, bytes | None]] = (),
     ) -> None:
-        """Append a batch; with a ``producer``, as a part of its transaction."""
+        """Append a batch. If ``producer`` is given, the batch is part of that producer's transaction."""
         builder = BatchBuilder(1 << 20)
         base, time = self.state.next_offset, 1000 + 7 * self.state.next_offset
         mine = []
         for each, (key, value) in enumerate(records):
-            timestamp = time - each * 3  # they need not grow
+            timestamp = time - each * 3  # Timestamps do not have to increase.
             builder.append(timestamp, key, value, headers)
             mine.append(Kept(base + each, timestamp, key, value, tuple(headers)))
         batch = builder.finish(compression)
@@ -154,7 +154,7 @@ class Partition(Generic[D]):
         await self._append(b"", FrameKind.NOOP)
 
     async def compact(self, *, tombstones_below: int = 0, log_start: int = 0) -> None:
-        """Compact up to the last stable offset, as far as there are whole segments."""
+        """Compact the sealed segments below the last stable offset."""
         await self.store.flush()
         stable = self.state.last_stable_offset
         segments = [each for each in self.log.segments if each.sealed and each.end_offset <= stable]
@@ -182,7 +182,7 @@ class Partition(Generic[D]):
         return self.volumes[-1].end_offset if self.volumes else 0
 
     def expected(self) -> list[Kept]:
-        """The newest record of each key below the border, without the tombstones that were due."""
+        """Return the newest record of each key below ``border``, except for expired tombstones."""
         newest: dict[object, Kept] = {}
         for offset in sorted(self.records):
             record = self.records[offset]
@@ -197,7 +197,7 @@ class Partition(Generic[D]):
         return sorted(stays, key=lambda record: record.offset)
 
     async def read(self, reader: VolumeReader, offset: int = 0, bytes_max: int = 600) -> list[Kept]:
-        """All records from ``offset`` on, as a consumer reads them. Checks that it gets on each time."""
+        """Read all records from ``offset`` as a consumer would, and check that each read makes progress."""
         found: list[Kept] = []
         for volume in self.volumes:
             while volume.base_offset <= offset < volume.end_offset:
