@@ -1,4 +1,4 @@
-"""kafka-python drops its socket without closing it if a client is closed while it connects."""
+"""Works around kafka-python dropping its socket unclosed when a client is closed while it is connecting."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from kafka.net.inet import KafkaNetSocket
 
 
 class ClosingSocket(socket.socket):
-    """Is closed when it is dropped, without a warning. All other sockets warn."""
+    """A socket that closes itself when it is garbage-collected, without the usual ResourceWarning."""
 
     def __del__(self) -> None:
         self.close()
 
 
 def close_abandoned_sockets() -> None:
-    """Have kafka-python use such sockets."""
+    """Patch kafka-python to use ClosingSocket."""
     KafkaNetSocket.socket = lambda _self, family, kind, protocol: ClosingSocket(family, kind, protocol)

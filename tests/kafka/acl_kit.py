@@ -1,4 +1,4 @@
-"""Gives Kafka clients permissions. They do not log in, so all of them are User:ANONYMOUS."""
+"""Helpers that grant permissions to Kafka clients. The clients do not log in, so all are User:ANONYMOUS."""
 
 from __future__ import annotations
 
@@ -14,18 +14,21 @@ from tools.reference.permission_needs import READ_TOPIC, Need
 
 
 def acl(need: Need, principal: str = ANONYMOUS) -> Acl:
-    """Allow what a request needs, for all resources whose names begin as those in NAMES."""
+    """Return an ACL that grants ``need`` on all resources whose names start with the prefix in NAMES."""
     pattern = Pattern.LITERAL if need.resource is Resource.CLUSTER else Pattern.PREFIXED
     return Acl(need.resource, NAMES[need.resource], pattern, principal, "*", need.operation, Permission.ALLOW)
 
 
 def denial(need: Need) -> Acl:
-    """Deny everything with the resources that a request needs."""
+    """Return an ACL that denies all operations on the resources of ``need``."""
     return replace(acl(need), operation=Operation.ALL, permission=Permission.DENY)
 
 
 def set_acls(cluster: LocalCluster, *acls: Acl) -> None:
-    """Replace all ACLs, and wait until every broker knows. There is always one, that of somebody else."""
+    """Replace all ACLs, and wait until every broker has applied them.
+
+    An ACL for another user is always added, because a cluster without any ACLs allows everything.
+    """
     wanted = {*acls, acl(READ_TOPIC, principal="User:somebody")}
     brokers = tuple(cluster._brokers.values())
     removed = tuple(each for each in brokers[0].image.acls if each not in wanted)

@@ -11,12 +11,12 @@ from raftlog.testing import LocalCluster
 from tests.kafka.abandoned_sockets import close_abandoned_sockets
 from tests.kafka.kafka_kit import Client
 
-close_abandoned_sockets()  # of kafka-python
+close_abandoned_sockets()  # This works around a socket leak in kafka-python.
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    """One with a topic "orders" of four partitions, whose groups have coordinators."""
+    """Provide a cluster with a four-partition topic "orders", whose group coordinators are ready."""
     with LocalCluster(kafka=True) as cluster, Client(cluster.kafka_servers) as client:
         until("groups have coordinators", lambda: not client.ask("find_coordinator", 3, key="g").error_code)
         cluster.log.create_topic("orders", partitions=4)
@@ -26,5 +26,6 @@ def cluster() -> Iterator[LocalCluster]:
 @pytest.fixture
 def client(cluster: LocalCluster) -> Iterator[Client]:
     with Client(cluster.kafka_servers) as client:
-        client.ask("api_versions", 0)  # who says nothing for ten seconds is disconnected
+        # Send a first request, because the broker closes connections that stay silent at the start.
+        client.ask("api_versions", 0)
         yield client

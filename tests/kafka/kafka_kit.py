@@ -16,7 +16,7 @@ from simulator.environment.sim_cluster import SimCluster, broker_name
 
 
 def encode(name: str, version: int, correlation: int = 7, *, client_id: str = "test", **values: Any) -> bytes:
-    """The frame of a request."""
+    """Encode a request as a frame."""
     request: Any = load_request_schema(API_KEYS[name], version)
     body = io.BytesIO()
     entity_writer(request)(body, make_entity(request, values))
@@ -31,11 +31,11 @@ def frame(content: bytes) -> bytes:
 
 
 def decode(name: str, version: int, content: bytes) -> tuple[int, Any]:
-    """The correlation id and the response in a frame's content."""
+    """Decode a frame's content, and return the correlation id and the response."""
     response: Any = load_response_schema(API_KEYS[name], version)
     begin = 4 + response.__header_schema__.__version__
     entity, size = entity_reader(response)(content, begin)
-    assert begin + size == len(content), "bytes behind the response"
+    assert begin + size == len(content), "the frame has extra bytes after the response"
     return struct.unpack_from(">i", content)[0], entity
 
 
@@ -52,7 +52,7 @@ class Client:
         self.socket.sendall(data)
 
     def receive(self) -> bytes:
-        """The content of the next frame; nothing if the broker has closed the connection."""
+        """Return the content of the next frame, or empty bytes if the broker has closed the connection."""
         try:
             head = self._exactly(4)
             return self._exactly(struct.unpack(">i", head)[0]) if head else b""
@@ -69,7 +69,7 @@ class Client:
         return data
 
     def ask(self, name: str, version: int, **values: Any) -> Any:
-        """The response to a request."""
+        """Send a request, and return its response."""
         self.send(encode(name, version, 1, **{"client_id": self.client_id, **values}))
         correlation, response = decode(name, version, self.receive())
         assert correlation == 1
@@ -86,7 +86,7 @@ class Client:
 
 
 class SimClient(asyncio.Protocol):
-    """The same in a simulated cluster. Its methods are called in a simulated process of its own."""
+    """A Kafka client for a simulated cluster. Call its methods inside its own simulated process."""
 
     def __init__(self, cluster: SimCluster, node: str) -> None:
         self._network = cluster.runtime(node, node).network
@@ -100,8 +100,10 @@ class SimClient(asyncio.Protocol):
             self._waiting.set_result(None)
 
     async def ask(self, broker_id: int, name: str, version: int, *, software: str = "", **values: Any) -> Any:
-        """A broker's response to a request on a connection of its own. With ``software``, the client has said
-        before what it is made of."""
+        """Send a request to a broker on a new connection, and return the response.
+
+        If ``software`` is given, the client first reports it as its library name in an ApiVersions request.
+        """
         await self.connect(broker_id)
         if software:
             await self.call("api_versions", 3, client_software_name=software, client_software_version="1")
@@ -110,17 +112,16 @@ class SimClient(asyncio.Protocol):
         return response
 
     async def connect(self, broker_id: int) -> None:
-        """Connect to a broker."""
         host, port = broker_name(broker_id), 9092
         self._transport, _ = await self._network.connect(lambda: self, host, port, timeout=5.0)
 
     async def call(self, name: str, version: int, **values: Any) -> Any:
-        """The response to a request on the same connection."""
+        """Send a request on the open connection, and return its response."""
         self._transport.write(encode(name, version, 1, **values))
         return decode(name, version, await self._receive())[1]
 
     async def _receive(self) -> bytes:
-        """The content of the next frame."""
+        """Return the content of the next frame."""
         while len(self._received) < 4 or len(self._received) < 4 + struct.unpack(">i", self._received[:4])[0]:
             self._waiting = asyncio.get_running_loop().create_future()
             await self._waiting

@@ -20,12 +20,12 @@ BRIEF = (
     "-XX:-BytecodeVerificationRemote",
     "-Xmx256m",
 )
-"""Most of what these programs cost is their start."""
+"""JVM options for short runs, because these programs spend most of their time starting up."""
 
 
 @contextmanager
 def running(command: Sequence[object], output: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a command in the folder of the file that collects its output, and kill it at the end."""
+    """Run a command in the folder of ``output``, append its output to that file, and kill it on exit."""
     with (
         output.open("ab") as file,
         subprocess.Popen(list(map(str, command)), cwd=output.parent, stdout=file, stderr=file) as process,
@@ -40,9 +40,9 @@ class Programs:
     """Runs the Java programs of one folder in ``clients``.
 
     Args:
-        folder: holds their settings and their output.
-        name: the folder in ``clients``.
-        versions: the properties of its pom.xml.
+        folder: The folder for the programs' settings and output.
+        name: The name of the folder in ``clients``.
+        versions: Properties to set in that folder's pom.xml.
     """
 
     def __init__(self, folder: Path, name: str = "kafka_programs", **versions: str) -> None:

@@ -23,7 +23,7 @@ class Feed:
 
     def __init__(self, write: Callable[[int], object]) -> None:
         self.count = 0
-        """How many calls have returned."""
+        """The number of calls to ``write`` that have returned."""
         self._write = write
         self._stopping = threading.Event()
         self._pool = ThreadPoolExecutor(1)
@@ -65,7 +65,9 @@ class Feed:
 
 @contextmanager
 def feed_numbers(log: Log) -> Iterator[Feed]:
-    """Keep writing numbers to the source topic. A number's partition and key are its remainder."""
+    """Keep writing numbers to the source topic. Each number's partition and key are ``number %
+    PARTITIONS``.
+    """
 
     def write(number: int) -> None:
         partition = number % PARTITIONS

@@ -1,5 +1,4 @@
-"""Test programs in other languages, which use the usual Kafka client of each and are built in the user's
-cache.
+"""Builds test programs in other languages in the user's cache. Each uses its language's usual Kafka client.
 
 Their sources are in ``tests/kafka/clients``. Each has the same two commands: write records, and read them as
 a member of a group.
@@ -44,7 +43,7 @@ def _maven(folder: Path, **properties: str) -> list[str]:
     stamp = folder / "built"
     if not stamp.exists() or stamp.read_text() != digest:
         stamp.unlink(missing_ok=True)
-        shutil.rmtree(folder / "jars", ignore_errors=True)  # of other versions
+        shutil.rmtree(folder / "jars", ignore_errors=True)  # Remove the jars of other versions.
         defined = (f"-D{name}={value}" for name, value in properties.items())
         _run(folder, "mvn", "-B", "-q", "dependency:copy-dependencies", "-DoutputDirectory=jars", *defined)
         if sources:
@@ -62,7 +61,7 @@ BUILD: dict[str, tuple[str, Callable[..., list[str]]]] = {
         ("mvn", _maven),
     ),
 }
-"""Client -> the tool that builds it, and how."""
+"""Maps each client to the tool that it needs and the function that builds it."""
 
 
 def _run(folder: Path, *command: str) -> str:
@@ -123,7 +122,7 @@ def python_with(requirement: str, python_version: str | None = None) -> str:
 
 
 class Client:
-    """A client in another language, with the servers that it uses."""
+    """A test program in another language, and the servers that it connects to."""
 
     def __init__(self, name: str, servers: str) -> None:
         self._folder, self._command = build(name)
@@ -131,7 +130,7 @@ class Client:
 
     @contextmanager
     def start(self, action: str, topic: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
-        """A process of it, which is killed at the end if it still runs."""
+        """Start the program, and kill it on exit if it is still running."""
         command = [*self._command, action, self._servers, topic, *map(str, arguments)]
         with subprocess.Popen(command, cwd=self._folder, stdout=subprocess.PIPE, text=True) as process:
             try:
@@ -140,7 +139,7 @@ class Client:
                 process.kill()
 
     def write(self, topic: str, compression: str, count: int) -> None:
-        """Write so many records, with "key N", "value N" and the header n."""
+        """Write ``count`` records, each with the key "key N", the value "value N" and a header ``n``."""
         with self.start("write", topic, compression, count) as process:
             assert process.wait() == 0
 
@@ -153,10 +152,10 @@ class Client:
         return found
 
     def run(self, action: str, topic: str, *arguments: object) -> str:
-        """What the client prints. AssertionError: it failed, with all that it has printed."""
+        """Run the program, and return its output. If it fails, raise AssertionError with that output."""
         return _run(self._folder, *self._command, action, self._servers, topic, *map(str, arguments))
 
     def run_class(self, tool: str, *arguments: str) -> str:
-        """What one of Apache Kafka's command line tools prints."""
+        """Run one of Apache Kafka's command-line tools, and return its output."""
         command = [*self._command[:-1], f"org.apache.kafka.tools.{tool}", *arguments]
         return _run(self._folder, *command)

@@ -66,14 +66,15 @@ _VALUES: Final[dict[str, Any]] = {
     "transactional_ids": [TRANSACTION],
     "validate_only": True,
 }
-"""Field of a request -> its value. What is missing is zero, empty or null."""
+"""Sample values for request fields, by field name. Other fields are zero, empty or null."""
 _OTHERS: Final[dict[str, dict[str, Any]]] = {
     "alter_configs": {"configs": []},
-    "consumer_group_heartbeat": {"member_epoch": 5},  # of no member
+    "consumer_group_heartbeat": {"member_epoch": 5},  # No member has this epoch.
     "delete_groups": {"groups_names": [f"{GROUP}-old"]},
     "delete_topics": {"name": f"{TOPIC}-old", "topic_names": [f"{TOPIC}-old"]},
     "describe_groups": {"groups": [GROUP]},
-    "describe_transactions": {"transactional_ids": [f"{TRANSACTION}-old"]},  # kio reads no time before 1970
+    # Name an unknown id, because kio cannot decode a time before 1970 in the response.
+    "describe_transactions": {"transactional_ids": [f"{TRANSACTION}-old"]},
     "describe_topic_partitions": {"cursor": None, "response_partition_limit": 10},
     "incremental_alter_configs": {"configs": []},
     "list_config_resources": {"resource_types": []},
@@ -83,11 +84,11 @@ _OTHERS: Final[dict[str, dict[str, Any]]] = {
     "share_group_heartbeat": {"member_epoch": 5},
     "sync_group": {"protocol_type": "consumer", "protocol_name": "range"},
 }
-"""What is different in a request, so that it changes nothing when it is permitted."""
+"""Overrides for individual requests, so that a permitted request changes nothing."""
 
 
 def values_of(api: Api, version: int, topic_id: uuid.UUID) -> dict[str, Any]:
-    """Values for all fields of a request that name something."""
+    """Return sample values for all fields of a request that identify a resource."""
     values = _VALUES | {"topic_id": topic_id} | _OTHERS.get(api.name, {})
 
     def fill(cls: Any) -> dict[str, Any]:
@@ -96,7 +97,7 @@ def values_of(api: Api, version: int, topic_id: uuid.UUID) -> dict[str, Any]:
         for field in _fields(cls):
             name = field.name.removeprefix("v3_and_below_")
             if name == "topic_id" and "name" in names:
-                continue  # one of them is enough
+                continue  # The topic's name is enough to identify it.
             if name in _OTHERS.get(api.name, {}) or (name in values and field.entity is None):
                 found[field.name] = values[name]
             elif field.is_array and field.entity is not None:

@@ -1,4 +1,4 @@
-"""Programs that write and read records, each with the plain interface of its client."""
+"""Functions that write and read records through the ordinary API of each Kafka client."""
 
 from __future__ import annotations
 
@@ -18,22 +18,23 @@ from waiting import PATIENCE_S
 from raftlog import Log
 
 with warnings.catch_warnings():
-    warnings.simplefilter("ignore", DeprecationWarning)  # of Python 3.11, by its import
+    # Importing kafka-python causes a DeprecationWarning on Python 3.11.
+    warnings.simplefilter("ignore", DeprecationWarning)
     import kafka
 
 Headers = list[tuple[str, bytes | None]]
 
 
 class Row(NamedTuple):
-    """A record, as a program wants it written."""
+    """A record to be written."""
 
     key: bytes | None
     value: bytes | None
-    headers: Headers = []  # noqa: RUF012 - never changed
+    headers: Headers = []  # noqa: RUF012 - the list is never mutated
 
 
 class Found(NamedTuple):
-    """A record, as a program reads it."""
+    """A record that a client has read."""
 
     partition: int
     offset: int
@@ -43,7 +44,7 @@ class Found(NamedTuple):
 
 
 Write = Callable[[str, str, Sequence[Row], str], list[int]]
-"""(servers, topic, rows, compression) -> the partition of each row"""
+"""A function that takes (servers, topic, rows, compression), and returns the partition of each row."""
 
 
 def write_confluent(servers: str, topic: str, rows: Sequence[Row], compression: str) -> list[int]:
@@ -97,8 +98,11 @@ def write_aiokafka(servers: str, topic: str, rows: Sequence[Row], compression: s
 
 
 Stream = Callable[[str, str, threading.Event, list[bytes], list[str]], None]
-"""(servers, topic, is_over, delivered, failed): write numbers, each once, until it is over and all are
-settled. What is delivered, or has failed, goes into the lists."""
+"""A function that takes (servers, topic, is_over, delivered, failed).
+
+It writes each number once until ``is_over`` is set, and then waits for all outcomes. It appends the delivered
+values to ``delivered`` and the errors to ``failed``.
+"""
 
 
 def stream_confluent(

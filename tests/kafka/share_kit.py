@@ -17,17 +17,17 @@ _names = itertools.count()
 
 
 class Answer(NamedTuple):
-    """What a broker says about partition 0, or about the whole request."""
+    """A summary of a broker's response for partition 0, or of an error for the whole request."""
 
     acquired: list[tuple[int, int, int]]
-    """(first offset, last offset, how often they were given to somebody)."""
+    """The acquired ranges, as (first offset, last offset, delivery count)."""
     code: str
     outcome: str
-    """Of the acknowledgements."""
+    """The name of the error code for the acknowledgements."""
 
 
 def set_group(world: World, **settings: str) -> None:
-    """Change settings of the group, as tools do."""
+    """Change the group's settings with IncrementalAlterConfigs, and wait until all brokers have them."""
     configs = [
         {"name": name.replace("_", "."), "config_operation": 0, "value": value}
         for name, value in settings.items()
@@ -43,11 +43,11 @@ def set_group(world: World, **settings: str) -> None:
 
 
 class Member:
-    """A member that reads partition 0 of the topic at one broker.
+    """A member that reads partition 0 of the topic from one broker.
 
     Args:
-        world: a cluster whose brokers listen for Kafka clients.
-        broker_id: the broker; None: the leader.
+        world: A cluster whose brokers listen for Kafka clients.
+        broker_id: The broker to connect to, or None for the partition's leader.
     """
 
     def __init__(self, world: World, broker_id: int | None = None, member_id: str = "") -> None:
@@ -63,7 +63,7 @@ class Member:
         return self._world.cluster.run(work, node=self.node)
 
     def begin(self, name: str, version: int, **values: Any) -> Any:
-        """Send a request; the task has its response."""
+        """Send a request, and return an asyncio task whose result is the response."""
         values = {"group_id": GROUP, "member_id": self.member_id, **values}
         return self._world.loop.run_as(self.node, self.client.call(name, version, **values))
 
@@ -89,7 +89,7 @@ class Member:
         wait_ms: int = 500,
         **values: Any,
     ) -> Any:
-        """Ask for records; the task has the response."""
+        """Send a ShareFetch request, and return an asyncio task whose result is the response."""
         epoch = self.epoch if epoch is None else epoch
         asked = {
             "share_session_epoch": epoch,
@@ -106,13 +106,15 @@ class Member:
         return self.begin("share_fetch", 2, **{**asked, **values})
 
     def fetch(self, acks: Mapping[tuple[int, int], Sequence[int]] = {}, **values: Any) -> Answer:
-        """The records of partition 0, and what became of the acknowledgements."""
+        """Fetch from partition 0, and return the acquired records and the outcome of the acknowledgements."""
         return read(self.answer(self.begin_fetch(acks, **values)))
 
     def acknowledge(
         self, acks: Mapping[tuple[int, int], Sequence[int]], *, epoch: int | None = None, renew: bool = False
     ) -> str:
-        """The name of the error code, of the request or of partition 0."""
+        """Send acknowledgements, and return the name of the error code for partition 0 or the whole
+        request.
+        """
         epoch = self.epoch if epoch is None else epoch
         if epoch > 0:
             self.epoch = epoch + 1
@@ -125,7 +127,7 @@ class Member:
         return (rows[0] if rows else response).error_code.name
 
     def heartbeat(self, epoch: int, topics: Sequence[str] | None = None) -> Any:
-        """The coordinator's answer. This broker has to be the coordinator."""
+        """Send a heartbeat, and return the response. The member must be connected to the coordinator."""
         return self.answer(
             self.begin(
                 "share_group_heartbeat", 1, member_epoch=epoch, rack_id=None, subscribed_topic_names=topics
@@ -133,12 +135,12 @@ class Member:
         )
 
     def kill(self) -> None:
-        """Its process ends."""
+        """Kill the member's simulated process."""
         self._world.loop.kill(self.node)
 
 
 def read(response: Any) -> Answer:
-    """The part of a response that is about partition 0."""
+    """Extract the part of a ShareFetch response that concerns partition 0."""
     if response.error_code:
         return Answer([], response.error_code.name, "none")
     rows = [row for topic in response.responses for row in topic.partitions]
@@ -151,7 +153,7 @@ def read(response: Any) -> Answer:
 
 
 def outcome(code: int) -> str:
-    """The name of an error code."""
+    """Return the name of an error code."""
     from kio.schema.errors import ErrorCode
 
     return ErrorCode(code).name

@@ -8,7 +8,7 @@ from kafka.net.inet import KafkaNetSocket
 
 
 class Net:
-    """Waits for ever."""
+    """A stand-in for kafka-python's network layer, on which a connection attempt never completes."""
 
     async def wait_write(self, _sock: socket.socket, timeout_at: float | None = None) -> None:
         await Never()
@@ -20,8 +20,9 @@ class Never:
 
 
 def test_a_client_that_is_closed_while_it_connects_leaves_no_open_socket() -> None:
-    """Each warning is an error in tests, and this one came with whatever test ran at the next garbage
-    collection."""
+    """Warnings are errors in tests, so the leaked socket failed whichever test was running at the next
+    garbage collection.
+    """
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = (socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", server.getsockname())
         connecting = KafkaNetSocket().connect(Net(), address)

@@ -48,23 +48,23 @@ def python(cluster: LocalCluster) -> Iterator[KafkaAdminClient]:
 
 
 def results(futures: dict[Any, Any]) -> list[Any]:
-    """What each item of a request of confluent-kafka came to."""
+    """Wait for the futures of a confluent-kafka admin request, and return their results."""
     return [future.result(PATIENCE_S) for future in futures.values()]
 
 
 def until_configured(cluster: LocalCluster, topic: str, config: dict[str, Any]) -> None:
-    """Wait until the broker that our client asks knows the settings."""
+    """Wait until raftlog's own client sees these topic settings."""
     until(f"the settings of {topic}", lambda: cluster.log.describe_topic(topic).config == config)
 
 
 def until_partitions(cluster: LocalCluster, topic: str, count: int) -> None:
-    """Wait until the broker that our client asks knows that the topic has so many partitions."""
+    """Wait until raftlog's own client sees ``count`` partitions in the topic."""
     log = cluster.log
     until(f"{topic} has {count} partitions", lambda: len(log.describe_topic(topic).partitions) == count)
 
 
 def until_gone(cluster: LocalCluster, *topics: str) -> None:
-    """Wait until the broker that our client asks knows that these topics were deleted."""
+    """Wait until raftlog's own client no longer sees these topics."""
     until(f"{topics} are gone", lambda: not {*topics} & {*cluster.log.topics()})
 
 
@@ -75,8 +75,10 @@ def test_confluent_kafka_manages_topics(cluster: LocalCluster, confluent: AdminC
     assert "c" not in log.topics()
     results(confluent.create_topics([NewTopic("c", 3, 2, config=config), NewTopic("c2")]))
     ends = confluent.list_offsets({TopicPartition("c", each): OffsetSpec.latest() for each in range(3)})
-    assert [each.offset for each in results(ends)] == [0, 0, 0], "at once: this client does not ask again"
-    until_partitions(cluster, "c2", 2)  # num_partitions
+    assert [each.offset for each in results(ends)] == [0, 0, 0], (
+        "a new topic should be usable at once, because this client does not retry"
+    )
+    until_partitions(cluster, "c2", 2)  # Two is the brokers' num_partitions setting.
     expected = {"retention_ms": 86_400_000, "cleanup_policy": "compact", "compression.type": "gzip"}
     until_configured(cluster, "c", expected)
     assert [len(each.replicas) for each in log.describe_topic("c").partitions] == [2, 2, 2]
@@ -147,7 +149,9 @@ def test_kafka_python_manages_topics(cluster: LocalCluster, python: KafkaAdminCl
     settings = {"retention.ms": "5000000", "segment.bytes": "1000000"}
     answer = python.alter_configs([PythonResource(ConfigResourceType.TOPIC, "p", settings)])
     assert "the same segments" in str(answer["topic"]["p"])
-    assert log.describe_topic("p").config == {"min.insync.replicas": "2"}, "all or nothing"
+    assert log.describe_topic("p").config == {"min.insync.replicas": "2"}, (
+        "a rejected change should apply none of its settings"
+    )
     python.alter_configs([PythonResource(ConfigResourceType.TOPIC, "p", {"retention.ms": "5000000"})])
     python.reset_configs([PythonResource(ConfigResourceType.TOPIC, "p", ["min.insync.replicas"])])
     until_configured(cluster, "p", {"retention_ms": 5_000_000})
@@ -238,7 +242,7 @@ def test_described_settings_include_documentation(cluster: LocalCluster) -> None
 
 
 def test_any_broker_carries_out_changes(cluster: LocalCluster) -> None:
-    """Only one of them leads the metadata group."""
+    """Only one broker leads the metadata group, but a client may send its changes to any broker."""
     for number, server in enumerate(cluster.kafka_servers.split(",")):
         name = f"any{number}"
         with Client(server) as client:

@@ -29,7 +29,7 @@ SET, DELETE = 0, 1
 
 @pytest.fixture
 def topic(cluster: LocalCluster) -> str:
-    """A new topic of three partitions, each with ten records of 1,000 bytes in batches of their own."""
+    """Create a topic with three partitions, each with ten batches of one 1,000-byte record."""
     name = f"t-{uuid.uuid4().hex}"
     cluster.log.create_topic(name, partitions=3)
     with cluster.log.producer(compression="none", linger_ms=0) as producer:
@@ -49,7 +49,9 @@ def test_fetch_response_does_not_exceed_the_requested_bytes(
 
 
 def test_only_the_first_batch_of_a_response_may_exceed_the_limit(client: Client, topic: str) -> None:
-    """Otherwise no client with such limits could ever read it, in whichever partition it is."""
+    """Without this exception, a client with a small limit could never read the batch. The exception applies
+    to whichever partition has the first data.
+    """
     for limits in ({"max_bytes": 10}, {"each": {"partition_max_bytes": 10}}):
         for end in range(3):
             offsets = [10] * end + [0] * (3 - end)
@@ -58,7 +60,7 @@ def test_only_the_first_batch_of_a_response_may_exceed_the_limit(client: Client,
 
 
 def test_batches_that_fit_come_at_once(client: Client, topic: str) -> None:
-    """So a client gets a short transaction with its marker, unless its limit is shorter than both."""
+    """A client thus gets a short transaction together with its marker, if both fit within its limit."""
     (row,) = fetched(client, 12, topic, 0)
     size = BatchHeader.parse(row.records).size
     for count in range(1, 11):
@@ -68,7 +70,9 @@ def test_batches_that_fit_come_at_once(client: Client, topic: str) -> None:
 
 
 def test_aborted_transactions_are_listed_in_record_order(cluster: LocalCluster, client: Client) -> None:
-    """KafkaJS takes at most one of them with each record, so it would give out those that come late."""
+    """KafkaJS takes at most one entry from the list per record. If an entry came too late in the list,
+    KafkaJS would deliver aborted records.
+    """
     name = f"t-{uuid.uuid4().hex}"
     cluster.log.create_topic(name, partitions=1)
     with ExitStack() as stack:
@@ -91,7 +95,9 @@ def test_aborted_transactions_are_listed_in_record_order(cluster: LocalCluster, 
 
 
 def test_fetch_responses_respect_arbitrary_limits(cluster: LocalCluster, client: Client) -> None:
-    """But for its first batch. So whoever reads on from where an answer ends gets everything."""
+    """Only a response's first batch may exceed the limits. A client that always fetches from the end of the
+    previous response gets every record.
+    """
     draw, name = random.Random(3), f"t-{uuid.uuid4().hex}"
     cluster.log.create_topic(name, partitions=5)
     written: list[list[bytes]] = [[] for _ in range(5)]
@@ -143,7 +149,7 @@ def test_fetch_with_missing_topics_still_waits_for_the_others(cluster: LocalClus
 
 
 def test_clients_without_a_leader_epoch_or_fetch_session_are_served(client: Client, topic: str) -> None:
-    """Some say -1 for that, and others 0."""
+    """Some clients send -1 to mean "none", and others send 0."""
     for epoch in (-1, 0):
         (row, *_) = fetched(client, 12, topic, 0, each={"current_leader_epoch": epoch})
         assert (row.error_code, len(values_in(row))) == (ErrorCode.none, 10)
@@ -154,7 +160,9 @@ def test_clients_without_a_leader_epoch_or_fetch_session_are_served(client: Clie
     answer = client.ask(
         "offset_for_leader_epoch", 4, replica_id=-1, topics=[{"topic": topic, "partitions": asked}]
     )
-    assert answer.topics[0].partitions[0].end_offset == 10, "nothing is gone"
+    assert answer.topics[0].partitions[0].end_offset == 10, (
+        "the client should not be told that the log was truncated"
+    )
 
 
 @pytest.mark.parametrize(
@@ -168,7 +176,7 @@ def test_clients_without_a_leader_epoch_or_fetch_session_are_served(client: Clie
 def test_both_values_for_an_unknown_epoch_get_the_same_response(
     cluster: LocalCluster, client: Client, topic: str, name: str, key: str, partition: dict[str, int]
 ) -> None:
-    """In all its versions that have epochs, and for each epoch that it may name."""
+    """An epoch of -1 or 0 gets the same response, in every request version and in every epoch field."""
     epochs = ["current_leader_epoch"]
     named: dict[str, Any] = {key: topic}
     if name == "fetch":
@@ -184,7 +192,9 @@ def test_both_values_for_an_unknown_epoch_get_the_same_response(
 
 
 def test_internal_topics_are_described_when_requested_by_name(cluster: LocalCluster, client: Client) -> None:
-    """Whoever subscribes to all topics could not read them."""
+    """Internal topics are not listed otherwise, because a client that subscribes to all topics could not read
+    them.
+    """
     client.ask("find_coordinator", 1, key="t", key_type=1)
     everything = client.ask("metadata", 12, topics=None)
     assert {each.name for each in everything.topics} == set(cluster.log.topics())
@@ -201,7 +211,7 @@ def test_internal_topics_are_described_when_requested_by_name(cluster: LocalClus
 def test_records_of_a_compacted_topic_cannot_be_deleted_by_offset(
     cluster: LocalCluster, client: Client
 ) -> None:
-    """Its oldest records are the current values of their keys."""
+    """The oldest records of a compacted topic may still be the current values of their keys."""
     log = cluster.log
     for policy, expected in (("compact", ErrorCode.policy_violation), ("compact,delete", ErrorCode.none)):
         name = f"table-{uuid.uuid4().hex}"
@@ -227,12 +237,13 @@ def test_unset_strings_among_broker_settings_are_null(client: Client) -> None:
     found = {each.name: each for each in result.configs}
     for name in ("archive", "kafka.advertised", "tls.cert.file"):
         assert (found[name].value, found[name].config_type) == (None, 2), name  # Type 2 is STRING.
-    assert (found["log.retention.ms"].value, found["log.retention.ms"].config_type) == ("-1", 5)  # LONG
+    # Type 5 is LONG.
+    assert (found["log.retention.ms"].value, found["log.retention.ms"].config_type) == ("-1", 5)
     assert found["advertised.listeners"].value.startswith("PLAINTEXT://127.0.0.1:")
 
 
 def test_no_op_change_of_broker_settings_succeeds(client: Client) -> None:
-    """Tools remove throttles that were never set."""
+    """Kafka's tools remove throttle settings even if these were never set."""
     described = client.ask(
         "describe_configs", 4, resources=[{"resource_type": BROKER_TYPE, "resource_name": "0"}]
     )
@@ -297,7 +308,7 @@ def test_a_member_may_process_for_hours(cluster: LocalCluster) -> None:
 def test_lowered_message_size_limit_applies_immediately(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:
-    """raftlog's own producers are given time to learn it."""
+    """Only raftlog's own producers get a grace period in which to learn the new limit."""
     batch = encode_batch([bytes(200_000)], None, 5)
     assert produced(client, 9, topic, (0, batch))[0].error_code == ErrorCode.none
     cluster.log.alter_topic(topic, config={"max_message_bytes": 100_000})
@@ -309,7 +320,7 @@ def test_lowered_message_size_limit_applies_immediately(
 
 
 def test_topic_pagination_continues_after_a_deleted_topic(cluster: LocalCluster, client: Client) -> None:
-    """The page begins with the next topic, and with its first partition."""
+    """If the cursor names a topic that no longer exists, the page starts at partition 0 of the next topic."""
     cursor = {"topic_name": "orderr", "partition_index": 2}
     for topics in ([{"name": TOPIC}, {"name": "orderr"}], [{"name": TOPIC}]):
         answer = client.ask(
@@ -372,7 +383,7 @@ def test_topic_names_that_collide_in_metrics_are_rejected(cluster: LocalCluster,
 
 
 def test_max_timestamp_lookup_ignores_transaction_markers(cluster: LocalCluster, client: Client) -> None:
-    """A transaction's marker behind it is younger."""
+    """The transaction markers have later timestamps than any of the records."""
     log, name = cluster.log, f"t-{uuid.uuid4().hex}"
     log.create_topic(name, partitions=1)
     with log.producer(transactional_id=name) as producer:
@@ -458,7 +469,7 @@ def test_special_offset_timestamps_are_rejected_in_versions_that_lack_them(
 
 
 def test_first_acl_does_not_lock_out_its_creator(client: Client) -> None:
-    """Nor everybody else: without ACLs, everybody may do everything."""
+    """A cluster without ACLs allows everything, so its first ACL would lock out every other client too."""
     creation = {
         "resource_type": TOPIC_TYPE,
         "resource_name": "secret",

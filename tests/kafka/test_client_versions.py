@@ -25,8 +25,8 @@ pytestmark = pytest.mark.slow
 
 JAVA = ["2.1.1", "2.8.2", "3.4.0", "3.9.1", "4.4.0"]
 LIBRDKAFKA = ["1.8.2", "2.0.2", "new"]
-"""Releases before 1.8 need version 0 of ListOffsets to consume, which Kafka 4 does not serve either. The new
-release is the installed confluent-kafka.
+"""The librdkafka releases to test, where "new" is the installed confluent-kafka. Releases before 1.8 need
+version 0 of ListOffsets to consume, which Kafka 4 does not serve either.
 """
 CLIENTS = [*(f"java-{each}" for each in JAVA), *(f"librdkafka-{each}" for each in LIBRDKAFKA)]
 FENCED_AFTER_ABORT = {"java-2.1.1", "librdkafka-1.8.2"}
@@ -120,7 +120,9 @@ def test_transactions_commit_abort_and_fence(cluster: LocalCluster, program: Pro
 def test_a_producer_continues_after_its_transaction_was_aborted(
     cluster: LocalCluster, program: Program, topic: str, next_request: str
 ) -> None:
-    """The test aborts it as an operator, which gives the same codes as a timeout but needs no waiting."""
+    """The test aborts the transaction as an operator. This gives the same error codes as a timeout, without
+    the wait.
+    """
     with program.start("aborted", topic, next_request) as process:
         assert process.stdout.readline() == "waiting\n"
         cluster.log.abort_transaction(topic)

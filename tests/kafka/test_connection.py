@@ -61,13 +61,13 @@ def test_an_unknown_version_of_api_versions_is_answered_in_version_0(client: Cli
         b"\x7f\xff\xff\xff" + b"\0" * 100,
         b"\xff\xff\xff\xff" + b"\0" * 100,
         frame(b"\0\3"),
-        frame(b"\x7f\xff\0\0\0\0\0\0\xff\xff"),  # no such request
-        frame(b"\0\3\x7f\xff\0\0\0\0\xff\xff"),  # no such version
+        frame(b"\x7f\xff\0\0\0\0\0\0\xff\xff"),  # unknown API key
+        frame(b"\0\3\x7f\xff\0\0\0\0\xff\xff"),  # unknown version
         frame(b"\0\3\0\x01\0\0\0\0\xff\xff\x7f\xff\xff\xff"),  # two billion topics
-        frame(b"\0\3\0\x0c\0\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\xff"),  # an endless number
+        frame(b"\0\3\0\x0c\0\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\xff"),  # a varint that never ends
         frame(b"\0\3\0\x0c\0\0\0\0\xff\xff\x80\x10" + b"\7\0" * 2048 + b"\0\0\0\0"),  # many tagged fields
-        frame(b"\0\3\0\x01\0\0\0\0\0\x02\xff\xfe\0\0\0\0"),  # the client's name is no text
-        frame(b"\0\3\0\x01\0\0\0\0\x7f\xff"),  # nor is it as long as it says
+        frame(b"\0\3\0\x01\0\0\0\0\0\x02\xff\xfe\0\0\0\0"),  # the client id is not valid UTF-8
+        frame(b"\0\3\0\x01\0\0\0\0\x7f\xff"),  # the client id is shorter than its declared length
     ],
 )
 def test_garbage_closes_the_connection_and_no_other(
@@ -81,7 +81,7 @@ def test_garbage_closes_the_connection_and_no_other(
 
 
 def tiny_requests() -> dict[str, bytes]:
-    """Requests that decode to much more than they are."""
+    """Return requests with huge numbers of tiny elements, which would be expensive to decode."""
     count = 2_000_000
     head = struct.pack(">hhih", 3, 1, 0, -1)
     topics = struct.pack(">i", count) + b"\0\0" * count
@@ -103,7 +103,9 @@ def test_millions_of_tiny_elements_are_not_decoded(cluster: LocalCluster, client
     with contextlib.suppress(ConnectionError):
         client.send(tiny_requests()[kind])
     assert client.receive() == b""
-    assert time.process_time() - before < 2.0, "to decode them takes several times as long"
+    assert time.process_time() - before < 2.0, (
+        "the broker used so much CPU time that it probably decoded the elements"
+    )
 
 
 @pytest.mark.parametrize("version", [7, 9, 13])
@@ -121,7 +123,7 @@ def test_a_large_produce_request_is_accepted(cluster: LocalCluster, client: Clie
 
 @pytest.fixture
 def clients() -> Iterator[Callable[[LocalCluster], Client]]:
-    """Connects clients that are closed at the end."""
+    """Provide a function that connects a client. All clients are closed after the test."""
     with contextlib.ExitStack() as opened:
         yield lambda cluster: opened.enter_context(Client(cluster.kafka_servers))
 
@@ -192,7 +194,7 @@ def test_longest_idle_connection_is_closed_at_the_connection_limit(
 
 
 def test_a_connection_that_comes_while_the_port_closes_is_closed_too() -> None:
-    """The system had accepted it before."""
+    """The operating system had already accepted the connection before the port closed."""
     with LocalCluster(kafka=True) as cluster:
         port = port_of(cluster)
         cluster.kill_broker(0)

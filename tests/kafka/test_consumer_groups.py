@@ -17,7 +17,7 @@ TOPIC = "orders"
 
 
 class Member:
-    """A member as Kafka's clients are: it says only what is new."""
+    """A group member that, like Kafka's clients, sends only the heartbeat fields that have changed."""
 
     def __init__(self, cluster: LocalCluster, group: str, version: int = 1, **options: Any) -> None:
         self.client = Client(cluster.kafka_servers)
@@ -41,7 +41,7 @@ class Member:
         return self.client.ask("consumer_group_heartbeat", self.version, **values)
 
     def beat(self, **values: Any) -> bool:
-        """Send a heartbeat; returns whether there was an assignment in the answer."""
+        """Send a heartbeat, and return whether the response contained an assignment."""
         answer = self.ask(**values)
         assert not answer.error_code, answer
         self.member_id, self.epoch = answer.member_id, answer.member_epoch
@@ -50,7 +50,7 @@ class Member:
         return answer.assignment is not None
 
     def owned(self, cluster: LocalCluster, *partitions: int) -> list[dict[str, Any]]:
-        """What a heartbeat says that the member owns."""
+        """Return the ``topic_partitions`` field with which a heartbeat reports these partitions as owned."""
         topic_id = uuid.UUID(hex=cluster.log.describe_topic(TOPIC).topic_id)
         return [{"topic_id": topic_id, "partitions": partitions}]
 
@@ -70,7 +70,7 @@ def test_a_partition_moves_when_its_member_no_longer_owns_it(
 ) -> None:
     one = Member(cluster, group, version)
     assert one.assigned == {0, 1, 2, 3}
-    assert not one.beat(), "nothing is new"
+    assert not one.beat(), "an unchanged assignment should not be sent again"
     two = Member(cluster, group, version)
     assert two.assigned == set()
     assert one.beat()
@@ -79,12 +79,14 @@ def test_a_partition_moves_when_its_member_no_longer_owns_it(
     one.beat()
     one.beat(topic_partitions=one.owned(cluster, 0, 1, 2, 3))
     two.beat()
-    assert two.assigned == set(), "the other one still owns everything"
+    assert two.assigned == set(), "no partition should move until the first member releases it"
     one.beat(topic_partitions=one.owned(cluster, *kept))
     assert two.beat()
     assert two.assigned == {0, 1, 2, 3} - kept
     full = {"rebalance_timeout": timedelta(seconds=60), "subscribed_topic_names": [TOPIC]}
-    assert two.beat(topic_partitions=[], **full), "it has missed an answer"
+    assert two.beat(topic_partitions=[], **full), (
+        "a full heartbeat signals a lost response, so the assignment should be resent"
+    )
     two.leave()
     one.beat()
     assert one.assigned == {0, 1, 2, 3}
@@ -162,7 +164,8 @@ def test_regex_subscription_matches_only_topics_that_the_member_may_see(
         assert found.members[0].topics == [f"re2:{expression}"]
         one.leave()
         log.allow("everybody", "describe", "topics")
-        one = Member(cluster, group, subscribed_topic_names=[f"re2:{expression}"])  # as it is stored
+        # Pass the expression as a topic name, in the form in which the coordinator stores it.
+        one = Member(cluster, group, subscribed_topic_names=[f"re2:{expression}"])
         found = log.describe_group(group)
         assert f"{group}.secret" not in {each.topic for each in found.members[0].partitions}
         one.leave()

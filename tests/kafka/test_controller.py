@@ -23,7 +23,7 @@ def world():
 
 
 def lose_first_answer(monkeypatch, kind):
-    """Returns the requests of this kind that were carried out or refused."""
+    """Drop the response to the first request of this kind. Return a list that records all such requests."""
     exchange, sent = LeaderRouter._exchange, []
 
     async def losing(router, broker_id, request, *arguments, **options):

@@ -1,4 +1,4 @@
-"""Dead letters of share groups (KIP-1191)."""
+"""Tests for the dead letters of share groups (KIP-1191)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def world() -> Iterator[World]:
 
 
 def letters(world: World, topic: str = LETTERS) -> list[Record]:
-    """What is in partition 0 of the topic of dead letters."""
+    """Return the records in partition 0 of the dead-letter topic."""
     topic_id = world.broker(world.leader()).image.topics[topic].topic_id
     replicas = [each.replicas.by_partition.get((topic_id, 0)) for each in world.cluster.brokers.values()]
     leader = next(each for each in replicas if each is not None and each.staged is not None)
@@ -41,7 +41,7 @@ def letters(world: World, topic: str = LETTERS) -> list[Record]:
 
 
 def about(offset: int, count: int, why: str) -> dict[str, bytes]:
-    """The headers of a letter."""
+    """Return the headers that a dead letter is expected to have."""
     said = {"topic": TOPIC, "partition": 0, "group": GROUP, "offset": offset, "delivery.count": count}
     return {f"__dlq.errors.{name}": str(value).encode() for name, value in {**said, "message": why}.items()}
 
@@ -56,7 +56,9 @@ def test_rejected_records_are_dead_lettered_before_the_response(world: World) ->
     assert {(each.key, each.value) for each in found} == {(None, None)}
     bob = Member(world)
     assert bob.fetch().acquired == [(2, 2, 2)]
-    assert ann.acknowledge({(2, 2): [REJECT]}) == "invalid_record_state", "it is bob's"
+    assert ann.acknowledge({(2, 2): [REJECT]}) == "invalid_record_state", (
+        "ann should not be able to reject a record that bob has acquired"
+    )
     assert len(letters(world)) == 2
 
 
@@ -66,7 +68,9 @@ def test_invalid_acknowledgement_writes_no_dead_letters(world: World) -> None:
     assert ann.fetch(records=1).acquired == [(0, 0, 1)]
     assert bob.fetch(records=1).acquired == [(1, 1, 1)]
     assert ann.acknowledge({(0, 1): [REJECT, ACCEPT]}) == "invalid_record_state"
-    assert ann.acknowledge({(0, 0): [ACCEPT]}) == "none", "it is not rejected"
+    assert ann.acknowledge({(0, 0): [ACCEPT]}) == "none", (
+        "the invalid request should not have rejected record 0"
+    )
     assert not letters(world)
 
 

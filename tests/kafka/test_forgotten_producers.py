@@ -1,4 +1,6 @@
-"""Tests when a producer that a partition has forgotten may resume with a sequence other than 0."""
+"""Tests for the conditions under which a producer that a partition has forgotten may resume at a nonzero
+sequence number.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ UNKNOWN = UnknownProducer("not known here")
 
 
 class Replica:
-    """A partition that notes who is resumed."""
+    """A fake partition replica that records which producers are resumed."""
 
     def __init__(self, error: RaftlogError | None = None) -> None:
         self.now_ms = 1_000_000
@@ -48,7 +50,7 @@ def test_new_producer_does_not_lose_its_delayed_first_batch() -> None:
     for _ in range(3):
         assert replica.refuses(1)
     assert replica.resumed == []
-    replica.now_ms += 30_000  # nobody repeats a batch after so long
+    replica.now_ms += 30_000  # After this long, the first batch is no longer expected to be retried.
     assert replica.refuses(1)
     assert replica.refuses(1)
     assert replica.resumed == [(7, 2, 1)]

@@ -23,7 +23,7 @@ from tests.kafka.share_kit import GROUP, Member
 def world() -> Iterator[QueueWorld]:
     with QueueWorld(1, config=BrokerConfig(kafka_port=9092)) as world:
         world.put(b"one")
-        world.use(lambda log: consume(log, "another"))  # now there are coordinators
+        world.use(lambda log: consume(log, "another"))  # Using another group creates the group coordinators.
         yield world
 
 
@@ -37,7 +37,7 @@ async def reset(log: aio.Log) -> None:
 
 
 async def stage(log: aio.Log) -> None:
-    """An open transaction with offsets of the group, as a pipeline of Ray Data has."""
+    """Open a transaction with pending offsets for the group, as a Ray Data pipeline does."""
     producer = log.producer(transactional_id="copy")
     await producer.transaction().begin()
     await producer._manager.send_offsets(EmptyGroupCommitter(log._cluster, GROUP), {(TOPIC, 0): (1, -1)})
@@ -57,7 +57,9 @@ def test_share_group_rejects_native_consumers_and_keeps_working(world, use):
         world.use(use)
     assert member.heartbeat(epoch).error_code.name == "none"
     assert member.heartbeat(-1).error_code.name == "none"
-    assert member.heartbeat(0, [TOPIC]).error_code.name == "none", "no consumer group is left behind"
+    assert member.heartbeat(0, [TOPIC]).error_code.name == "none", (
+        "the rejected client should not have left a consumer group behind"
+    )
 
 
 def join_classic(member: Member) -> str:
@@ -106,7 +108,9 @@ def test_consumer_group_rejects_share_consumers(world, join):
 
 
 def test_share_group_survives_an_offset_commit_admitted_before_it_existed(world):
-    """TxnOffsetCommit waits for the transaction's coordinator after it was let in."""
+    """This race is possible because TxnOffsetCommit waits for the transaction coordinator after it has passed
+    the check of the group's kind.
+    """
     member, epoch = joined(world)
     replicas = [each for each in world.cluster.brokers[0].replicas if isinstance(each, GroupReplica)]
     (replica,) = (each for each in replicas if each.is_share_group(GROUP))

@@ -1,5 +1,6 @@
-"""Groups of unmodified clients: they share partitions with every assignor, lose a member, and survive their
-coordinator."""
+"""Tests groups of unmodified Kafka clients: sharing partitions with every assignor, losing a member, and
+losing the coordinator.
+"""
 
 from __future__ import annotations
 
@@ -30,19 +31,21 @@ from tests.kafka.kafka_kit import Client
 PARTITIONS = 4
 POLL_MS = 50
 SESSION_MS = 120_000
-"""Long, because a test polls its members in turn, on a machine that may be slow."""
+"""The session timeout is long, because the members are polled only now and then, and the machine may be
+slow.
+"""
 
 
 class Member(Protocol):
-    """A consumer of any client, which reads the topic "orders" in a group of the same name."""
+    """A consumer from any client library, which reads the topic "orders" in a group of the same name."""
 
     def __init__(self, servers: str, assignor: Any) -> None: ...
 
     def poll(self) -> list[bytes]:
-        """Values that have come."""
+        """Poll once, and return the values that arrived."""
 
     def assigned(self) -> set[int]:
-        """Its partitions."""
+        """Return the partitions that are assigned to this member."""
 
     def commit(self) -> None: ...
 
@@ -51,7 +54,7 @@ class Member(Protocol):
 
 
 class ConfluentMember:
-    """confluent-kafka."""
+    """A confluent-kafka member that uses the classic group protocol."""
 
     def __init__(self, servers: str, assignor: str) -> None:
         self._consumer = Consumer(
@@ -88,22 +91,20 @@ class ConfluentMember:
 
 
 class Kip848Member(ConfluentMember):
-    """confluent-kafka, which lets the coordinator assign."""
+    """A confluent-kafka member that uses server-side assignment (KIP-848)."""
 
     def options(self, assignor: str) -> dict[str, Any]:
         return {"group.protocol": "consumer", "group.remote.assignor": assignor}
 
 
 class StaticMember(ConfluentMember):
-    """confluent-kafka with an instance id, whose coordinator assigns."""
+    """A static confluent-kafka member (one with an instance id) that uses server-side assignment."""
 
     def options(self, assignor: str) -> dict[str, Any]:
         return {"group.protocol": "consumer", "group.instance.id": assignor}
 
 
 class KafkaPythonMember:
-    """kafka-python."""
-
     def __init__(self, servers: str, assignor: Any) -> None:
         self._consumer = KafkaConsumer(
             "orders",
@@ -130,7 +131,7 @@ class KafkaPythonMember:
 
 
 class AiokafkaMember:
-    """aiokafka, with an event loop that runs while it is used."""
+    """An aiokafka member. Its event loop runs only during calls to its methods."""
 
     def __init__(self, servers: str, assignor: Any) -> None:
         self._runner = asyncio.Runner()
@@ -166,7 +167,7 @@ class AiokafkaMember:
         if is_joining or coordinator._rejoin_needed_fut.done():
             return (
                 set()
-            )  # it goes on with that only while its loop runs, and would be refused if it committed
+            )  # A rejoin advances only while the loop runs, and a commit before it ends would be rejected.
         return {each.partition for each in self._consumer.assignment()}
 
     def commit(self) -> None:
@@ -177,7 +178,8 @@ class AiokafkaMember:
         try:
             await consumer.stop()
         except asyncio.CancelledError:
-            # aiokafka lets that of a fetch out which waits to be repeated, and does not close the rest
+            # If a fetch is waiting to be retried, aiokafka lets its CancelledError escape from stop() and
+            # skips the remaining cleanup, so finish the cleanup here.
             fetches = consumer._fetcher._pending_tasks
             for fetch in fetches:
                 fetch.cancel()
@@ -206,10 +208,10 @@ MEMBERS: list[tuple[type[Member], Any]] = [
 
 
 class Group:
-    """Members that are polled at the same time: a rebalance needs all of them.
+    """Polls several members concurrently, because a rebalance needs all of them to take part.
 
     Attributes:
-        values: what they have read, and how often.
+        values: How many times the members have read each value.
     """
 
     def __init__(self, cluster: LocalCluster, members: Sequence[Member]) -> None:
@@ -224,7 +226,7 @@ class Group:
                 self.values.update(found)
 
     def until_shared(self) -> None:
-        """Until each partition belongs to one member, all have as many, and nobody has to join again."""
+        """Poll until each partition has one owner, all members have equal shares, and the group is stable."""
 
         def is_shared() -> bool:
             self.poll()
@@ -237,8 +239,7 @@ class Group:
         until("the members share the partitions", is_shared)
 
     def work(self) -> None:
-        """Write something, until all of it was read; then commit. A record that was committed before must not
-        come again."""
+        """Write 40 records, poll until all of them have been read, and commit."""
         with self.cluster.log.producer() as producer:
             for number in range(self.sent, self.sent + 40):
                 producer.send("orders", b"%d" % number, partition=number % PARTITIONS)
@@ -279,7 +280,7 @@ def test_two_members_share_the_partitions_until_one_leaves(
     group.members.pop().close()
     group.until_shared()
     group.work()
-    assert set(group.values.values()) == {1}, "each record was read once"
+    assert set(group.values.values()) == {1}, "each record should be read exactly once"
     group.close()
 
 
@@ -295,7 +296,7 @@ def test_a_static_member_restarts_without_a_rebalance(cluster: LocalCluster) -> 
     group.until_shared()
     group.work()
     assert [member.assigned() for member in group.members] == before
-    assert set(group.values.values()) == {1}, "each record was read once"
+    assert set(group.values.values()) == {1}, "each record should be read exactly once"
     assert cluster.log.describe_group("orders").epoch == generation
     group.close()
 
@@ -313,9 +314,9 @@ def test_a_group_survives_its_coordinator(cluster: LocalCluster, member: type[Me
     cluster.kill_broker(client.ask("find_coordinator", 3, key="orders").node_id)
     client.close()
     group.work()
-    assert set(group.values.values()) == {1}, "each record was read once"
+    assert set(group.values.values()) == {1}, "each record should be read exactly once"
     described = cluster.log.describe_group("orders")
-    assert described.epoch == generation, "nobody has noticed"
+    assert described.epoch == generation, "a change of coordinator should not cause a rebalance"
     assert sum(each.committed or 0 for each in described.offsets) == group.sent
     group.close()
 
@@ -349,7 +350,7 @@ def test_a_group_changes_its_protocol_member_by_member(
         group.members.pop(0).close()
         group.members.append(new(servers, option))
         check(protocol)
-    assert set(group.values.values()) == {1}, "each record was read once"
+    assert set(group.values.values()) == {1}, "each record should be read exactly once"
     group.close()
 
 

@@ -31,7 +31,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def group(client: Client) -> str:
-    """A new group, whose coordinator serves."""
+    """Provide a new group id, once its coordinator is ready."""
     name = f"g-{uuid.uuid4().hex}"
     until("it has a coordinator", lambda: not client.ask("find_coordinator", 3, key=name).error_code)
     beat = partial(client.ask, "heartbeat", 4, group_id=name)
@@ -51,7 +51,7 @@ def join_values(group: str, member_id: str = "", **options: Any) -> dict[str, An
 
 
 def join(client: Client, group: str, version: int = 9, **options: Any) -> Any:
-    """Join a group alone. Versions from 4 on are told their member id first."""
+    """Join a group as its only member. From version 4 on, a first request is needed to get a member id."""
     answer = client.ask("join_group", version, **join_values(group, **options))
     if answer.error_code.name == "member_id_required":
         answer = client.ask("join_group", version, **join_values(group, answer.member_id, **options))
@@ -73,7 +73,7 @@ def sync(client: Client, group: str, joined: Any, assignment: bytes = b"all", ve
 
 
 def member(client: Client, group: str) -> dict[str, Any]:
-    """A member of a stable group, as its requests name it."""
+    """Join and sync a group, and return the fields that identify the member in later requests."""
     joined = join(client, group)
     assert not sync(client, group, joined).error_code
     return {"group_id": group, "generation_id": joined.generation_id, "member_id": joined.member_id}
@@ -165,7 +165,7 @@ def test_offset_fetch(cluster: LocalCluster, client: Client, group: str, version
 
 
 def test_negative_offset_means_no_committed_offset(cluster: LocalCluster, client: Client, group: str) -> None:
-    """So KafkaJS resets a group, and lets its consumers go on when their offset is out of range."""
+    """KafkaJS commits negative offsets to reset a group, and to recover when an offset is out of range."""
     cluster.log.commit_offsets(group, {(TOPIC, 0): 5, (TOPIC, 1): 6})
     rows = [{"partition_index": 0, "committed_offset": -2}, {"partition_index": 1, "committed_offset": 7}]
     for _ in range(2):
@@ -255,7 +255,9 @@ def count_members(client: Client, group: str) -> int:
 def test_group_does_not_wait_for_a_disconnected_client(
     cluster: LocalCluster, client: Client, group: str
 ) -> None:
-    """Its JoinGroup waits for the present member, and ends with its connection."""
+    """The second client's JoinGroup waits for the existing member, and is dropped when its connection
+    closes.
+    """
     me = member(client, group)
     other = Client(cluster.kafka_servers)
     other.send(encode("join_group", 3, **join_values(group)))

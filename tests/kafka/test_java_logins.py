@@ -1,4 +1,4 @@
-"""Apache Kafka's client for Java logs in, by each mechanism."""
+"""Apache Kafka's Java client can log in with each SASL mechanism."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def list_topics(cluster: LocalCluster, folder: Path, mechanism: str, password: str, expires_s: int) -> str:
-    """What Kafka's tool prints, which uses the client's settings in a file."""
+    """Write the login settings to a file, list the topics with Kafka's tool, and return the tool's output."""
     authority = folder / "ca.pem"
     authority.write_bytes(Authority(cluster.bootstrap.secret).certificate)
     now = int(time.time())

@@ -34,7 +34,7 @@ def programs(tmp_path: Path) -> Programs:
 
 
 def test_streams_counts_words_exactly_once(cluster: LocalCluster, programs: Programs, tmp_path: Path) -> None:
-    """Also when it is killed, and begins again without its state: it restores that from its changelog."""
+    """The program is killed and restarted without its local state, which it restores from its changelog."""
     log, state = cluster.log, tmp_path / "state"
     for topic in ("lines", "counts"):
         log.create_topic(topic, partitions=2)
@@ -57,7 +57,7 @@ def test_streams_counts_words_exactly_once(cluster: LocalCluster, programs: Prog
 
     with programs.start(*program):
         until("some words are counted", lambda: counted() > total // 10)
-    assert counted() < total, "it was killed too late"
+    assert counted() < total, "the program had already finished when it was killed"
     shutil.rmtree(state)
     with programs.start(*program):
         until("all words are counted", lambda: counted() >= total)
@@ -98,12 +98,15 @@ def test_streams_recovers_when_its_transaction_is_aborted(
 WORKER = {
     "key.converter": "org.apache.kafka.connect.storage.StringConverter",
     "value.converter": "org.apache.kafka.connect.storage.StringConverter",
-    "plugin.discovery": "service_load",  # otherwise it reads all jars, which takes seconds
+    # Without this setting, the worker scans all jars, which takes seconds.
+    "plugin.discovery": "service_load",
 }
 
 
 def connectors(folder: Path, topic: str) -> dict[str, dict[str, object]]:
-    """One copies a file into a topic, the other the topic into a file."""
+    """Return the settings of a connector that copies a file into the topic, and one that copies it back
+    out.
+    """
     connector = "org.apache.kafka.connect.file.FileStream{}Connector"
     return {
         "source": {"connector.class": connector.format("Source"), "file": folder / "in.txt", "topic": topic},
@@ -134,7 +137,7 @@ def test_a_standalone_connect_worker(cluster: LocalCluster, programs: Programs, 
 
 
 def test_a_distributed_connect_worker(cluster: LocalCluster, programs: Programs, tmp_path: Path) -> None:
-    """It keeps its state in topics, and writes exactly once, in transactions."""
+    """A distributed worker keeps its state in topics, and uses transactions to write exactly once."""
     (tmp_path / "in.txt").write_text("".join(f"{line}\n" for line in LINES))
     port = free_port()
     settings = {

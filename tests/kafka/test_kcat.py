@@ -31,7 +31,7 @@ def kcat(cluster: LocalCluster, *arguments: str, text: str | None = None) -> str
 
 
 def start(cluster: LocalCluster, output: Path, *arguments: str) -> subprocess.Popen[str]:
-    """Let it run, and write to a file."""
+    """Start kcat in the background, with its output going to a file."""
     command = ["kcat", "-b", cluster.kafka_servers, "-u", *arguments]
     with output.open("w") as file:
         return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file, text=True)
@@ -84,7 +84,7 @@ def test_a_group_loses_a_member(cluster: LocalCluster, tmp_path: Path) -> None:
 
 
 def _holders(cluster: LocalCluster) -> list[str]:
-    """The member that has it, for each partition that one has."""
+    """Return the id of the owning member for each assigned partition."""
     members = cluster.log.describe_group("pair").members if "pair" in cluster.log.groups() else []
     return [each.member_id for each in members for _ in each.partitions]
 

@@ -54,7 +54,7 @@ def test_validation_consumes_exactly_the_bytes_of_a_valid_request(api: Api) -> N
 def test_any_request_is_decoded_or_rejected(
     api: Api, seed: int, version: int, changes: list[tuple[int, int]], cut: int, more: bytes
 ) -> None:
-    """Whatever passes the check has no more elements than bytes."""
+    """A request that passes the length check cannot have more elements than it has bytes."""
     version = api.lowest + version % (api.highest - api.lowest + 1)
     body = bytearray(body_of(api.name, version, seed))
     body = body[: max(len(body) - cut, 0)] + more
@@ -93,8 +93,8 @@ def test_any_tagged_header_fields_are_skipped_or_rejected(tags: bytes) -> None:
         ("metadata", 9, b"\xff" * 100),
         ("metadata", 1, b"\0\0\0\1\x7f\xff"),
         ("metadata", 1, b"\0\0"),
-        ("metadata", 9, b"\x80" * 5 + bytes(5)),  # a length that goes on: its bytes stand for null
-        ("metadata", 9, b"\1\1\1\1\1\0\x7f"),  # a tagged field without its bytes
+        ("metadata", 9, b"\x80" * 5 + bytes(5)),  # an overlong varint whose value would mean null
+        ("metadata", 9, b"\1\1\1\1\1\0\x7f"),  # a tagged field whose data is missing
         ("produce", 7, b"\xff\xff" + bytes(6) + b"\0\0\0\1\0\0\x7f\xff\xff\xff" + bytes(100)),
         ("fetch", 7, bytes(25) + b"\x7f\xff\xff\xff"),
     ],
@@ -116,7 +116,9 @@ def test_unknown_tagged_fields_of_newer_clients_are_dropped() -> None:
 
 
 def test_a_newer_client_may_tag_each_element_and_it_is_read_once() -> None:
-    """Each tagged field had the whole request copied and read again, and more than 99 were refused."""
+    """Regression test: the whole request was copied and read again for each tagged field, and requests with
+    more than 99 such fields were rejected.
+    """
     schema = load_schema(API_KEYS["metadata"], 9)
     topics = b"\x89\x27" + b"\2a\2\7\3xyz\x81\1\0" * 5_000
     steps = []

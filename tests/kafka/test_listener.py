@@ -1,5 +1,5 @@
-"""Everything is imported before the port opens, because a later import would block the broker's event
-loop.
+"""The listener imports all modules before its port opens, because a later import would block the broker's
+event loop.
 """
 
 from __future__ import annotations

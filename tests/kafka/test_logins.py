@@ -44,13 +44,18 @@ KEY = ec.generate_private_key(ec.SECP256R1())
 
 
 def make_token(seconds: float) -> str:
-    """A token of ann's that expires then."""
+    """Return a token for the user ann that expires in ``seconds``."""
     claims = {"sub": "ann", "aud": AUDIENCE, "exp": time.time() + seconds}
     return jwt.encode(claims, KEY, algorithm="ES256")
 
 
 class Login(NamedTuple):
-    """With what a client logs in. ``ca_file``: it uses TLS; ``patience_s``: for the first connection."""
+    """A client's login settings.
+
+    Attributes:
+        ca_file: If this is set, the client uses TLS.
+        patience_s: The timeout for the first connection.
+    """
 
     servers: str
     mechanism: str
@@ -192,19 +197,23 @@ def test_clients_report_why_they_cannot_log_in(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """kafka-python and aiokafka log it: what they raise is that no broker could be reached."""
-    # other clients from this address were refused a moment ago
+    """kafka-python and aiokafka only log the reason. Their exception just says that no broker was
+    reachable.
+    """
+    # Earlier tests had failed logins from this address, so turn off log suppression and the login delay.
     monkeypatch.setattr(Audit, "_should_suppress", lambda *_: False)
     monkeypatch.setattr(FailedLogins, "delay_s", lambda *_: 0.0)
     reported, password, reason = "", "wrong", "wrong user or password"
     if mechanism == "OAUTHBEARER":
         password, reason = make_token(-1), "the token is not accepted: Signature has expired"
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", ResourceWarning)  # both leave sockets open when they fail
+        # kafka-python and aiokafka leave sockets open when they fail.
+        warnings.simplefilter("ignore", ResourceWarning)
         with suppress(KafkaTimeoutError, KafkaConnectionError):
             reported = send(Login(cluster.kafka_servers, mechanism, password, ca_file, patience_s=3))
         said = [(each.name, each.getMessage()) for each in caplog.records]
-        for each in caplog.records:  # they hold the clients' errors, and those the sockets; pytest keeps them
+        # pytest keeps the log records, which keep the clients' sockets alive through their exceptions.
+        for each in caplog.records:
             each.exc_info, each.args = None, ()
         gc.collect()
     assert reason in "".join((reported, *(text for name, text in said if "kafka" in name)))
@@ -240,7 +249,7 @@ def test_only_handshake_requests_are_allowed_before_login(cluster: LocalCluster)
 
 
 def test_login_response_reports_the_session_lifetime(cluster: LocalCluster, ca_file: str) -> None:
-    """KIP-368: a client learns for how long its token counts."""
+    """The response tells the client how long its token remains valid (KIP-368)."""
     with Client(cluster.kafka_servers) as client:
         context = ssl.create_default_context(cafile=ca_file)
         client.socket = context.wrap_socket(client.socket, server_hostname="127.0.0.1")
@@ -254,17 +263,19 @@ def test_login_response_reports_the_session_lifetime(cluster: LocalCluster, ca_f
 def test_records_are_not_accepted_before_login(cluster: LocalCluster) -> None:
     with Client(cluster.kafka_servers) as client:
         client.send(struct.pack(">ihhih", 8 << 20, 0, 9, 1, 0))
-        assert client.receive() == b"", "closed before the rest was sent"
+        assert client.receive() == b"", (
+            "the broker should close the connection without waiting for the request's body"
+        )
 
 
 def test_raw_sasl_messages_of_pre_1_0_clients_are_accepted(cluster: LocalCluster) -> None:
-    """As clients send them that were written before Kafka 1.0."""
+    """Clients from before Kafka 1.0 send SASL messages without wrapping them in Kafka requests."""
     for password in ("sécret", "secret"):
         with Client(cluster.kafka_servers) as client:
             assert client.ask("sasl_handshake", 0, mechanism=SCRAM[0]).error_code is ErrorCode.none
             scram = ScramClient(SCRAM[0], "ann", password)
             for each in framed(scram.first()):
-                client.send(bytes((each,)))  # in pieces of one byte
+                client.send(bytes((each,)))  # Send one byte at a time.
             client.send(framed(scram.prove(client.receive())))
             answer = client.receive()
             if password == "secret":

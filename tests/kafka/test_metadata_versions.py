@@ -1,4 +1,4 @@
-"""Metadata and DescribeCluster in every version that is served, in simulated clusters."""
+"""Tests Metadata and DescribeCluster in every supported version, in simulated clusters."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def ask(world: World, broker_id: int, name: str, version: int, **values: Any) ->
 @pytest.mark.parametrize("version", range(METADATA.lowest, METADATA.highest + 1))
 def test_all_topics_in_every_version(world: World, version: int) -> None:
     responses = [ask(world, each, "metadata", version, topics=None if version else ()) for each in range(3)]
-    assert responses[0] == responses[1] == responses[2], "whichever broker is asked"
+    assert responses[0] == responses[1] == responses[2], "all brokers should give the same response"
     response = responses[0]
     assert [(each.node_id, each.host, each.port) for each in response.brokers] == [
         (each, broker_name(each), 9092) for each in range(3)
@@ -92,7 +92,7 @@ def test_the_cluster_in_every_version(world: World, version: int) -> None:
 
 
 def test_librdkafka_clients_also_see_brokers_that_are_down() -> None:
-    """It waits for ever for a group's coordinator that is not listed any more."""
+    """librdkafka waits forever for a group coordinator that is no longer in the list of brokers."""
     with World(3, config=CONFIG) as world:
         world.loop.run_for(1.0)
         world.cluster.kill_broker(2)
@@ -106,20 +106,22 @@ def test_librdkafka_clients_also_see_brokers_that_are_down() -> None:
 
 
 def listed(world: World, broker_id: int, software: str, topics: Any = None) -> list[int]:
-    """The brokers of which a client is told."""
+    """Return the broker ids in the Metadata response that a client with this library name gets."""
     response = ask(world, broker_id, "metadata", 13, topics=topics, software=software)
     return [each.node_id for each in response.brokers]
 
 
 def test_newly_started_broker_also_lists_down_brokers_to_librdkafka() -> None:
-    """Also before it has heard from all others, and by one that came when another was down."""
+    """This holds for a broker that has not yet been in contact with all others, and for one that joined while
+    another was down.
+    """
     with World(3, config=CONFIG) as world:
         cluster = world.cluster
         world.loop.run_for(1.0)
         for broker_id in cluster.brokers.copy():
             cluster.kill_broker(broker_id)
         cluster.start_broker(0)
-        cluster.start_broker(1)  # without a majority, a broker does not know who may what
+        cluster.start_broker(1)  # A broker needs a majority to know that its access rules are current.
         cluster.exchange_addresses()
         world.until(lambda: world.broker(0).access.is_current)
         assert listed(world, 0, "librdkafka") == [0, 1, 2]

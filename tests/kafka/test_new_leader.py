@@ -1,4 +1,4 @@
-"""What Kafka clients get from a leader that has just been elected."""
+"""Tests for the responses that Kafka clients get from a newly elected leader."""
 
 from __future__ import annotations
 

@@ -18,8 +18,7 @@ from raftlog.testing import LocalCluster
 
 
 class Writer:
-    """Writes to a topic of its own until it is told to end, and counts what was acknowledged and what
-    failed."""
+    """Writes to its own topic on a thread until it is stopped, and tracks acknowledgements and errors."""
 
     def __init__(
         self, write: Callable[[int, Callable[[object], None]], None], flush: Callable[[], object]
@@ -45,14 +44,15 @@ class Writer:
             self.errors.append(error)
 
     def go_on(self, count: int = 200) -> None:
-        """Wait until so many more were acknowledged."""
+        """Wait until ``count`` more records have been acknowledged, or a write has failed."""
         goal = self.written + count
         until("records are acknowledged", lambda: self.errors or self.written >= goal)
 
     def end(self) -> int:
         self._is_over.set()
         self._thread.join(PATIENCE_S)
-        del self._write, self._flush  # and with them the producer, which would try to connect again and again
+        # Drop the references to the producer, which would otherwise keep reconnecting.
+        del self._write, self._flush
         assert not self.errors
         assert self.written == self.sent
         return self.sent
@@ -86,14 +86,16 @@ def kafka_client(cluster: LocalCluster, topic: str, **settings: object) -> Write
 
 
 def is_closed(cluster: LocalCluster) -> bool:
-    """Whether every connection to a broker uses TLS."""
+    """Return whether every connection to a broker uses TLS."""
     brokers = cluster._brokers.values()
     native = all(each.is_private for broker in brokers for each in broker.server.connections)
     return native and all(each.is_encrypted for broker in brokers for each in broker.kafka.connections)
 
 
 def read_once(cluster: LocalCluster, counts: dict[str, int]) -> None:
-    """Each topic has the numbers that were written there, each of them once. Others may be from before."""
+    """Check that each topic has each written number exactly once. Ignore older values that are not
+    numbers.
+    """
     for topic, count in counts.items():
         with cluster.log.consumer(topic) as consumer:
             values = [record.value or b"" for record in consumer.records(until="end")]
@@ -110,7 +112,8 @@ def test_no_write_fails_while_a_cluster_is_being_secured() -> None:
         ours.go_on()
         before.go_on()
         counts = {"open": before.end()}
-        after = kafka_client(cluster, "closed", **tls)  # the same program, started again with other settings
+        # This stands for the same program, restarted with TLS settings.
+        after = kafka_client(cluster, "closed", **tls)
         after.go_on()
         cluster.log.alter_security({"tls": "required"})
         until("all connections use TLS", lambda: is_closed(cluster))
@@ -121,7 +124,7 @@ def test_no_write_fails_while_a_cluster_is_being_secured() -> None:
 
 
 def roll(cluster: LocalCluster, *writers: Writer) -> None:
-    """Restart one broker after another, while all of them write."""
+    """Restart the brokers one at a time, while all writers keep writing."""
     for broker_id in range(3):
         cluster.kill_broker(broker_id)
         for each in writers:
@@ -134,8 +137,11 @@ def roll(cluster: LocalCluster, *writers: Writer) -> None:
 
 @pytest.mark.slow
 def test_first_release_data_migrates_from_open_access_to_tls_users_and_acls(tmp_path: Path) -> None:
-    """As docs/SECURITY.md describes it, and each time all brokers are restarted. The topics were made by the
-    first release. Each program for Kafka is started anew with other settings before the last one ends."""
+    """Follows docs/SECURITY.md on topics created by the first release, and restarts all brokers after each
+    step.
+
+    At each step, a Kafka producer with the new settings starts before the previous one stops.
+    """
     unpack("stopped", tmp_path)
     passwords = {"ann": "password of ann", "eve": "password of eve"}
     with LocalCluster(brokers=3, data_dir=tmp_path, kafka=True) as cluster:

@@ -1,4 +1,6 @@
-"""Unmodified clients of other languages: KafkaJS, @platformatic/kafka, franz-go, Apache's for Java."""
+"""Tests unmodified clients in other languages: KafkaJS, @platformatic/kafka, franz-go and Apache's Java
+client.
+"""
 
 from __future__ import annotations
 
@@ -69,18 +71,20 @@ def read_native(cluster: LocalCluster, topic: str) -> list[dict]:
 def test_other_clients_and_native_clients_read_the_same_records(
     cluster: LocalCluster, client: Client, name: str
 ) -> None:
-    """Every compression that the client has, and a group that goes on where it was."""
+    """This covers every compression that the client supports, and a group that resumes from its offsets."""
     topic, written = f"{name}-records", COMPRESSIONS[name]
     cluster.log.create_topic(topic, partitions=PARTITIONS)
     for compression in written:
         client.write(topic, compression, COUNT)
-    # KafkaJS needs a plug-in for lz4, which is what our own producers use if nothing else is said.
+    # raftlog's producers use lz4 by default, but KafkaJS cannot read it without a plug-in.
     with cluster.log.producer(compression="lz4" if "lz4" in written else "none") as producer:
         for n in range(COUNT):
             producer.send(topic, b"value %d" % n, key=b"key %d" % n, headers={"n": b"%d" % n})
     ours = read_native(cluster, topic)
     assert contents(ours) == expected(0, COUNT, len(written) + 1)
-    assert len({(each["key"], each["partition"]) for each in ours}) == COUNT, "equal keys, equal partitions"
+    assert len({(each["key"], each["partition"]) for each in ours}) == COUNT, (
+        "all clients should send a key to the same partition"
+    )
     theirs = client.read(topic, f"{name}-group", 1)
     left = len(ours) - len(theirs)
     theirs += client.read(topic, f"{name}-group", left) if left else []
@@ -127,7 +131,7 @@ def test_a_group_of_two_loses_a_member(cluster: LocalCluster, client: Client, na
 
 
 def test_java_members_use_server_side_assignment(cluster: LocalCluster) -> None:
-    """KIP-848, with ``group.protocol=consumer``."""
+    """The members use the protocol of KIP-848, which ``group.protocol=consumer`` selects."""
     cluster.log.create_topic("assigned", partitions=PARTITIONS)
     client = Client("java", cluster.kafka_servers)
     client.write("assigned", "none", COUNT)

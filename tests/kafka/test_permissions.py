@@ -1,4 +1,4 @@
-"""Every request is refused without each of the permissions that it needs, in each of its versions."""
+"""Every version of every request is rejected if any of the permissions that it needs is missing."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tools.reference.permission_needs import (
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    """With a topic, a group and a transactional id."""
+    """Provide a cluster with a topic, a group and a transactional id."""
     with LocalCluster(kafka=True) as cluster, Client(cluster.kafka_servers) as client:
         cluster.log.create_topic(TOPIC)
         for kind, name in enumerate((GROUP, TRANSACTION)):
@@ -50,7 +50,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 def codes_in(value: Any) -> Iterator[str]:
-    """The names of all error codes in a response."""
+    """Yield the names of all error codes in a response."""
     if isinstance(value, ErrorCode):
         yield value.name
     elif isinstance(value, tuple):
@@ -99,7 +99,7 @@ def test_a_request_needs_permissions(cluster: LocalCluster, name: str) -> None:
 
 
 def renamed(value: Any) -> Any:
-    """Values of a request, about things that do not exist."""
+    """Return a request's values with each resource name replaced by one that does not exist."""
     if isinstance(value, str):
         return {name: f"no-{name}" for name in NAMES.values()}.get(value, value)
     if isinstance(value, list):
@@ -116,14 +116,15 @@ def test_forbidden_and_nonexistent_resources_are_indistinguishable(
     api = APIS[API_KEYS[name]]
     for version in range(api.lowest, api.highest + 1):
         values = values_of(api, version, uuid.UUID(int=1))
-        if "UUID" not in repr(values):  # ids are no secret
+        if "UUID" not in repr(values):  # Topic ids are not secret, so requests that use them are skipped.
             missing = repr(client.ask(name, version, **renamed(values)))
             assert missing.replace("no-", "") == repr(client.ask(name, version, **values))
 
 
 def test_no_response_names_a_topic_that_the_client_may_not_see(cluster: LocalCluster) -> None:
-    """Nor its error messages: also where others use the topic in a group or a transaction that the client may
-    see, or where its name stands in the way."""
+    """Error messages must not name the topic either. This also holds if the topic is used by a group or a
+    transaction that the client may see, or if its name collides with one that the client tries to create.
+    """
     secret, collides = "secret.merger", "secret_merger"
     set_acls(cluster)
     cluster.log.create_topic(secret, exist_ok=True)
@@ -152,7 +153,7 @@ def test_no_response_names_a_topic_that_the_client_may_not_see(cluster: LocalClu
 
 
 def _of_others(value: Any, topic: str) -> Any:
-    """Values of a request, about the group and the transaction of others, and this topic."""
+    """Return a request's values, changed to name ``topic`` and another user's group and transaction."""
     if isinstance(value, str):
         names = {GROUP: f"{GROUP}-of-others", TRANSACTION: f"{TRANSACTION}-of-others", TOPIC: topic}
         return names.get(value, value)
@@ -191,8 +192,8 @@ def test_responses_list_the_clients_authorized_operations(cluster: LocalCluster,
     create = Need(Operation.CREATE, Resource.CLUSTER)
     set_acls(cluster, acl(DESCRIBE_TOPIC), acl(create))
     assert topic_operations() == bits(Operation.DESCRIBE)
-    assert group_operations() == -(2**31), "it may not even ask"
-    assert cluster_operations() == 0, "the same"
+    assert group_operations() == -(2**31), "without DESCRIBE on the group, its operations should be left out"
+    assert cluster_operations() == 0, "without DESCRIBE on the cluster, no operations should be listed"
     everything = [Need(Operation.ALL, resource) for resource in NAMES]
     set_acls(cluster, *map(acl, everything))
     assert topic_operations() == 0b1101_1111_1000
@@ -217,7 +218,9 @@ def test_topics_are_auto_created_only_with_create_permission(
     made = {"num_partitions": 1, "replication_factor": 1, "assignments": [], "configs": []}
     asked = {"topics": [{"name": f"{name}-2", **made}], "timeout": timedelta(seconds=60)}
     (created,) = client.ask("create_topics", 7, **asked).topics
-    assert (created.error_code, created.num_partitions) == (ErrorCode.none, -1), "settings are hidden"
+    assert (created.error_code, created.num_partitions) == (ErrorCode.none, -1), (
+        "the response should hide the new topic's settings from this client"
+    )
     assert created.topic_config_error_code == ErrorCode.topic_authorization_failed
 
 

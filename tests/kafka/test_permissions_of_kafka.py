@@ -25,13 +25,13 @@ from tools.reference.permission_needs import NEEDS
 pytestmark = pytest.mark.slow
 
 KAFKA, CLIENT = "127.0.0.1", "127.0.0.2"
-"""The broker itself is User:ANONYMOUS, too. Its ACLs are for another address."""
+"""Kafka's broker is also User:ANONYMOUS, so it and the client use different addresses with separate ACLs."""
 FOR_BROKERS = {"add_partitions_to_txn": 3}
-"""Request -> the last version that is for clients."""
+"""For requests whose newer versions are only for brokers, the last version that clients may send."""
 
 
 class ClientFrom(Client):
-    """A client that comes from a certain address."""
+    """A client that connects from a given source address."""
 
     def __init__(self, server: str, address: str) -> None:
         host, port = server.rsplit(":", 1)
@@ -40,7 +40,7 @@ class ClientFrom(Client):
 
 @pytest.fixture
 def kafka(tmp_path: Path) -> Iterator[Administrator]:
-    """A broker with an authorizer."""
+    """Start an Apache Kafka broker with an authorizer, and provide its Administrator."""
     programs, settings = Programs(tmp_path), kafka_settings(tmp_path)
     settings |= {
         "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
@@ -61,7 +61,7 @@ def kafka(tmp_path: Path) -> Iterator[Administrator]:
 
 
 class Administrator:
-    """Makes what the requests are about, and changes ACLs."""
+    """Creates the resources that the sample requests refer to, and changes ACLs."""
 
     def __init__(self, server: str) -> None:
         self.server = server
@@ -97,7 +97,9 @@ class Administrator:
 
     def _connect(self) -> bool:
         with suppress(OSError):
-            ClientFrom(self.server, CLIENT).close()  # from its own address, it could connect to itself
+            # Probe from another address, because a socket could connect to itself if the port is not open
+            # yet.
+            ClientFrom(self.server, CLIENT).close()
             self.client = ClientFrom(self.server, KAFKA)
             return True
         return False
@@ -118,7 +120,7 @@ class Administrator:
         return not any(each.error_code for each in self.client.ask("create_acls", 3, creations=rows).results)
 
     def set_acls(self, acls: list[Acl]) -> None:
-        """Replace all ACLs of the client, and wait until they hold."""
+        """Replace all of the client's ACLs, and wait until they have taken effect."""
         wanted = {"resource_type_filter": 1, "pattern_type_filter": 1, "operation": 1, "permission_type": 1}
         wanted["host_filter"] = CLIENT
 

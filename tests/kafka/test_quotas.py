@@ -1,4 +1,4 @@
-"""Clients of both protocols are as fast as their quotas allow, in virtual time."""
+"""Tests in virtual time that native and Kafka clients are throttled to their quotas."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RATE = 1_000_000
 SECONDS = 10.0
 BATCH = batch(b"x" * 50_000)
 USERS: list[QuotaKey] = [("ann", None), ("ANONYMOUS", None)]
-"""Who writes and reads here, in raftlog's protocol and in Kafka's."""
+"""The quota keys of the native client and of the Kafka client in these tests."""
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def world() -> Iterator[World]:
 
 
 def limit(world: World, *keys: QuotaKey, **limits: float) -> None:
-    """Set a quota for each of them."""
+    """Set these limits for each of the quota keys."""
     broker = world.broker(0)
     for key in keys:
         world.cluster.run(broker.metadata.call(SetQuota(*key, limits)), node=broker_name(0))
@@ -52,7 +52,7 @@ def limit(world: World, *keys: QuotaKey, **limits: float) -> None:
 
 
 class NativeClient:
-    """A user of raftlog's protocol. Its methods return how many bytes were written or read."""
+    """A client of raftlog's own protocol. Its methods return the number of bytes written or read."""
 
     def __init__(self, world: World) -> None:
         self.connection: RpcConnection = dial_as(world)
@@ -70,7 +70,7 @@ class NativeClient:
 
 
 class KafkaClient(SimClient):
-    """The same with Kafka's protocol. ``throttled_s``: the longest pause of which an answer spoke."""
+    """The Kafka counterpart of NativeClient. ``throttled_s`` is the longest throttle time in any response."""
 
     def __init__(self, world: World, name: str = RAW, client_id: str = "test") -> None:
         super().__init__(world.cluster, name)
@@ -99,8 +99,10 @@ class KafkaClient(SimClient):
 
 
 async def repeat(step: Callable[[], Awaitable[int]], seconds: float = SECONDS) -> tuple[float, float]:
-    """Repeat a request as fast as possible. Returns bytes per second, and how long the longest request took.
-    What comes at first may be a burst, and does not count."""
+    """Repeat a request as fast as possible, and return the bytes per second and the longest request time.
+
+    The first BURST_S seconds do not count towards the rate, because quotas allow an initial burst.
+    """
     loop = asyncio.get_running_loop()
     begin, total, longest = loop.time() + BURST_S, 0, 0.0
     while (now := loop.time()) < begin + seconds:
@@ -112,7 +114,7 @@ async def repeat(step: Callable[[], Awaitable[int]], seconds: float = SECONDS) -
 
 
 def measure(world: World, step: Callable[[], Awaitable[int]]) -> tuple[float, float]:
-    """The same, from outside the simulated cluster."""
+    """Run :func:`repeat` in the simulated cluster, and return its result."""
     return world.cluster.run(repeat(step), node=RAW, seconds=60.0)
 
 
@@ -135,7 +137,7 @@ def test_a_client_writes_and_reads_at_the_rate_of_its_quota(
 
 
 def test_large_batches_keep_to_a_small_quota(world: World) -> None:
-    """One of them takes longer than a member of a group may pause."""
+    """At this quota, a single batch needs a longer delay than the broker may impose on a group member."""
     client = KafkaClient(world)
     rate = len(BATCH) / (2 * PAUSE_MAX_S)
     limit(world, ("ANONYMOUS", None), **{PRODUCED: rate, FETCHED: rate})
@@ -178,7 +180,9 @@ def test_cluster_programs_are_limited_by_client_id_and_brokers_are_not_limited(w
 def test_throttle_debt_persists_but_does_not_delay_other_requests_for_too_long(
     world: World, is_member: bool, longest: float
 ) -> None:
-    """However much a client owes, its other requests are answered in time, and heartbeats sooner."""
+    """However far a client is over its quota, the delay of its other requests is capped. The cap is lower for
+    a group member, whose heartbeats must arrive in time.
+    """
     client = KafkaClient(world)
     limit(world, ("ANONYMOUS", None), **{PRODUCED: len(BATCH) / (2 * BURST_S)})
 
@@ -199,7 +203,7 @@ def test_throttle_debt_persists_but_does_not_delay_other_requests_for_too_long(
 
     first, *others, last = world.cluster.run(use(), node=RAW, seconds=60.0)
     assert first == pytest.approx(longest, abs=0.1)
-    assert max(others) < 0.1, "what costs nothing is not paid for"
+    assert max(others) < 0.1, "requests that use no quota should not be delayed again"
     assert last == pytest.approx(longest, abs=0.1)
 
 
@@ -209,7 +213,8 @@ def test_request_processing_time_is_limited(
 ) -> None:
     client, quotas, ticks = make(world), world.broker(0).server.quotas, itertools.count()
     clock = quotas.clock
-    monkeypatch.setattr(quotas, "clock", lambda: clock() + 0.01 * next(ticks))  # everything takes 10 ms
+    # Each reading of the clock advances it by 10 ms.
+    monkeypatch.setattr(quotas, "clock", lambda: clock() + 0.01 * next(ticks))
     limit(world, *USERS, **{LOOP_TIME: 1.0})
 
     async def ask() -> float:

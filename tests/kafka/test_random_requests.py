@@ -23,7 +23,7 @@ REQUESTS = 600
 
 
 def random_values(cls: Any, rng: random.Random) -> dict[str, Any]:
-    """Values for the fields of a request: few topics, names and numbers, so that some of them exist."""
+    """Return random values for a request's fields, from small sets so that some name existing resources."""
     values: dict[str, Any] = {}
     for field in _fields(cls):
         if field.is_array and field.entity is not None:
@@ -38,10 +38,10 @@ def random_values(cls: Any, rng: random.Random) -> dict[str, Any]:
 
 
 def random_request(api: Api, rng: random.Random) -> tuple[int, bytes, bool]:
-    """Its version and its frame, and whether it is intact."""
+    """Return a random request's version, its frame, and whether the frame is uncorrupted."""
     version = rng.randint(api.lowest, api.highest)
     data = bytearray(encode(api.name, version, **random_values(load_request_schema(api.key, version), rng)))
-    header = 18  # what is before the request's own bytes
+    header = 18  # This is the size of the length prefix and the request header.
     if len(data) <= header or rng.random() < 0.5:
         return version, bytes(data), True
     if rng.random() < 0.2:
@@ -55,20 +55,23 @@ def random_request(api: Api, rng: random.Random) -> tuple[int, bytes, bool]:
 def test_random_requests_do_not_harm_the_broker(caplog: pytest.LogCaptureFixture) -> None:
     rng = random.Random(1)
     with LocalCluster(kafka=True) as cluster, Client(cluster.kafka_servers) as witness:
-        witness.ask("api_versions", 3)  # who says nothing for a minute is disconnected
+        # Send a first request, because the broker closes connections that stay silent at the start.
+        witness.ask("api_versions", 3)
         cluster.log.create_topic("t", partitions=2)
         for _ in range(REQUESTS):
             api = rng.choice(list(APIS.values()))
             version, data, is_intact = random_request(api, rng)
             with Client(cluster.kafka_servers) as client:
-                client.socket.settimeout(0.02)  # some of them wait for other members, or for records
+                # Some requests block until other members or records arrive, so do not wait long.
+                client.socket.settimeout(0.02)
                 client.send(data)
                 with contextlib.suppress(TimeoutError):
                     answer = client.receive()
                     if answer and is_intact:
                         decode(api.name, version, answer)
         assert witness.ask("api_versions", 3).api_keys
-    # Not of "raftlog.client": a producer of another test says when it is collected that it was never closed.
+    # Ignore the logger "raftlog.client", where another test's unclosed producer may log an error when it is
+    # garbage-collected.
     brokers = ("raftlog.kafka", "raftlog.broker", "asyncio")
     errors = [each for each in caplog.records if each.levelno >= logging.ERROR]
     bugs = [each.getMessage() for each in errors if each.name in brokers]

@@ -45,7 +45,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.mark.parametrize("compression", ["none", "gzip", "snappy", "lz4", "zstd"])
 def test_all_clients_read_what_any_has_written(cluster: LocalCluster, compression: str) -> None:
-    """Equal keys are in equal partitions, whoever writes."""
+    """All clients must also send each key to the same partition."""
     log, servers, topic = cluster.log, cluster.kafka_servers, f"written-{compression}"
     log.create_topic(topic, partitions=PARTITIONS)
     expected = [(murmur2(row.key or b"") & 0x7FFFFFFF) % PARTITIONS for row in ROWS]
@@ -64,7 +64,7 @@ def test_all_clients_read_what_any_has_written(cluster: LocalCluster, compressio
 @pytest.mark.slow_cases("aiokafka", "kafka-python")
 @pytest.mark.parametrize("client", STREAMS)
 def test_nothing_is_lost_or_duplicated_when_a_leader_dies(cluster: LocalCluster, client: str) -> None:
-    """An idempotent producer and a consumer go on while each leader is killed in turn."""
+    """An idempotent producer and a consumer keep running while each leader is killed in turn."""
     log, topic = cluster.log, f"killed-{client}"
     log.create_topic(topic, partitions=1)
     consumer = confluent_kafka.Consumer(
@@ -108,7 +108,9 @@ def test_nothing_is_lost_or_duplicated_when_a_leader_dies(cluster: LocalCluster,
 
 
 def test_readers_of_committed_records_skip_aborted_ones(cluster: LocalCluster) -> None:
-    """Of the transactions of raftlog's own producer, which also write markers where they have no records."""
+    """The transactions come from raftlog's own producer, which also writes markers to partitions in which a
+    transaction has no records.
+    """
     log, topic, servers = cluster.log, "transactions", cluster.kafka_servers
     log.create_topic(topic, partitions=2)
     with log.producer(transactional_id="t") as producer:
@@ -131,7 +133,7 @@ def test_readers_of_committed_records_skip_aborted_ones(cluster: LocalCluster) -
 
 
 def test_topic_can_use_log_append_time(cluster: LocalCluster) -> None:
-    """All clients see it, and none its producer's time."""
+    """Kafka and native consumers both see the append time instead of the producer's timestamp."""
     log, topic, servers = cluster.log, "appended", cluster.kafka_servers
     admin = AdminClient({"bootstrap.servers": servers})
     settings = {"message.timestamp.type": "LogAppendTime"}
@@ -166,7 +168,7 @@ def test_log_process_handles_records_from_kafka_clients(cluster: LocalCluster) -
 
 
 def test_all_clients_skip_an_offset_gap(cluster: LocalCluster) -> None:
-    """Partitions have one where acknowledged records may be lost."""
+    """A partition leaves a gap in its offsets where acknowledged records may have been lost."""
     log, servers, topic = cluster.log, cluster.kafka_servers, "gap"
     log.create_topic(topic, partitions=PARTITIONS)
     write_raftlog(log, topic, ROWS, "none")

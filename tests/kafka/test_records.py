@@ -38,7 +38,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def topic(cluster: LocalCluster, request: pytest.FixtureRequest) -> str:
-    """A new topic of two partitions, with leaders."""
+    """Create a topic with two partitions, and write one record to each, so that both have a leader."""
     name = f"t-{uuid.uuid4().hex}"
     cluster.log.create_topic(name, partitions=2)
     with cluster.log.producer() as producer:
@@ -81,7 +81,7 @@ def fetched(client: Client, version: int, topic: Any, *offsets: int, **values: A
 
 
 def values_in(row: Any) -> list[bytes | None]:
-    """The values in a partition of an answer, without transaction markers."""
+    """Return the values in one partition of a Fetch response, without transaction markers."""
     records, found = row.records, []
     while records:
         header = BatchHeader.parse(records)
@@ -92,7 +92,7 @@ def values_in(row: Any) -> list[bytes | None]:
 
 
 def read(log: Log, topic: str) -> list[bytes | None]:
-    """The values that raftlog's own consumer finds, partition by partition."""
+    """Return the values that raftlog's own consumer reads, partition by partition."""
     with log.consumer(topic) as consumer:
         records = sorted(consumer.records(until="end"), key=lambda each: (each.partition, each.offset))
     return [each.value for each in records]
@@ -123,7 +123,7 @@ def test_fetch(cluster: LocalCluster, client: Client, topic: str, version: int) 
 def test_a_fetch_waits_until_it_has_the_bytes_that_it_wants(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:
-    """Also for records that come while it waits, in any of its partitions."""
+    """Records that arrive during the wait count towards ``min_bytes``, in any of the requested partitions."""
     log = cluster.log
     size = len(encode_batch([b"x" * 1_000], None, 5))
     with log.producer(linger_ms=0, compression="none") as producer:
@@ -153,7 +153,7 @@ def test_waiting_fetch_ends_on_timeout_or_on_the_next_request(client: Client, to
 
 
 def test_limits_of_a_fetch(client: Client, topic: str) -> None:
-    """At least one batch comes, whole, however small the limits are."""
+    """A response contains at least one whole batch, however small the limits are."""
     batch = encode_batch([b"x" * 1_000, b"y" * 1_000], None, 5)
     for _ in range(3):
         produced(client, 9, topic, (0, batch), (1, batch))
@@ -162,7 +162,8 @@ def test_limits_of_a_fetch(client: Client, topic: str) -> None:
     assert [len(values_in(row)) for row in fetched(client, 12, topic, 1, 3, max_bytes=5_000)] == [4, 0]
     assert [len(values_in(row)) for row in fetched(client, 12, topic, 1, 3)] == [6, 4]
     began = time.monotonic()
-    for least in (1, 20_000):  # there would be more, so it does not wait for that
+    # More data is available than the limits allow, so the fetch must not wait for min_bytes.
+    for least in (1, 20_000):
         rows = fetched(client, 12, topic, 1, 1, min_bytes=least, each={"partition_max_bytes": 3_000})
         assert [len(values_in(row)) for row in rows] == [2, 2]
     assert time.monotonic() - began < SECONDS_30.total_seconds()
@@ -176,7 +177,7 @@ def test_fetch_errors_are_returned_immediately(cluster: LocalCluster, client: Cl
     ]
     assert fetched(client, 12, "missing", 0)[0].error_code.name == "unknown_topic_or_partition"
     assert fetched(client, 13, uuid.uuid4(), 0)[0].error_code.name == "unknown_topic_id"
-    client.ask("find_coordinator", 1, key="group", key_type=0)  # with it comes the internal topic
+    client.ask("find_coordinator", 1, key="group", key_type=0)  # This request creates the internal topic.
     assert fetched(client, 12, "__groups", 0)[0].error_code.name == "topic_authorization_failed"
     (row,) = fetched(client, 12, topic, 0, each={"current_leader_epoch": 1_000})
     assert row.error_code.name == "unknown_leader_epoch"
@@ -230,7 +231,7 @@ def test_malformed_batches_are_rejected(cluster: LocalCluster, client: Client, t
         (good + good, "invalid_record"),
         (forged(16, ">b", 1), "invalid_record"),
         (forged(57, ">i", 3), "invalid_record"),
-        (forged(len(good) - 5, ">b", 120), "invalid_record"),  # the last offset delta
+        (forged(len(good) - 5, ">b", 120), "invalid_record"),  # a wrong offset delta in the last record
         (forged(len(good) - 3, ">b", 120), "invalid_record"),  # a value longer than its record
         (
             forged(
@@ -263,7 +264,7 @@ def test_a_batch_for_a_compacted_topic_is_refused_if_a_record_has_no_key(
         assert "record 49 of a batch has no key" in row.error_message
         assert [(each.batch_index, bool(each.batch_index_error_message)) for each in row.record_errors] == [
             (49, True)
-        ], "clients tell this record from those that only shared its batch (KIP-467)"
+        ], "the response should identify the invalid record in the batch (KIP-467)"
         (row,) = produced(client, 9, name, (0, encode_batch([b"v"], [b"k"], 5, compression=compression)))
         assert row.error_code.name == "none"
     assert read(cluster.log, name) == [b"v"] * 2
@@ -287,7 +288,9 @@ def test_acks_0_gets_no_response(cluster: LocalCluster, client: Client, topic: s
     assert values_in(fetched(client, 12, topic, 1)[0]) == [b"a"]
     data[0]["name"] = "missing"
     client.send(encode("produce", 9, 1, acks=0, timeout=SECONDS_30, topic_data=data))
-    assert client.receive() == b"", "so the client learns that it must ask for the leaders"
+    assert client.receive() == b"", (
+        "a failed write should close the connection, so the client refreshes its metadata"
+    )
 
 
 def test_retries_are_deduplicated_and_sequence_gaps_are_rejected(client: Client, topic: str) -> None:
@@ -310,7 +313,7 @@ def test_retries_are_deduplicated_and_sequence_gaps_are_rejected(client: Client,
 
 
 def test_requests_are_appended_in_their_order(cluster: LocalCluster, client: Client, topic: str) -> None:
-    """Also while a thread decodes the first one."""
+    """The order must hold even while a large batch is being decoded on another thread."""
     large = [random.Random(1).randbytes(1 << 20)]
     sequence = 0
     for number, values in enumerate((large, [b"a", b"b"], [b"c"], large, [b"d"])):
@@ -327,7 +330,7 @@ def test_requests_are_appended_in_their_order(cluster: LocalCluster, client: Cli
 
 
 def test_batches_wait_for_room_instead_of_being_refused() -> None:
-    """Clients without idempotence would repeat them behind later ones."""
+    """A client without idempotence would resend a rejected batch after later ones, which reorders records."""
     config = BrokerConfig(uncommitted_bytes_max=1 << 20)
     with LocalCluster(kafka=True, config=config) as cluster:
         cluster.log.create_topic("t")
@@ -351,7 +354,9 @@ def test_batches_wait_for_room_instead_of_being_refused() -> None:
 
 
 def test_a_forgotten_producer_continues_where_it_was(client: Client, topic: str) -> None:
-    """Unlike a new one, whose first batches are still to come: so not at the first attempt."""
+    """The first attempts get a retriable error, because the producer could also be a new one whose earlier
+    batches have yet to arrive.
+    """
 
     def send(sequence: int) -> tuple[str, int]:
         batch = encode_batch([b"a"] * 2, None, 5, producer_id=2**40, producer_epoch=3, base_sequence=sequence)
@@ -422,7 +427,7 @@ def test_log_append_time(cluster: LocalCluster, client: Client, topic: str, vers
     cluster.log.alter_topic(topic, config={"message.timestamp.type": "LogAppendTime"})
     name = topic_id(cluster.log, topic) if version >= 13 else topic
     appended: list[Any] = []
-    while not appended or appended[-1] is None:  # until the leader knows of it
+    while not appended or appended[-1] is None:  # Repeat until the leader has applied the setting.
         (row,) = produced(client, version, name, (0, encode_batch([b"a"], None, 5)))
         appended.append(row.log_append_time)
     (row,) = fetched(client, 12, topic, row.base_offset)
@@ -431,7 +436,7 @@ def test_log_append_time(cluster: LocalCluster, client: Client, topic: str, vers
 
 
 def test_missing_max_timestamp_is_filled_in(cluster: LocalCluster, client: Client, topic: str) -> None:
-    """Sarama left it empty until 2025."""
+    """The Go client Sarama did not set this field until 2025."""
     builder = BatchBuilder(1 << 20)
     for at in (1_000, 3_000, 2_000):
         builder.append(at, None, b"v")

@@ -21,7 +21,8 @@ from raftlog.testing import LocalCluster
 from tests.kafka.acl_kit import set_acls
 
 with warnings.catch_warnings():
-    warnings.simplefilter("ignore", DeprecationWarning)  # of Python 3.11, by its import
+    # Importing kafka-python causes a DeprecationWarning on Python 3.11.
+    warnings.simplefilter("ignore", DeprecationWarning)
     import kafka
     from kafka import errors as kafka_errors
 
@@ -54,11 +55,11 @@ DENIED = [
     allow(Operation.READ, Resource.TOPIC, SECRET, Permission.DENY),
     allow(Operation.WRITE, Resource.TOPIC, SECRET, Permission.DENY),
 ]
-"""What the user may do with the secret topic is anything but to read and write."""
+"""ACLs that allow the user everything on the secret topic except reading and writing."""
 
 
 def is_refusal(text: str) -> bool:
-    """Whether an error, as any of the clients writes it, is one of authorization."""
+    """Return whether an error message, in any client's spelling, reports an authorization failure."""
     return "authorizationfailed" in text.replace("_", "").replace(" ", "").lower()
 
 
@@ -66,7 +67,7 @@ def is_refusal(text: str) -> bool:
 
 
 def write_confluent(servers: str) -> list[str]:
-    """What comes of a record in the secret topic, and then of one in the open one."""
+    """Write one record to the secret topic and one to the open topic, and return both outcomes."""
     producer = confluent_kafka.Producer({"bootstrap.servers": servers, "enable.idempotence": True})
     results = {}
 
@@ -80,7 +81,7 @@ def write_confluent(servers: str) -> list[str]:
 
 
 def write_kafka_python(servers: str) -> list[str]:
-    # its idempotent producer can send nothing more after it was refused
+    # Turn off idempotence, because kafka-python's idempotent producer cannot send after a denied write.
     producer = kafka.KafkaProducer(bootstrap_servers=servers, enable_idempotence=False)
     results = []
     for topic in (SECRET, OPEN):
@@ -124,7 +125,9 @@ def test_producers_report_denied_operations(
 
 
 def read_confluent(servers: str, group: str) -> tuple[str, str]:
-    """The error about the secret topic, and the topic that was read."""
+    """Subscribe to both topics, and return the error for the secret one and the name of the one that was
+    read.
+    """
     options = {"bootstrap.servers": servers, "group.id": group, "enable.auto.commit": False}
     consumer = confluent_kafka.Consumer({**options, "auto.offset.reset": "earliest"})
     consumer.subscribe([SECRET, OPEN])
@@ -295,7 +298,7 @@ def test_group_members_report_denied_operations(
 
 
 def test_permissions_apply_to_logged_in_users() -> None:
-    """One cluster, and what each of two users and a super user may do."""
+    """Two ordinary users with different ACLs and a super user each try to write to one topic."""
     passwords = {name: f"password of {name}" for name in ("ann", "bob", "root")}
     with LocalCluster(kafka=True, users=passwords, super_users=["root"]) as cluster:
         cluster.log.create_topic(OPEN)

@@ -21,7 +21,7 @@ TIMES = 20
 
 
 def seconds_for(world: World, *topics: str, code: ErrorCode) -> float:
-    """How long as many answers take, one after another, of which each has this error for the last topic."""
+    """Return how long TIMES consecutive Metadata requests take. Each must get ``code`` for the last topic."""
     client, wanted = SimClient(world.cluster, RAW), [{"name": name} for name in topics]
 
     async def ask() -> float:

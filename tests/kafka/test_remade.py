@@ -1,4 +1,4 @@
-"""Kafka clients whose topic or group is deleted, and created again under its name."""
+"""Tests for Kafka clients whose topic or group is deleted and recreated under the same name."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SESSION = timedelta(seconds=10)
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """One broker, which leads and coordinates everything."""
+    """Provide a single broker, which leads all partitions and coordinates all groups."""
     with World(1, config=BrokerConfig(kafka_port=9092, internal_partitions=1)) as world:
         world.cluster.invariants.expiry.deleted_groups.add(GROUP)
         yield world
@@ -40,7 +40,7 @@ def replace_topic(world: World) -> None:
 
 
 def join(world: World) -> dict[str, Any]:
-    """A member of a classic group, as its commits name it."""
+    """Join a classic group, and return the fields that identify the member in its commits."""
     ask(world, "find_coordinator", 3, key=GROUP)
     world.loop.run_for(2.0)
     values = {
@@ -114,7 +114,9 @@ def test_recreated_share_group_starts_from_scratch(world: World) -> None:
         return ask(world, "delete_groups", 2, groups_names=[GROUP]).results[0].error_code.name
 
     world.loop.run_for(60.0)
-    assert delete() == "non_empty_group", "a member that is paused may still acknowledge"
+    assert delete() == "non_empty_group", (
+        "the group should not be deletable while a paused member may still acknowledge"
+    )
     ann.kill()
     world.loop.run_for(5.0)
     assert delete() == "none"

@@ -44,7 +44,7 @@ def shared() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def cluster(shared: LocalCluster) -> Iterator[LocalCluster]:
-    """Without users and rules; the client is a super user, for it does not log in."""
+    """Provide a cluster without users or ACLs, in which the anonymous test client is a super user."""
     shared.log.alter_security({"super_users": ["User:ANONYMOUS"]})
     yield shared
     found = shared.log.describe_security()
@@ -63,13 +63,13 @@ def listed(cluster: LocalCluster) -> list[str]:
 
 
 def rule(name: str, pattern: int = 3, **fields: Any) -> dict[str, Any]:
-    """A creation: ann may read a topic."""
+    """Return a CreateAcls entry that allows ann to read a topic, with ``fields`` as overrides."""
     values = {"resource_type": 2, "resource_name": name, "resource_pattern_type": pattern}
     return values | {"principal": "User:ann", "host": "*", "operation": 3, "permission_type": 3} | fields
 
 
 def chosen_by(**fields: Any) -> dict[str, Any]:
-    """A filter for everything else."""
+    """Return an ACL filter that matches on the given fields, and accepts any value in the others."""
     anything = {"resource_type_filter": 1, "pattern_type_filter": 1, "operation": 1, "permission_type": 1}
     names = dict.fromkeys(("resource_name_filter", "principal_filter", "host_filter"))
     return anything | names | fields
@@ -325,7 +325,7 @@ def test_kafka_python(cluster: LocalCluster) -> None:
 
 
 def test_security_requests_need_a_cluster_permission(cluster: LocalCluster, client: Client) -> None:
-    """Everything here takes a permission for the cluster, also one's own password."""
+    """Each of these requests needs a permission on the cluster, even to change one's own password."""
     cluster.log.add_user("ANN", "secret")
     cluster.log.allow("ann", "read", "topics")
     cluster.log.alter_security({"super_users": None})
@@ -349,7 +349,7 @@ def test_security_requests_need_a_cluster_permission(cluster: LocalCluster, clie
 
 @pytest.mark.slow
 def test_apache_kafkas_own_tools(cluster: LocalCluster) -> None:
-    """kafka-acls.sh and kafka-configs.sh."""
+    """The test runs the classes behind kafka-acls.sh and kafka-configs.sh."""
     to = "--bootstrap-server", cluster.kafka_servers
     acls, configs = (
         tool("java", "org.apache.kafka.tools.AclCommand"),
@@ -399,7 +399,7 @@ def test_apache_kafkas_own_tools(cluster: LocalCluster) -> None:
 
 
 def tool(build_of: str, main: str) -> Callable[..., str]:
-    """A command line tool of Apache Kafka: returns what it prints."""
+    """Return a function that runs one of Apache Kafka's command-line tools and returns its output."""
     folder, _ = build(build_of)
 
     def run(*arguments: str) -> str:

@@ -1,4 +1,4 @@
-"""Unmodified share consumers (KIP-932): Apache's for Java with its tools, and confluent-kafka's."""
+"""Tests unmodified share consumers (KIP-932): Apache's Java client and its tools, and confluent-kafka."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 def fill(cluster: LocalCluster, name: str) -> None:
-    """Make a topic with records, and a queue of the same name that begins with the first one."""
+    """Create a topic with records, and a queue of the same name that starts at the first record."""
     cluster.log.create_topic(name, partitions=PARTITIONS)
     with cluster.log.queue(name, group=name) as queue:
         queue.put_many([b"value %d" % n for n in range(COUNT)])
@@ -129,7 +129,7 @@ TAKES = """
 
 
 def test_records_of_a_killed_consumer_go_to_another_one(cluster: LocalCluster) -> None:
-    """Long before their locks end."""
+    """The records must be redelivered long before their acquisition locks expire."""
     fill(cluster, "killed")
     command = [sys.executable, "-c", textwrap.dedent(TAKES), cluster.kafka_servers]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as taking:

@@ -51,7 +51,7 @@ def test_a_request_waits_for_records_of_its_partitions(world: World) -> None:
     asked = ann.begin_fetch(min_bytes=100, wait_ms=5_000)
     put(world, world.leader(), 1)
     world.loop.run_for(0.5)
-    assert not asked.done(), "one record has fewer bytes"
+    assert not asked.done(), "the fetch should keep waiting, because one record is less than min_bytes"
     put(world, world.leader(), 1)
     assert ann.answer(asked, 1.0).responses[0].partitions[0].acquired_records[0].last_offset == 2
 
@@ -61,7 +61,7 @@ def test_response_does_not_exceed_the_requested_bytes(world: World) -> None:
     for _ in range(3):
         world.written(connection, batch(b"x" * 1_000))
     ann = Member(world)
-    assert ann.fetch(max_bytes=100).acquired == [(0, 0, 1)], "but for the first batch"
+    assert ann.fetch(max_bytes=100).acquired == [(0, 0, 1)], "only the first batch may exceed max_bytes"
     assert ann.fetch(max_bytes=2_000).acquired == [(1, 1, 1)]
 
 
@@ -70,7 +70,9 @@ def test_acknowledgements_are_applied_atomically(world: World) -> None:
     ann = Member(world)
     assert ann.fetch().acquired == [(0, 11, 1)]
     assert ann.acknowledge({(0, 1): [ACCEPT]}) == "none"
-    assert ann.acknowledge({(0, 1): [ACCEPT]}) == "none", "all below is finished"
+    assert ann.acknowledge({(0, 1): [ACCEPT]}) == "none", (
+        "acknowledging offsets below the group's start again should succeed"
+    )
     assert ann.acknowledge({(2, 4): [ACCEPT, RELEASE, REJECT]}) == "none"
     assert ann.acknowledge({(4, 5): [ACCEPT]}) == "invalid_record_state"
     for wrong in (
@@ -85,11 +87,15 @@ def test_acknowledgements_are_applied_atomically(world: World) -> None:
     ):
         assert ann.acknowledge(wrong) == "invalid_request", wrong
     assert ann.acknowledge({(5, 5): [RENEW]}, renew=True) == "none"
-    assert ann.fetch({(5, 6): [GAP]}) == ([(3, 3, 2)], "none", "none"), "what was released comes back at once"
+    assert ann.fetch({(5, 6): [GAP]}) == ([(3, 3, 2)], "none", "none"), (
+        "a released record should be redelivered at once"
+    )
     assert ann.fetch({(5, 6): [ACCEPT]}, wait_ms=0) == ([], "none", "invalid_record_state")
     bob = Member(world)
     assert bob.fetch(wait_ms=0).acquired == []
-    assert bob.acknowledge({(7, 7): [ACCEPT]}) == "invalid_record_state", "another one has it"
+    assert bob.acknowledge({(7, 7): [ACCEPT]}) == "invalid_record_state", (
+        "bob should not be able to acknowledge a record that ann has acquired"
+    )
     assert ann.acknowledge({(3, 3): [ACCEPT], (7, 11): [ACCEPT]}, epoch=-1) == "none"
     assert describe(world, world.leader())[0].start == 12
 
@@ -111,15 +117,19 @@ def test_share_session_epochs_are_validated(world: World) -> None:
     assert ann.fetch(epoch=0).acquired == [(0, 0, 1)]
     assert ann.fetch(epoch=5).code == "invalid_share_session_epoch"
     assert ann.acknowledge({}, epoch=0) == "invalid_share_session_epoch"
-    assert ann.fetch(epoch=0, wait_ms=0) == ([], "none", "none"), "it may begin anew"
-    assert ann.acknowledge({(0, 0): [ACCEPT]}, epoch=1) == "none", "and still has its record"
+    assert ann.fetch(epoch=0, wait_ms=0) == ([], "none", "none"), (
+        "the member should be able to start a new session"
+    )
+    assert ann.acknowledge({(0, 0): [ACCEPT]}, epoch=1) == "none", (
+        "the member should keep its acquired record in the new session"
+    )
     assert ann.acknowledge({}, epoch=-1) == "none"
     assert ann.acknowledge({}, epoch=-1) == "share_session_not_found"
     assert Member(world, member_id="x" * 37).fetch().code == "invalid_request"
 
 
 def test_a_request_of_a_replaced_session_gets_no_records(world: World) -> None:
-    """A client that connects anew does not read the answer."""
+    """A client that has reconnected never reads the response on its old connection."""
     ann = Member(world)
     before = ann.begin_fetch(wait_ms=10_000)
     world.loop.run_for(0.1)
@@ -130,7 +140,9 @@ def test_a_request_of_a_replaced_session_gets_no_records(world: World) -> None:
     assert read(again.answer(asked)).acquired == [(0, 0, 1)]
     assert again.acknowledge({(0, 0): [ACCEPT]}, epoch=-1) == "none"
     assert read(ann.answer(before)).acquired == []
-    assert not describe(world, world.leader())[0].workers, "nobody is left"
+    assert not describe(world, world.leader())[0].workers, (
+        "no worker should remain after the session is closed"
+    )
 
 
 def test_idle_members_cost_little(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,7 +160,7 @@ def test_idle_members_cost_little(world: World, monkeypatch: pytest.MonkeyPatch)
     put(world, world.leader(), 1)
     world.until(lambda: any(each.done() for each in asked), 1.0)
     world.loop.run_for(0.5)
-    assert looked.total() == 1, "the others see that there is nothing left"
+    assert looked.total() == 1, "only one of the waiting members should scan the partition"
     put(world, world.leader(), 9)
     world.until(lambda: all(each.done() for each in asked), 1.0)
 
@@ -160,7 +172,7 @@ def test_unreadable_record_causes_no_busy_loop(monkeypatch: pytest.MonkeyPatch) 
         tried = itertools.count(1)
 
         async def fail(*_: object) -> None:
-            assert next(tried) < 20, "it tries again for ever"
+            assert next(tried) < 20, "the broker keeps retrying the read without backoff"
             raise DamagedData("the disk is broken")
 
         monkeypatch.setattr(Deliveries, "_read_tasks", fail)
@@ -175,7 +187,9 @@ def test_record_is_delivered_at_most_five_times(world: World) -> None:
     for delivery in range(1, 5):
         assert ann.fetch(wait_ms=50).acquired == [(0, 1, delivery)]
         assert ann.acknowledge({(0, 1): [RELEASE]}) == "none"
-    assert ann.fetch(wait_ms=50).acquired == [(0, 0, 5)], "the last time alone"
+    assert ann.fetch(wait_ms=50).acquired == [(0, 0, 5)], (
+        "on its last delivery attempt, a record should be delivered alone"
+    )
     assert ann.fetch({(0, 0): [RELEASE]}, wait_ms=50).acquired == [(1, 1, 5)]
     assert ann.fetch({(1, 1): [RELEASE]}, wait_ms=50).acquired == []
     assert describe(world, world.leader())[0].start == 2
@@ -190,7 +204,7 @@ def test_records_of_a_killed_member_go_to_others_at_once(world: World) -> None:
     ann.kill()
     acquired = bob.answer(asked, 1.0).responses[0].partitions[0].acquired_records
     assert [(each.first_offset, each.last_offset, each.delivery_count) for each in acquired] == [(0, 2, 2)]
-    assert cid.fetch(wait_ms=10_000).acquired == [], "bob has them"
+    assert cid.fetch(wait_ms=10_000).acquired == [], "the records should have gone to bob only"
 
 
 def test_lock_duration_follows_the_group_setting(world: World) -> None:
@@ -216,7 +230,7 @@ def test_start_offset_follows_the_group_setting(world: World) -> None:
     put(world, world.leader(), 1)
     assert ann.fetch().acquired == [(2, 2, 1)]
     row, _ = describe(world, world.leader())
-    assert (row.start, row.keeps) == (2, False), "retention goes on"
+    assert (row.start, row.keeps) == (2, False), "a share group should not hold back retention"
 
 
 def test_native_workers_and_members_share_a_queue(world: World) -> None:
@@ -227,7 +241,9 @@ def test_native_workers_and_members_share_a_queue(world: World) -> None:
     assert native.take(10).taken == [4, 5]
     assert native.settle(0, 1, 4, returned=[(5, 1, 0)]) == []
     assert ann.fetch({(2, 3): [ACCEPT, RELEASE]}).acquired == [(3, 3, 2)]
-    assert native.settle(3) == [3], "it is ann's"
+    assert native.settle(3) == [3], (
+        "the native worker should not be able to settle a record that ann has acquired"
+    )
     assert ann.fetch({(3, 3): [ACCEPT]}).acquired == [(5, 5, 2)]
     assert ann.acknowledge({(5, 5): [RELEASE]}) == "none"
     again = native.take(10)
@@ -237,7 +253,7 @@ def test_native_workers_and_members_share_a_queue(world: World) -> None:
 
 
 def join(world: World, count: int) -> list[Member]:
-    """Members that the leader knows."""
+    """Return ``count`` members that have each opened a share session with the leader."""
     members = [Member(world) for _ in range(count)]
     for member in members:
         assert member.fetch(wait_ms=0).acquired == []
@@ -251,9 +267,13 @@ def test_member_holds_at_most_its_fair_share_however_often_it_fetches(world: Wor
     put(world, world.leader(), 30, size=30)
     assert ann.fetch().acquired == [(0, 9, 1)]
     assert ann.fetch(wait_ms=50).acquired == []
-    assert bob.fetch(records=1).acquired == [(10, 19, 1)], "nor with the rest of the batch"
+    assert bob.fetch(records=1).acquired == [(10, 19, 1)], (
+        "completing a batch should not take a member beyond its fair share"
+    )
     assert native.take(2).taken == [20, 21]
-    assert ann.fetch({(0, 9): [ACCEPT]}).acquired == [(22, 28, 1)], "of the 20 that are left"
+    assert ann.fetch({(0, 9): [ACCEPT]}).acquired == [(22, 28, 1)], (
+        "the fair share should be computed from the 20 remaining records"
+    )
 
 
 def test_batches_are_not_split_while_there_are_enough_for_all_members(world: World) -> None:
@@ -320,7 +340,9 @@ def test_a_group_may_forbid_renewals(world: World) -> None:
     ann = Member(world)
     assert ann.fetch().acquired == [(0, 1, 1)]
     assert ann.acknowledge({(0, 1): [ACCEPT, RENEW]}, renew=True) == "invalid_record_state"
-    assert describe(world, world.leader())[0].start == 0, "nothing of it counts"
+    assert describe(world, world.leader())[0].start == 0, (
+        "no acknowledgement of the rejected request should take effect"
+    )
     assert ann.acknowledge({(0, 1): [ACCEPT]}) == "none"
 
 

@@ -40,7 +40,7 @@ def reader(user, group=GROUP):
 
 
 def member_as(world, user, member_id=""):
-    """A member that has logged in."""
+    """Return a member whose connection is treated as logged in as ``user``."""
     before = set(world.broker(0).kafka.connections)
     member = Member(world, 0, member_id)
     ask(member, "api_versions", 0)

@@ -13,7 +13,7 @@ from tests.kafka.kafka_kit import SimClient, encode
 
 
 class Watched(SimClient):
-    """A client that knows whether it is still connected."""
+    """A client that records when its connection is lost."""
 
     is_lost = False
 

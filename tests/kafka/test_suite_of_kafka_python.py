@@ -18,8 +18,8 @@ from raftlog.testing import LocalCluster
 pytestmark = pytest.mark.slow
 
 CLAIMED = "4.2"
-"""The release of Kafka whose requests are served."""
-# The archive lacks this module of the tests. With a server that runs already they need nothing of it.
+"""The Kafka release that the test suite is told it is running against."""
+# The source archive lacks this test module. A stub is enough, because the server is already running.
 SERVICE = """
 class ExternalService:
     def __init__(self, host, port): ...
@@ -31,7 +31,7 @@ class SpawnedService: ...
 
 
 def unpack(folder: Path) -> Path:
-    """Get the tests of the installed kafka-python."""
+    """Download and unpack the tests of the installed kafka-python release, and return their folder."""
     release = f"kafka-python=={version('kafka-python')}"
     command = ["download", "--quiet", "--no-deps", "--no-binary=:all:", "--dest", folder, release]
     subprocess.run([sys.executable, "-m", "pip", *command], check=True)
@@ -47,7 +47,7 @@ def unpack(folder: Path) -> Path:
 def test_all_tests_of_supported_features_pass(tmp_path: Path) -> None:
     tests = unpack(tmp_path)
     with LocalCluster(kafka=True, config=BrokerConfig(num_partitions=4)) as cluster:
-        cluster.log.alter_security({"super_users": ["User:ANONYMOUS"]})  # one of the tests makes an ACL
+        cluster.log.alter_security({"super_users": ["User:ANONYMOUS"]})  # One of the tests creates an ACL.
         options = [
             "-q",
             "-rf",

@@ -106,7 +106,7 @@ def test_apaches_java_client(cluster: LocalCluster, tmp_path: Path) -> None:
 
 
 def test_client_certificate_determines_the_user(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Mutual TLS: no password, and nobody without a certificate."""
+    """With mutual TLS, users need no password, and a client without a certificate is rejected."""
     with LocalCluster(kafka=True, tls=True) as cluster:
         cluster.log.create_topic("orders")
         cluster.log.alter_security(

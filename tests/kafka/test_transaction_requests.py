@@ -35,7 +35,9 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def topic(cluster: LocalCluster) -> str:
-    """A new topic of two partitions. Group and transactional id are called like it."""
+    """Create a topic with two partitions. The tests also use its name as the group id and transactional
+    id.
+    """
     name = f"t-{uuid.uuid4().hex}"
     cluster.log.create_topic(name, partitions=2)
     return name
@@ -54,7 +56,7 @@ def versions(name: str) -> range:
 
 
 class Producer:
-    """A transactional producer that asks for what it is told."""
+    """A transactional producer that sends individual requests as the test directs."""
 
     def __init__(self, servers: str, topic: str) -> None:
         self.client = Client(servers)
@@ -137,7 +139,7 @@ class Producer:
 
 
 def committed(cluster: LocalCluster, topic: str) -> tuple[list[bytes], int]:
-    """The committed records, and the group's offset of partition 0."""
+    """Return the topic's committed values, and the group's offset for partition 0."""
     with cluster.log.consumer(topic) as consumer:
         values = [each.value for each in consumer.records(until="end")]
     offsets = cluster.log.describe_group(topic).offsets if topic in cluster.log.groups() else ()
@@ -156,7 +158,7 @@ def test_kip_890_support_is_advertised(producer: Producer) -> None:
 
 
 def test_features_that_begin_at_level_0_are_hidden_from_older_clients(producer: Producer) -> None:
-    """Java's client 3.4 fails on such a range."""
+    """Version 3.4 of the Java client fails on a feature range that starts at 0."""
     software = {"client_software_name": "t", "client_software_version": "1"}
     older, newer = (producer.client.ask("api_versions", version, **software) for version in (3, 4))
     assert older.supported_features == ()
@@ -188,13 +190,15 @@ def test_invalid_transactional_ids_are_rejected(producer: Producer) -> None:
     assert producer.init(producer_id=5) == ErrorCode.invalid_request
     assert producer.init(transaction_timeout=timedelta(days=1)) == ErrorCode.invalid_transaction_timeout
     assert producer.end(5) == ErrorCode.invalid_producer_id_mapping
-    assert producer.init(producer_id=7, producer_epoch=3) == ErrorCode.none, "its id has expired"
+    assert producer.init(producer_id=7, producer_epoch=3) == ErrorCode.none, (
+        "a producer whose transactional id has expired should be able to start again"
+    )
 
 
 def test_kip_890_producer_gets_a_new_epoch_for_each_transaction(
     cluster: LocalCluster, producer: Producer, topic: str
 ) -> None:
-    """KIP-890: the broker enlists partitions and groups."""
+    """With KIP-890, the broker itself adds partitions and groups to the transaction."""
     assert producer.init() == ErrorCode.none
     epochs = []
     for number in range(4):
@@ -210,7 +214,7 @@ def test_kip_890_producer_gets_a_new_epoch_for_each_transaction(
 def test_classic_producer_keeps_its_epoch_across_transactions(
     cluster: LocalCluster, producer: Producer, topic: str
 ) -> None:
-    """Clients of any age, with all versions that they have."""
+    """The test cycles through all request versions that clients before KIP-890 can send."""
     assert producer.init() == ErrorCode.none
     numbers = range(12)
     for number in numbers:
@@ -246,7 +250,7 @@ def test_records_without_a_key_in_a_compacted_topic(
 def test_producer_continues_after_an_operator_aborts_its_transaction(
     cluster: LocalCluster, producer: Producer, topic: str, protocol: dict[str, int]
 ) -> None:
-    """With the codes from which clients conclude that they may."""
+    """The broker must return the error codes that tell a client that it can abort and continue."""
     is_classic = protocol is CLASSIC
     producer.name_software("librdkafka")
     assert producer.init() == ErrorCode.none
@@ -270,7 +274,7 @@ def test_producer_continues_after_an_operator_aborts_its_transaction(
 def test_producer_that_cannot_recover_is_fenced(
     cluster: LocalCluster, producer: Producer, topic: str, software: str
 ) -> None:
-    """It would repeat the next transaction without end."""
+    """Given an abortable error instead, such a client would retry its next transaction forever."""
     if software:
         producer.name_software(software)
     assert producer.init() == ErrorCode.none
@@ -290,8 +294,8 @@ def test_producer_that_cannot_recover_is_fenced(
 
 
 def codes_of_all_versions(producer: Producer) -> dict[str, dict[int, str]]:
-    """Send every request of a transaction in every version, and return the versions at which the code
-    changes.
+    """Send every transaction request in every version. For each request, return the error code at each
+    version where that code changes.
     """
     requests = {
         "produce": lambda version: producer.send(version, b"late"),
@@ -408,7 +412,7 @@ def test_before_an_upgrade_is_finished_only_newer_clients_write(
 
 
 def test_tools_list_and_describe_transactions(cluster: LocalCluster, producer: Producer, topic: str) -> None:
-    """Also those of raftlog's own producers."""
+    """The Kafka requests also report the transactions of raftlog's own producers."""
     client = producer.client
 
     def listed(version: int, **filters: Any) -> dict[str, str]:

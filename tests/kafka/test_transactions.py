@@ -28,15 +28,18 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 def write(cluster: LocalCluster, topic: str, numbers: range) -> None:
-    """Records with these numbers."""
-    with cluster.log.producer(compression="none") as producer:  # KafkaJS lacks lz4
+    """Write one record for each of these numbers."""
+    with cluster.log.producer(compression="none") as producer:  # KafkaJS cannot read lz4.
         for number in numbers:
             producer.send(topic, b"value %d" % number, key=b"key %d" % number)
 
 
 def kill_all_in_turn(cluster: LocalCluster, source: str, group: str, is_over: Callable[[], bool]) -> None:
-    """Kill each broker once while a program copies, and start it again. The source gets its records in
-    shares, the last one at the end, so that the program has something to copy all the time."""
+    """Kill and restart each broker once while a program is copying.
+
+    The source is filled in portions, the last one after all restarts, so that the program cannot finish
+    early.
+    """
 
     def copied() -> int:
         assert not is_over(), "the program ended too early"
@@ -59,12 +62,12 @@ def kill_all_in_turn(cluster: LocalCluster, source: str, group: str, is_over: Ca
                 cluster.restart_broker(broker_id)
             written += share
             until_level(cluster.log)
-    finally:  # else a program would wait for ever after a failure
+    finally:  # Write the rest even after a failure, or the program would wait forever.
         write(cluster, source, range(written, COUNT))
 
 
 def check_copied(cluster: LocalCluster, target: str) -> None:
-    """All readers of committed records find each record once."""
+    """Check that every client reads each record exactly once with read_committed."""
     found = read_raftlog(cluster.log, target)
     assert Counter(each.value for each in found) == Counter(b"value %d" % number for number in range(COUNT))
     for name, read in READERS.items():
@@ -79,7 +82,9 @@ def test_a_topic_is_copied_exactly_once_while_brokers_die(cluster: LocalCluster,
         cluster.log.create_topic(topic, partitions=PARTITIONS)
     with ThreadPoolExecutor(1) as pool:
         copying = pool.submit(COPIERS[name], cluster.kafka_servers, source, target, COUNT)
-        if name == "kafka-python":  # it forgets a request when its coordinator refuses the connection
+        # No broker is killed here, because kafka-python drops a request if its coordinator refuses the
+        # connection.
+        if name == "kafka-python":
             write(cluster, source, range(COUNT))
         else:
             kill_all_in_turn(cluster, source, target, copying.done)
@@ -88,7 +93,7 @@ def test_a_topic_is_copied_exactly_once_while_brokers_die(cluster: LocalCluster,
 
 
 def test_confluent_kafka_continues_after_an_operator_aborts_its_transaction(cluster: LocalCluster) -> None:
-    """It learns from the code of the next transaction that it needs another epoch."""
+    """An error code in the next transaction tells the client that it needs a new epoch."""
     log, topic = cluster.log, "aborted"
     log.create_topic(topic)
     producer = confluent_kafka.Producer(
@@ -132,7 +137,7 @@ def test_kafka_python_is_fenced_when_it_cannot_recover(cluster: LocalCluster) ->
 
 @pytest.mark.slow
 def test_kafkas_own_tool_lists_and_aborts_transactions(cluster: LocalCluster) -> None:
-    """``kafka-transactions.sh``."""
+    """The test runs the class behind ``kafka-transactions.sh``."""
     client, topic, log = Client("java", cluster.kafka_servers), "tool", cluster.log
     log.create_topic(topic)
 
@@ -158,7 +163,7 @@ def test_clients_of_other_languages_copy_a_topic_exactly_once(cluster: LocalClus
     for topic in (source, target):
         cluster.log.create_topic(topic, partitions=PARTITIONS)
     with Client(name, cluster.kafka_servers).start("copy", source, target, COUNT) as copying:
-        if name == "kafkajs":  # after a broker has died it may not end
+        if name == "kafkajs":  # No broker is killed here, because KafkaJS may never finish after that.
             write(cluster, source, range(COUNT))
         else:
             kill_all_in_turn(cluster, source, target, lambda: copying.poll() is not None)

@@ -28,17 +28,18 @@ from tests.kafka.kafka_kit import Client, encode
 from tests.kafka.other_languages import Client as OtherClient
 
 with warnings.catch_warnings():
-    warnings.simplefilter("ignore", DeprecationWarning)  # of Python 3.11, by its import
+    # Importing kafka-python causes a DeprecationWarning on Python 3.11.
+    warnings.simplefilter("ignore", DeprecationWarning)
     import kafka
 
 
 @dataclass(frozen=True)
 class Case:
-    """A certificate that a client has to refuse.
+    """A certificate that a client must reject.
 
     Attributes:
-        reason: what OpenSSL and so most clients say.
-        java: what Java says.
+        reason: The error message from OpenSSL, which most clients pass on.
+        java: The error message from Java.
     """
 
     names: tuple[str, ...]
@@ -61,11 +62,11 @@ CASES = {
 
 @dataclass
 class Doubtful:
-    """A cluster with such a certificate.
+    """A cluster whose Kafka listener presents an invalid certificate.
 
     Attributes:
-        ca: the file of the authority that clients trust.
-        heard: how many bytes it has got from Kafka clients, each time.
+        ca: The path of the CA certificate that the clients trust.
+        heard: The size of each piece of data that the brokers have received from Kafka clients.
     """
 
     case: Case
@@ -99,8 +100,11 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 @contextlib.contextmanager
 def reasons_in(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
-    """Gets what Kafka clients in Python have logged. They leave sockets open when they cannot connect: here
-    these are closed, so that no other test is blamed."""
+    """Yield a list that, after the block, holds the messages that Python's Kafka clients have logged.
+
+    These clients leave sockets open when they cannot connect. The sockets are garbage-collected here, so that
+    their warnings do not fail another test.
+    """
     said = list[str]()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
@@ -108,7 +112,8 @@ def reasons_in(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
         for each in caplog.records:
             if "kafka" in each.name:
                 said.append(each.getMessage())
-            each.exc_info, each.args = None, ()  # they hold the errors, and those the sockets
+            # Log records keep the sockets alive through their exceptions.
+            each.exc_info, each.args = None, ()
         gc.collect()
 
 
@@ -175,7 +180,7 @@ def test_apaches_java_client(cluster: Doubtful, tmp_path: Path, monkeypatch: pyt
 
 
 def test_client_without_certificate_verification_reaches_the_broker(cluster: Doubtful) -> None:
-    """So the others would have been."""
+    """This is the control for the other tests: it shows that their requests would have been noticed."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with Client(cluster.servers) as client:

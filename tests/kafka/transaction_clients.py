@@ -1,6 +1,6 @@
-"""Programs that copy a topic exactly once, each with the plain interface of its client.
+"""Functions that copy a topic exactly once, through the ordinary API of each Kafka client.
 
-Each transaction has some of the records, and the offsets after them.
+Each transaction writes some of the records, and commits the source offsets that follow them.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ from waiting import PATIENCE_S
 from tests.kafka.record_clients import kafka
 
 Copy = Callable[[str, str, str, int], None]
-"""(servers, source, target, count): copy so many records. Group and transactional id are called like the
-target."""
+"""A function that takes (servers, source, target, count), and copies ``count`` records. It uses the target's
+name as its group id and transactional id.
+"""
 
 RECORDS: Final = 50
-"""At most so many records are in a transaction."""
+"""The maximum number of records in one transaction."""
 GROUP: Final = {"auto.offset.reset": "earliest", "session.timeout.ms": 6_000, "heartbeat.interval.ms": 500}
 
 
@@ -51,7 +52,8 @@ def copy_confluent(servers: str, source: str, target: str, count: int) -> None:
                 raise
             _again(lambda: producer.abort_transaction(PATIENCE_S))
             for each in _first_of_partitions(records, lambda each: each.partition()):
-                with contextlib.suppress(confluent_kafka.KafkaException):  # another member has the partition
+                # The seek fails if the partition has moved to another member.
+                with contextlib.suppress(confluent_kafka.KafkaException):
                     consumer.seek(confluent_kafka.TopicPartition(source, each.partition(), each.offset()))
         else:
             copied += len(records)
@@ -59,7 +61,7 @@ def copy_confluent(servers: str, source: str, target: str, count: int) -> None:
 
 
 def _again(call: Callable[[], None]) -> None:
-    """Repeat what confluent-kafka says is to be repeated."""
+    """Repeat a call for as long as confluent-kafka reports a retriable error."""
     while True:
         try:
             return call()
@@ -101,7 +103,8 @@ def copy_kafka_python(servers: str, source: str, target: str, count: int) -> Non
         except kafka.errors.KafkaError:
             producer.abort_transaction()
             for each in _first_of_partitions(records, lambda each: each.partition):
-                with contextlib.suppress(AssertionError):  # another member has the partition
+                # The seek fails if the partition has moved to another member.
+                with contextlib.suppress(AssertionError):
                     consumer.seek(kafka.TopicPartition(source, each.partition), each.offset)
         else:
             copied += len(records)

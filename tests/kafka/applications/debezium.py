@@ -108,7 +108,9 @@ ITEMS = """
             n % 2 = 0, repeat(md5(n::text), 200)
         FROM generate_series(1, 30) AS n
 """
-"""PostgreSQL stores the notes out of line, so Debezium sends a placeholder if an update keeps them."""
+"""PostgreSQL stores these large notes out of line (TOAST), so Debezium sends a placeholder for them when an
+update leaves them unchanged.
+"""
 ROUNDS = [
     """
     UPDATE items SET name = 'renamed' WHERE id <= 5;
@@ -127,13 +129,15 @@ ROUNDS = [
     UPDATE items SET colour = 'red' WHERE id = 13
     """,
 ]
-"""The first round has the old notes in the same batch as its updates, and the second only in the table."""
+"""In the first round, the original notes are in the same batch as the updates. In the second, they are only
+in the target table.
+"""
 
 
 def rows_of_source(database: Database) -> list[dict]:
     text = database.run("SELECT json_agg(items ORDER BY id) FROM items")
     rows = json.loads(text, parse_float=Decimal)
-    # Compare doubles by their notation, because NaN does not equal itself.
+    # Compare doubles by their repr, because NaN does not equal itself.
     return [row | {"weight": row["weight"] and repr(float(row["weight"]))} for row in rows]
 
 
@@ -184,8 +188,8 @@ LARGE_VALUES = {
     },
     "postgis": {"shape": "ST_Buffer(ST_Point(0, 0), 1, 100)"},
 }
-"""The values for which Debezium has no placeholder, by the extension that they need. Every server has the
-first extension.
+"""Values for which Debezium has no placeholder, keyed by the PostgreSQL extension that they need. The first
+extension is available on every server.
 """
 
 
@@ -218,8 +222,11 @@ def test_erased_values_are_reported_and_replica_identity_full_keeps_them(
         assert None not in values
         database.run("UPDATE items SET views = 1, tags = NULL WHERE id = 1")
         assert load(3).possibly_erased == dict.fromkeys(large, 1)
-        assert lake.rows("id", *large)[0] == (1, *[None] * len(large)), "Debezium has changed: see TABLES.md"
-        # The remedy keeps the values of row 2, and an update of row 1 brings its values back.
+        assert lake.rows("id", *large)[0] == (1, *[None] * len(large)), (
+            "Debezium's behaviour has changed, so TABLES.md needs updating"
+        )
+        # With REPLICA IDENTITY FULL, row 2 keeps its values, and an update of row 1 restores its erased
+        # values.
         database.run("ALTER TABLE items REPLICA IDENTITY FULL; UPDATE items SET views = 2")
         assert load(5) == raftlog.WriteResult()
         assert lake.rows("id", "views", *large) == [(1, 2, *values), (2, 2, *values)]

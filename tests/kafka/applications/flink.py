@@ -27,7 +27,7 @@ TIMEOUT_MS = 15 * 60_000
 
 
 class FlinkTests:
-    """The tests that both releases must pass."""
+    """The tests that both Flink releases must pass."""
 
     versions: ClassVar[dict[str, str]]
 
@@ -64,8 +64,9 @@ class FlinkTests:
     ) -> None:
         """As with Kafka, Flink logs that the transaction's records are lost, and continues.
 
-        A savepoint stands for a checkpoint whose job died before the commit. Flink restores both in the same
-        way, but never commits a savepoint's transaction before that, so the test has no race to win.
+        The test uses a savepoint in place of a checkpoint whose job died before the commit. Flink restores
+        both in the same way, but does not commit a savepoint's transaction until then, so the test does not
+        depend on timing.
         """
         log, lost, kept = cluster.log, range(100), range(100, 200)
 
@@ -97,7 +98,7 @@ class FlinkTests:
 
 
 class TestFlink1(FlinkTests):
-    """Its connector has version 3.4.0 of the Java client."""
+    """Flink 1.20, whose Kafka connector uses version 3.4.0 of the Java client."""
 
     versions: ClassVar = {"flink": "1.20.5", "connector": "3.3.0-1.20"}
 

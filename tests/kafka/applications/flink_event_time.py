@@ -1,6 +1,6 @@
-"""Flink and raftlog get the same out-of-order flights, and must have the same results and late records.
+"""Flink and raftlog process the same out-of-order flight data, and must agree on results and late records.
 
-``EventTime.java`` says how Flink is run. docs/JOINS.md lists the differences that are intended.
+``EventTime.java`` describes how Flink is run. docs/JOINS.md lists the intended differences.
 """
 
 from __future__ import annotations

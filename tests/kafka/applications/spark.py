@@ -21,7 +21,7 @@ OPENED = [
     "sun.util.calendar",
 ]
 JAVA_OPTIONS = ["-Xmx1g", *(f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in OPENED)]
-"""What ``spark-submit`` would pass to Java, as far as these queries need it."""
+"""The options that ``spark-submit`` would pass to Java, limited to those that these queries need."""
 
 
 @cache
