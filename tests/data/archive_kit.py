@@ -19,19 +19,20 @@ from simulator.environment.bucket import SimBucket, SimStore
 from simulator.environment.sim_cluster import SimCluster, broker_name
 
 SMALL: Any = {"segment_bytes": 64 << 10}
-"""Settings of a topic of which some hundred records fill several volumes."""
+"""Topic settings with segments so small that a few hundred records fill several archive volumes."""
 
 
 def leave_archive(
     folder: Path, write: Callable[[aio.Log], Awaitable[None]], number: int = 1, *, stops: bool = True
 ) -> str:
-    """Run a cluster with the name "sim", and shut it down. Returns the archive's URL.
+    """Run a simulated cluster named "sim", save its archive to a folder, and return the archive's URL.
 
     Args:
-        folder: to write to.
-        write: uses the cluster.
-        number: of the cluster.
-        stops: False: it is lost instead, after its next cut.
+        folder: The folder to write the archive to.
+        write: A coroutine function that writes to the cluster.
+        number: The simulation's random seed.
+        stops: If True, the cluster is shut down cleanly. If False, it is lost after its next cut (a
+            snapshot in the archive).
     """
     cluster = SimCluster(number, 1, config=BrokerConfig(archive="sim://bucket"))
     cluster.start()
@@ -55,7 +56,7 @@ def leave_archive(
 
 
 def write_objects(store: SimStore, folder: Path, name: str) -> str:
-    """Write all that a simulated store has. Returns the URL of its folder ``name``."""
+    """Write all objects of a simulated store to ``folder``, and return the URL of its subfolder ``name``."""
     for each, (data, _) in store.objects.items():
         path = folder / each
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -70,13 +71,13 @@ def spans_in(
     end: Any = "latest",
     isolation: str = "read_committed",
 ) -> list[Any]:
-    """Resolved as read_topic does."""
+    """Return the offset ranges (spans) that ``read_topic`` would read from the archive."""
     return io_thread().call(find_archived(archive, "sim", topics, start, end, isolation))
 
 
 def read_archive(
     spans: list[Any], columns: Any = SCHEMA.names, isolation: str = "read_committed"
 ) -> pa.Table:
-    """What the tasks of these spans return."""
+    """Read these spans as the read tasks would, and return one table."""
     tables = [table for span in spans for table in read_span(None, span, columns, isolation)]
     return pa.concat_tables(tables) if tables else schema_of(columns).empty_table()

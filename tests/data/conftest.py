@@ -1,4 +1,4 @@
-"""A cluster without Ray for each module. Tests marked ``ray`` run Ray Data on a local Ray against it."""
+"""Provides a cluster without Ray for each module. Tests marked ``ray`` use it from a local Ray Data."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ with warnings.catch_warnings():
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     here = f"{Path(__file__).parent}/"
     for item in items:
-        if str(item.path).startswith(here):  # of thousands of items, so without pathlib
-            # Ray warns about itself (unclosed files, deprecations); our own warnings are errors elsewhere.
+        # Compare strings, because pathlib is slow for thousands of items.
+        if str(item.path).startswith(here):
+            # Ignore Ray's warnings about its own unclosed files and deprecations. raftlog's warnings are
+            # still errors in the other test folders.
             item.add_marker(pytest.mark.filterwarnings("ignore"))
 
 
@@ -39,7 +41,7 @@ def log(cluster: LocalCluster) -> raftlog.Log:
 
 @pytest.fixture(scope="session")
 def ray_data() -> Iterator[None]:
-    """A Ray cluster of this session's own."""
+    """Start a Ray cluster for this test session, with progress output turned off."""
     with ray_of_all():
         context = ray.data.DataContext.get_current()
         context.enable_progress_bars = False

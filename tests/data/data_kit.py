@@ -18,7 +18,7 @@ from raftlog.data.spans import Span
 
 
 def fill(log: raftlog.Log, topic: str, values: Iterable[int], partitions: int = 1) -> None:
-    """Write numbers, each keyed by its last digit; the topic is made if it is not there."""
+    """Write numbers, each keyed by its last digit. Create the topic if it does not exist."""
     log.create_topic(topic, partitions=partitions, exist_ok=True)
     with log.producer() as producer:
         for value in values:
@@ -36,25 +36,25 @@ def abort(log: raftlog.Log, topic: str, values: Iterable[int]) -> None:
 
 
 def settle(log: raftlog.Log, topic: str) -> None:
-    """Wait until the markers of what has ended are written."""
+    """Wait until the topic has no open transactions, which means that all markers have been written."""
     deadline = time.monotonic() + PATIENCE_S
     while log.open_transactions(topic):
-        assert time.monotonic() < deadline, "a transaction stays open"
+        assert time.monotonic() < deadline, "a transaction is still open after the timeout"
 
 
 def numbers(log: raftlog.Log, topic: str, **settings: Any) -> list[int]:
-    """What a reader finds, in order of value."""
+    """Return the numbers that a consumer reads from the topic, sorted."""
     with log.consumer(topic, **settings) as consumer:
         return sorted(int(record.value) for record in consumer.records(until="end"))
 
 
 def rows(ds: Any) -> list[int]:
-    """The values that a Dataset gives, in order of value."""
+    """Return the numbers in a Dataset's ``value`` column, sorted."""
     return sorted(int(row["value"]) for row in ds.take_all())
 
 
 def spans_of(log: raftlog.Log, *topics: str, **options: Any) -> list[Span]:
-    """Resolved as read_topic does."""
+    """Return the offset ranges (spans) that ``read_topic`` would read with these options."""
     wanted: dict[str, Any] = {
         "start": "earliest",
         "end": "latest",
@@ -67,7 +67,9 @@ def spans_of(log: raftlog.Log, *topics: str, **options: Any) -> list[Span]:
 
 
 def dies_once(marker: Path, row: bytes) -> Callable[[Any], Any]:
-    """For map_batches: gives what it gets, but kills its worker when it sees a row for the first time."""
+    """Return an identity function for ``map_batches`` that kills its worker the first time it sees
+    ``row``.
+    """
 
     def pass_on(table: Any) -> Any:
         if row in table["value"].to_pylist() and not marker.exists():
@@ -79,6 +81,6 @@ def dies_once(marker: Path, row: bytes) -> Callable[[Any], Any]:
 
 
 def positions(log: raftlog.Log, group: str, places: Sequence[tuple[str, int]]) -> dict[Any, int]:
-    """What a group has committed."""
+    """Return the group's committed offsets for these partitions."""
     runtime = log._connected()
     return runtime.io.call(GroupAdmin(runtime.cluster).committed(group, list(places), 30.0))

@@ -46,7 +46,10 @@ COUNT = 300
 
 @pytest.fixture(scope="module")
 def archive(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Two partitions of COUNT records each, one a minute, and a compacted topic."""
+    """Provide an archive with a topic of two partitions, a compacted topic and an empty topic.
+
+    Each of the two partitions has COUNT records, with timestamps one minute apart.
+    """
 
     async def write(log: aio.Log) -> None:
         await log.create_topic("orders", partitions=2, config=SMALL)
@@ -60,7 +63,7 @@ def archive(tmp_path_factory: pytest.TempPathFactory) -> str:
                     await producer.send("orders", value, partition=partition, timestamp_ms=at)
                 await producer.send("prices", b"%d" % number, key=b"%d" % (number % 7))
                 if number % 50 == 0:
-                    await asyncio.sleep(60)  # segments that are complete go to the archive
+                    await asyncio.sleep(60)  # Give the broker time to archive its completed segments.
 
     return leave_archive(tmp_path_factory.mktemp("archive"), write)
 
@@ -82,7 +85,7 @@ def test_all_records_of_a_stopped_cluster(archive: str) -> None:
 
 @pytest.mark.slow
 def test_all_committed_records_of_a_lost_cluster(tmp_path: Path) -> None:
-    """The newest ones are not in volumes yet, and aborted ones among them."""
+    """The newest records, including aborted ones, have not been moved to volumes yet."""
 
     async def write(log: aio.Log) -> None:
         await log.create_topic("orders", config=SMALL)
@@ -110,8 +113,11 @@ def test_all_committed_records_of_a_lost_cluster(tmp_path: Path) -> None:
 
 
 def test_uncommitted_records_are_visible_only_until_they_move_to_a_volume(tmp_path: Path) -> None:
-    """With "read_uncommitted" they are there while no volume has their offsets. A time finds none of them
-    otherwise, also where tails still have what is in volumes."""
+    """With "read_uncommitted", aborted records are visible until a volume covers their offsets.
+
+    With "read_committed", a lookup by time never finds them, even if a tail still holds records that are also
+    in a volume.
+    """
 
     async def write(log: aio.Log) -> None:
         await log.create_topic("orders", config=SMALL)
@@ -165,7 +171,7 @@ def test_each_task_reads_its_part(archive: str) -> None:
 
 
 class Counting:
-    """A bucket whose reads are counted."""
+    """A bucket wrapper that records the range of each read."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -181,7 +187,9 @@ class Counting:
 def test_first_records_are_fetched_together_with_the_index(
     archive: str, first_bytes: int, margin_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where they should be, which is only probable."""
+    """The reader can only estimate where the records are before it has the index, so its guess may be
+    wrong.
+    """
     monkeypatch.setattr(volumes, "_SMALL_BYTES", 0)
     monkeypatch.setattr(volumes, "_BYTES_PER_INDEX_BYTE", 100)
     monkeypatch.setattr(volumes, "_PREFETCH_BYTES_MAX", first_bytes)
@@ -277,7 +285,7 @@ def test_damaged_and_missing_volumes_are_named(archive: str, tmp_path: Path) -> 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """A cluster of which most records are in an archive, also an aborted transaction."""
+    """Provide a running cluster with an aborted transaction, and with most of its records in the archive."""
     folder = tmp_path_factory.mktemp("running")
     with LocalCluster(1, config=BrokerConfig(archive=folder.as_uri())) as cluster:
         log = cluster.log
@@ -310,7 +318,7 @@ def read(log: raftlog.Log, span: Any, isolation: str = "read_committed") -> list
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The offsets for which brokers are asked."""
+    """Provide a list that records each offset that is fetched from the brokers."""
     found: list[int] = []
     fetch = reading.fetch
 

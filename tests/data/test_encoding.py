@@ -1,4 +1,4 @@
-"""How rows of a dataset are encoded as batches."""
+"""Tests how the rows of a Dataset are encoded as record batches."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def layout(**settings: Any) -> Layout:
 
 
 def encoded(table: pa.Table, **settings: Any) -> dict[int, list[tuple[bytes | None, bytes | None]]]:
-    """(key, value) by partition."""
+    """Encode a table, and return the (key, value) pairs of each partition."""
     found: dict[int, list[tuple[bytes | None, bytes | None]]] = {}
     for partition, count, batch in encode(table, layout(**settings)):
         records = decode_batch(batch, "t", 0)

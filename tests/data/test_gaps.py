@@ -24,7 +24,9 @@ from tests.data.archive_kit import read_archive, spans_in, write_objects
 
 
 class Partition:
-    """Runs of records of these lengths, with gaps between them: 0 is no run."""
+    """A fake partition with runs of records of the given lengths, separated by offset gaps. Runs may be
+    empty.
+    """
 
     def __init__(self, *runs: int) -> None:
         entry = Entry.create(0, FrameKind.NOOP, 1, 1, 0, b"")
@@ -42,7 +44,7 @@ class Partition:
                 self.end += 1
 
     async def read(self, offset: int) -> Buffer:
-        """Three frames at a time."""
+        """Return up to three frames, starting at ``offset``."""
         found = [each.frame for each in self.entries if batch_fields(each.frame)[0] > offset]
         return b"".join(found[:3])
 
@@ -78,7 +80,9 @@ def test_reader_ahead_of_a_topic_learns_which_offsets_were_lost() -> None:
 
 
 def test_archive_reads_skip_gaps(tmp_path: Path) -> None:
-    """Of a cluster that has gone on from another one's, and was shut down; and of one that is lost, too."""
+    """The gap comes from restoring a lost cluster. The archive is read both as if the restored cluster were
+    lost too, and after its clean shutdown.
+    """
     first = Archived(1, 1)
 
     async def write(cluster: Archived, number: int) -> None:

@@ -1,4 +1,4 @@
-"""Values of tens of MB are written and read; values above the limit leave nothing behind."""
+"""Values of tens of MB can be written and read. A write above the limit leaves no partial output."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from tests.data.data_kit import settle
 MIB = 1024 * 1024
 LIMIT = 32 * MIB
 LARGE = [np.random.default_rng(seed).bytes(20_000_000) for seed in range(3)]
-"""Which no compression makes smaller."""
+"""Random values, which cannot be compressed."""
 TOO_LARGE = bytes(LIMIT)
-"""Which any compression would: the limit is on what readers have to hold."""
+"""A value that compresses well but must still be rejected, because the limit applies to the uncompressed size
+that readers hold in memory.
+"""
 
 
 def topic(log: raftlog.Log, name: str) -> str:
@@ -36,7 +38,7 @@ def arrow_values_of(log: raftlog.Log, name: str, count: int) -> list[bytes]:
     with log.consumer(name) as consumer:
         while len(found) < count:
             table = consumer.poll_arrow(timeout=PATIENCE_S)
-            assert table.num_rows, "nothing more came"
+            assert table.num_rows, "the poll timed out before all values had arrived"
             found += table["value"].to_pylist()
     return found
 
@@ -81,7 +83,7 @@ def test_topic_setting_limits_the_value_size(log: raftlog.Log) -> None:
 @pytest.mark.ray
 @pytest.mark.usefixtures("ray_data")
 class TestRayData:
-    """On a real Ray."""
+    """These tests run on a real Ray cluster."""
 
     def test_large_values_are_copied_between_topics(self, log: raftlog.Log) -> None:
         name, copied = topic(log, "large-read"), topic(log, "large-written")

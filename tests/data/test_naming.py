@@ -100,9 +100,11 @@ def test_conflicting_arguments_are_rejected(schema, columns, options) -> None:
     [
         (USUAL, [], ["id"], [], [*USUAL, "id"]),
         (USUAL, [], ["timestamp", "value"], ["timestamp", "value"], [*MARKED, "timestamp", "value"]),
-        (USUAL, [], ["id"], [*MARKED, "timestamp"], [*MARKED, "id"]),  # an hour without the field
+        # This batch lacks the field "timestamp", which the table has.
+        (USUAL, [], ["id"], [*MARKED, "timestamp"], [*MARKED, "id"]),
         (USUAL, [], ["timestamp"], [*USUAL, "value_timestamp"], [*USUAL, "value_timestamp"]),
-        (USUAL, [], ["timestamp"], USUAL, [*USUAL, "value_timestamp"]),  # it has the records' times
+        # The table's "timestamp" column already holds the records' timestamps.
+        (USUAL, [], ["timestamp"], USUAL, [*USUAL, "value_timestamp"]),
         (["offset", "key"], [], ["value"], ["offset"], ["offset", "_key", "value"]),
         ([], [], ["timestamp"], [], ["timestamp"]),
         (None, USUAL, ["timestamp"], [*USUAL, "value_timestamp"], [*USUAL, "value_timestamp"]),
@@ -116,7 +118,9 @@ def test_names_in_tables(plain, marked, fields, table, names) -> None:
     naming = Naming.of(fields, plain, marked)
     columns = [*naming.record, *naming.fields]
     assert naming.in_table(columns, table) == names
-    assert naming.in_table(columns, [*table, *names]) == names, "also when the table has got them"
+    assert naming.in_table(columns, [*table, *names]) == names, (
+        "the names should not change once the table has these columns"
+    )
 
 
 def test_types_lost_in_numpy_are_restored() -> None:
@@ -162,7 +166,8 @@ def test_reading_for_a_table_on_ray(log, topic, monkeypatch, caplog) -> None:
     caplog.set_level(logging.ERROR)
     table = pa.schema({"timestamp": pa.string(), "value": pa.int64()})
     with monkeypatch.context() as patched:
-        patched.setattr("raftlog.data.surveying.TASK_BYTES", 1)  # so tasks look at the records
+        # This makes Ray tasks scan the records for their schema.
+        patched.setattr("raftlog.data.surveying.TASK_BYTES", 1)
         batch = next(raftlog.stream(topic, group="g", schema="json", on_error="dead-letters", log=log))
     origin = prepare_for_table(batch, table, NO_TABLE, record_columns=["tombstone"])
     assert (origin.is_direct, origin.added) == (True, ("_tombstone",))

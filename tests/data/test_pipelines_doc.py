@@ -56,7 +56,8 @@ def test_from_nothing_to_a_pipeline(
     assert list((tmp_path / "exported").glob("*.parquet"))
     assert sum(positions(log, "export", [("purchases", each) for each in range(6)]).values()) == 2000
     assert scope["raftlog"].read_topic("purchases", group="export").count() == 0
-    for program in (begin, read, transform, write, stream, copy):  # once more, on the same cluster
+    # Run the programs a second time on the same cluster.
+    for program in (begin, read, transform, write, stream, copy):
         exec(program, scope)
     assert invoices(log) == sorted(expected * 3)
 

@@ -1,4 +1,4 @@
-"""A change in Ray Data's private API causes a clear error, and read tasks suit Ray."""
+"""A change in Ray Data's private API causes a clear error, and read tasks meet Ray's expectations."""
 
 from __future__ import annotations
 
@@ -40,4 +40,4 @@ def test_read_task_of_wide_events_is_small_and_has_a_name() -> None:
     typed = TypedValues(infer_schema(values), None, "column")
     (task,) = source.TopicDatasource(None, [], [], "read_committed", typed).get_read_tasks(1)
     assert task.read_fn.__name__
-    assert len(ray.cloudpickle.dumps(task)) < 1024 * 1024, "Ray warns of larger tasks"
+    assert len(ray.cloudpickle.dumps(task)) < 1024 * 1024, "Ray warns about tasks larger than 1 MiB"

@@ -1,4 +1,4 @@
-"""Reading a range of offsets into columns."""
+"""Tests reading a range of offsets into Arrow columns."""
 
 from __future__ import annotations
 
@@ -83,7 +83,9 @@ def test_a_range_of_many_fetches(log: raftlog.Log, monkeypatch: pytest.MonkeyPat
 def test_table_boundaries_do_not_depend_on_fetch_sizes(
     log: raftlog.Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ray runs a task again when a block is lost, and takes of its blocks those that it had not taken."""
+    """When a block is lost, Ray reruns the task and skips the blocks that it already has. Every run must
+    therefore produce the same blocks.
+    """
     log.create_topic("cut")
     with log.producer(compression="none", batch_bytes=16_384) as producer:
         for number in range(200):

@@ -20,7 +20,7 @@ async def write_twice(log: aio.Log) -> None:
         for _ in range(200):
             await producer.send("orders", b"old" * 300, partition=0)
     await log.commit_offsets("billing", {("orders", 0): 2})
-    await asyncio.sleep(25.0)  # cuts name it
+    await asyncio.sleep(25.0)  # Wait until the archive's snapshots (cuts) include the topic.
     await log.delete_topic("orders")
     await log.create_topic("orders", config=SMALL)
     async with log.producer() as producer:

@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ray_data")]
 
 
 def copy(ds: Any, topic: str, log: raftlog.Log, group: str | None = None, **options: Any) -> None:
-    """Write what was read, with its offsets."""
+    """Write a Dataset's keys and values to a topic. If ``group`` is given, commit the source offsets too."""
     commit = None if group is None else (group, raftlog.offsets_of(ds))
     raftlog.write_topic(ds, topic, value="value", key="key", commit=commit, log=log, **options)
 
@@ -128,7 +128,7 @@ def test_an_error_leaves_nothing_behind(log: raftlog.Log) -> None:
 
     ds = raftlog.read_topic("failing", group="failures", log=log)
     failing = ds.map_batches(fail, batch_format="pyarrow")
-    failing.context.max_errored_blocks = -1  # Ray would leave them out
+    failing.context.max_errored_blocks = -1  # With this setting, Ray would silently skip failed blocks.
     with pytest.raises(Exception, match="seventy-seven"):
         copy(failing, "failing-out", log, "failures")
     with pytest.raises(InvalidRecord, match="value must be bytes"):
@@ -168,14 +168,16 @@ def test_the_same_records_are_committed_once(log: raftlog.Log) -> None:
     for again in (first, second):
         with pytest.raises(StaleOffsets, match="offset 100 of"):
             copy(again, "twice-out", log, "twins")
-        plain = dict(raftlog.offsets_of(again))  # the Dataset still says where it begins
+        # A plain dict has no start offsets, but the Dataset still provides them.
+        plain = dict(raftlog.offsets_of(again))
         with pytest.raises(StaleOffsets, match="offset 100 of"):
             raftlog.write_topic(again, "twice-out", value="value", commit=("twins", plain), log=log)
     log.commit_offsets("twins", {("twice", 0): 50})
     with pytest.raises(StaleOffsets):
         copy(first, "twice-out", log, "twins")
     assert numbers(log, "twice-out") == [*range(100)]
-    other = ray.data.from_items([{"value": b"100"}])  # reads no topic: any step forward will do
+    # This Dataset reads no topic, so any commit that advances the offsets is accepted.
+    other = ray.data.from_items([{"value": b"100"}])
     raftlog.write_topic(other, "twice-out", value="value", commit=("twins", plain), log=log)
     assert positions(log, "twins", [("twice", 0)]) == {("twice", 0): 100}
 
@@ -193,7 +195,7 @@ def test_offsets_of_a_deleted_topic_are_not_committed_for_the_recreated_one(log:
 
 
 def test_of_two_drivers_only_one_commits(log: raftlog.Log, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first stands still with everything sent, and wakes up when the second is done."""
+    """The first driver pauses after sending all of its records, and resumes when the second has finished."""
     fill(log, "rivals", range(100))
     log.create_topic("rivals-out")
     first = raftlog.read_topic("rivals", group="rivals", log=log)

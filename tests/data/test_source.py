@@ -1,4 +1,4 @@
-"""Reading topics as datasets, on a real Ray."""
+"""Tests reading topics as Datasets on a real Ray cluster."""
 
 from __future__ import annotations
 
@@ -49,8 +49,9 @@ def test_several_tasks_share_a_partition(log: raftlog.Log) -> None:
 
 
 def test_number_of_tasks_depends_on_the_amount_of_data(log: raftlog.Log) -> None:
-    """Ray's own choice would be 200, and then it would neither fuse reading with what follows nor leave the
-    blocks as they are."""
+    """By default Ray would ask for 200 blocks. It would then split the blocks, and not fuse the read with the
+    next operator.
+    """
     log.create_topic("worth", partitions=2)
     with log.producer() as producer:
         for number in range(4000):
@@ -59,10 +60,10 @@ def test_number_of_tasks_depends_on_the_amount_of_data(log: raftlog.Log) -> None
     assert rows(ds) == [*range(4000)]
     source = ds._logical_plan.dag.input_dependencies[0].datasource
     assert 3 <= source.task_count(2) <= 6
-    assert 3 <= source.task_count(100) <= 6, "of 40 MB"
+    assert 3 <= source.task_count(100) <= 6, "the task count should follow the data size (40 MB)"
     made = ds.materialize().stats()
     assert "SplitBlocks" not in made
-    assert "ReadTopic->MapBatches" in made, "in one task"
+    assert "ReadTopic->MapBatches" in made, "Ray should fuse the read and the map into one task"
 
 
 def test_a_task_whose_worker_dies_reads_the_same_again(log: raftlog.Log, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""How a range of offsets is found and divided into tasks."""
+"""Tests how a range of offsets is resolved and divided into tasks."""
 
 from __future__ import annotations
 
@@ -55,7 +55,9 @@ def test_one_large_partition_is_shared_among_many_tasks() -> None:
 def test_many_small_partitions_share_a_task() -> None:
     spans = [span(100, 100.0, number) for number in range(64)]
     assert len(split_spans(spans, 64)) == 1
-    assert len(split_spans([span(1000, 1000.0)], 100)) == 1, "no task for less than a MB"
+    assert len(split_spans([span(1000, 1000.0)], 100)) == 1, (
+        "less than 1 MB should not be split into several tasks"
+    )
     assert TASK_BYTES_MIN >= MB
 
 
@@ -90,7 +92,9 @@ def test_timestamps_are_resolved_to_offsets(log: raftlog.Log) -> None:
     (found,) = spans_of(log, "times", start=datetime.fromtimestamp(1_700_000_000, UTC))
     assert (found.start, found.end) == (10, 10)
     (found,) = spans_of(log, "times", start=5, end=moment)
-    assert (found.start, found.end) == (5, 5), "nothing lies between, and the position does not go back"
+    assert (found.start, found.end) == (5, 5), (
+        "an end before the start should give an empty range at the start"
+    )
 
 
 def test_group_starts_at_its_committed_offsets(log: raftlog.Log) -> None:
@@ -115,7 +119,9 @@ def test_read_committed_ends_at_the_first_open_transaction(log: raftlog.Log) -> 
         txn.abort()
     assert (committed.end, everything.end) == (10, 11)
     abort(log, "open", range(3))
-    assert spans_of(log, "open")[0].end == 16, "three records and the two markers"
+    assert spans_of(log, "open")[0].end == 16, (
+        "the range should grow by the aborted records and their two markers"
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Streaming in micro-batches, on a real Ray."""
+"""Tests streaming in micro-batches on a real Ray cluster."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_batch_respects_its_limits_and_always_makes_progress(
 @pytest.mark.ray
 @pytest.mark.usefixtures("ray_data")
 class TestStream:
-    """On a real Ray."""
+    """These tests run on a real Ray cluster."""
 
     def write(self, batch: Any, topic: str, group: str, log: raftlog.Log) -> None:
         commit = (group, raftlog.offsets_of(batch))
@@ -67,7 +67,7 @@ class TestStream:
             self.write(batch, "endless-out", "e", log)
             break
         left = next(raftlog.stream("endless", group="e", log=log))
-        assert left.count() > 0, "and nobody asks for the next: it is not committed"
+        assert left.count() > 0, "records should be left for this batch, which the test does not commit"
         fill(log, "endless", range(1000, 1100))
         for batch in raftlog.stream("endless", group="e", until="end", log=log):
             self.write(batch, "endless-out", "e", log)
@@ -104,7 +104,8 @@ class TestStream:
         self, log: raftlog.Log, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         log.create_topic("idle", partitions=3)
-        monkeypatch.setattr(streaming, "IDLE_S", 50.0)  # what comes is not found by looking again
+        # With this long interval, the stream cannot find the new record by polling.
+        monkeypatch.setattr(streaming, "IDLE_S", 50.0)
         looks: list[float] = []
         look = streaming.find_spans
 
@@ -125,11 +126,13 @@ class TestStream:
         found = time.monotonic() - written[0]
         assert rows(batch) == [0]
         assert found < streaming.IDLE_S / 2
-        assert len([each for each in looks if each < written[0] - 0.5]) <= 2, "for two seconds"
+        assert len([each for each in looks if each < written[0] - 0.5]) <= 2, (
+            "the stream should not poll during the two idle seconds"
+        )
         threading.Timer(0.5, stream.stop).start()
         stopped = time.monotonic()
         assert next(stream, None) is None
-        assert time.monotonic() - stopped < streaming.IDLE_S / 2, "a wait is broken off"
+        assert time.monotonic() - stopped < streaming.IDLE_S / 2, "stop() should interrupt the wait"
 
     def test_two_streams_of_a_group(self, log: raftlog.Log) -> None:
         fill(log, "both", range(100))

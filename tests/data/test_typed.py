@@ -39,7 +39,7 @@ VALUES = [b'{"id":1,"amount":1.5,"timestamp":"now"}', None, b'{"id":"x"}', b'{"i
 def read(
     log: raftlog.Log, topic: str, schema: Any, columns: list[str] | None = None, on_error: OnError = "column"
 ) -> pa.Table:
-    """What the read tasks of a topic give."""
+    """Run a topic's read tasks in this process, and return their output as one table."""
     spans = spans_of(log, topic)
     wanted = check_columns(columns, typed=True)
     typed = Typing(schema, [topic], wanted, on_error).of(log, spans, "read_committed")
@@ -50,7 +50,7 @@ def read(
 
 
 def write(table: pa.Table, schema: Any, **columns: str) -> list[tuple[bytes | None, bytes | None]]:
-    """The keys and values of the records that a table becomes."""
+    """Encode a table, and return the key and value of each record."""
     given: dict[str, Any] = {"key": None, "partition": None} | columns
     layout = Layout("t", 1, 8 << 20, None, **given, schema=schema_of(schema, "t"))
     return [
@@ -149,7 +149,9 @@ def test_json_columns_are_inferred_from_the_records(log: raftlog.Log, topic: str
         "_error",
         "_value",
     ]
-    assert later.field("id").type == pa.int64(), "a stray text does not fit"
+    assert later.field("id").type == pa.int64(), (
+        "a stray string should not change the type of an integer column"
+    )
     table = read(log, "there", "json", ["offset"])
     assert table["_error"].null_count == 1200
     assert table["id"].to_pylist() == [*range(1200)]

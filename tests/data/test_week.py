@@ -35,5 +35,7 @@ def test_every_value_equals_duckdbs(log, span, hours) -> None:
         (task,) = TopicDatasource(log.bootstrap, spans, [], "read_committed", typed).get_read_tasks(1)
         rows += [as_expected(row) for table in task() for row in table.to_pylist()]
     wanted = expected(RECORDS)
-    assert all(any(row[name] for row in wanted) for name in wanted[0]), "each thing happens"
+    assert all(any(row[name] for row in wanted) for name in wanted[0]), (
+        "the data should have a value in every column"
+    )
     assert rows == wanted

@@ -17,7 +17,7 @@ from tests.data.data_kit import fill, numbers, positions, settle, spans_of
 
 
 def read_tables(log: raftlog.Log, topic: str, parallelism: int) -> list[pa.Table]:
-    """What the read tasks of a topic give, each run twice."""
+    """Run each of a topic's read tasks twice, check that both runs agree, and return one table per task."""
     datasource = source.TopicDatasource(log.bootstrap, spans_of(log, topic), SCHEMA.names, "read_committed")
     found = []
     for task in datasource.get_read_tasks(parallelism):
@@ -28,7 +28,7 @@ def read_tables(log: raftlog.Log, topic: str, parallelism: int) -> list[pa.Table
 
 
 def send(log: raftlog.Log, blocks: list[pa.Table], target: str, commit: sink.Commit | None = None) -> None:
-    """As the driver does, with blocks that Ray need not fetch."""
+    """Write these blocks as the driver does, but without fetching them from Ray."""
     layout = Layout(target, *sink._limits_of(log, target), "value", "key", None)
     encoded = [encode_table(block, layout) for block in blocks]
     sink._send_all(log, layout, encoded, commit, 60_000)
@@ -45,7 +45,9 @@ def test_from_topic_to_topic(log: raftlog.Log) -> None:
     offsets = offsets_of_spans(spans_of(log, "there"))
     tables = read_tables(log, "there", 5)
     send(log, tables, "here", ("travellers", offsets))
-    assert numbers(log, "here") == [*range(5000)], "and at once, without waiting"
+    assert numbers(log, "here") == [*range(5000)], (
+        "all records should be readable as soon as the write returns"
+    )
     assert positions(log, "travellers", list(offsets)) == offsets
     with pytest.raises(StaleOffsets):
         send(log, tables, "here", ("travellers", offsets))
@@ -70,7 +72,7 @@ def test_blocks_without_rows_or_columns_are_skipped(log: raftlog.Log) -> None:
 def test_next_reader_ends_the_open_transaction_of_a_dead_writer(
     log: raftlog.Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its group's position cannot be told until somebody ends its transaction: reading on does."""
+    """The group's offsets are unknown while the transaction is open, so the next read aborts it."""
     fill(log, "left", range(100))
     log.create_topic("left-out")
     offsets = offsets_of_spans(spans_of(log, "left"))
@@ -82,7 +84,7 @@ def test_next_reader_ends_the_open_transaction_of_a_dead_writer(
     sink.send_offsets(log, producer, "heirs", offsets)
     monkeypatch.setattr(groups, "PENDING_TIMEOUT_S", 0.1)
     (span,) = spans_of(log, "left", group="heirs")
-    assert (span.start, span.end) == (0, 100), "the transaction was aborted"
+    assert (span.start, span.end) == (0, 100), "the open transaction should have been aborted"
     send(log, tables, "left-out", ("heirs", offsets))
     settle(log, "left-out")
     assert numbers(log, "left-out") == [*range(100)]

@@ -1,13 +1,12 @@
 """A week of JSON orders with the irregularities of a real feed, and the values that DuckDB reads from it.
 
-=========  ==========================================================================================
-nights     ``paid`` and ``address`` are null, and ``items`` is empty; so the week begins
-day 2 on   ``city`` comes; now and then ``count`` is "n/a", or a value is cut off
-day 3 on   ``value`` has fractions; ``address`` gets ``zip``
-day 4 on   ``coupon`` is gone
-day 5 on   ``sku`` is sometimes a number
-always     orders are changed and deleted; records come twice, or with a ``timestamp`` of hours ago
-=========  ==========================================================================================
+- At night, ``paid`` and ``address`` are null and ``items`` is empty. The week begins with a night.
+- From day 2, ``city`` appears. Occasionally ``count`` is "n/a", or a record's JSON is truncated.
+- From day 3, ``value`` has fractions, and ``address`` has a ``zip``.
+- From day 4, ``coupon`` is missing.
+- From day 5, ``sku`` is sometimes a number.
+- Throughout, orders are updated and deleted, and some records are duplicated or have a ``timestamp`` that is
+  hours old.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ FIELDS = {
 
 
 def week(per_hour=6, seed=0):
-    """For each of its 168 hours, the keys and values of the records."""
+    """Return the (key, value) pairs of the records, as one list for each of the week's 168 hours."""
     random, hours = Random(seed), []
     for hour in range(7 * 24):
         records = []
@@ -75,7 +74,7 @@ def _order(random, order, hour):
 
 
 def expected(records):
-    """For each record its FIELDS as DuckDB reads them, and whether it ``is_unfit`` or ``is_tombstone``."""
+    """Return each record's FIELDS as DuckDB reads them, plus the flags ``is_unfit`` and ``is_tombstone``."""
     values = pa.array([value for _, value in records], pa.binary()).cast(pa.string())
     with duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False}) as connection:
         connection.register("raw", pa.table({"number": range(len(values)), "text": values}))
@@ -98,7 +97,10 @@ def expected(records):
 
 
 def as_expected(row):
-    """The same of a row that has ``_error`` and ``_tombstone``. Siblings are merged, missing columns null."""
+    """Convert a row that raftlog has read to the form that :func:`expected` returns.
+
+    Sibling columns such as ``value__double`` are merged into their fields, and missing columns become null.
+    """
     made = {name: row.get(name) for name in FIELDS}
     made["value"] = row.get("value__double") if made["value"] is None else made["value"]
     made["count"] = row.get("count__text") if made["count"] is None else str(made["count"])

@@ -1,4 +1,4 @@
-"""Fixtures for pipelines into tables whose tasks run in this process, without Ray."""
+"""Fixtures for tests that write to tables without Ray, by running the tasks in this process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def feed(request: Any, log: raftlog.Log, tmp_path: Path, monkeypatch: pytest.Mon
 
 @pytest.fixture
 def letters(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """The values of the dead letters."""
+    """Provide a list that collects the values of dead letters, instead of writing them to a topic."""
     found: list[bytes] = []
     monkeypatch.setattr(unfit, "dataset_of", LocalDataset.reading)
     monkeypatch.setattr(unfit, "write_topic", lambda ds, *_, **__: found.extend(ds.column("value")))

@@ -1,4 +1,4 @@
-"""An Iceberg table in SQLite and on disk, without Ray, and a catalog that can fail."""
+"""Helpers for an Iceberg table on disk, with a SQLite catalog into which tests can inject failures."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Hook = Callable[[Callable[[], Any]], Any]
 
 
 class HookedCatalog(SqlCatalog):
-    """A catalog whose next commits go through hooks, one each."""
+    """A catalog that passes each commit to the next function in ``hooks``, as long as any are left."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -36,7 +36,7 @@ class HookedCatalog(SqlCatalog):
 
 
 def make_catalog(folder: Path) -> HookedCatalog:
-    """A catalog with one table, in this folder. Called again, it opens the same."""
+    """Create a catalog with one table in this folder, or open it if it already exists."""
     folder.mkdir(parents=True, exist_ok=True)
     catalog = HookedCatalog("test", uri=f"sqlite:///{folder}/catalog.db", warehouse=f"file://{folder}")
     catalog.create_namespace_if_not_exists("shop")
@@ -45,12 +45,12 @@ def make_catalog(folder: Path) -> HookedCatalog:
 
 
 def table_in(catalog: SqlCatalog) -> IcebergTable:
-    """The table, as a writer has it that need not wait."""
+    """Return a writer's handle for the table, whose retry backoff takes no real time."""
     return IcebergTable(NAME, catalog, patient())
 
 
 def written(table: IcebergTable, numbers: range, **columns: Any) -> Written:
-    """Write a file as a task does. Each row has its number and other columns."""
+    """Write a data file as a write task does, with one row per number and a constant in each extra column."""
     rows = pa.table(
         {"number": pa.array(numbers, pa.int64())}
         | {key: [each] * len(numbers) for key, each in columns.items()}
@@ -62,19 +62,19 @@ def written(table: IcebergTable, numbers: range, **columns: Any) -> Written:
 
 
 def write(catalog: SqlCatalog, start: int, end: int, group: str = "lake", topic_id: str = TOPIC_ID) -> None:
-    """Append the records between two offsets, whose numbers are their offsets."""
+    """Append one row for each offset from ``start`` to ``end - 1``, with that offset as its number."""
     table = table_in(catalog)
     table.append(written(table, range(start, end)), step(start, end, group, topic_id))
 
 
 def numbers(catalog: SqlCatalog) -> list[int]:
-    """What a reader finds."""
+    """Return the numbers in the table, sorted."""
     found: list[int] = catalog.load_table(NAME).scan().to_arrow()["number"].to_pylist()
     return sorted(found)
 
 
 def position(catalog: SqlCatalog, group: str = "lake", topic_id: str = TOPIC_ID) -> int | None:
-    """How far the table is."""
+    """Return the group's offset as stored in the table, or None if there is none."""
     return table_in(catalog).positions(step(None, 0, group)).offsets.get(Place(topic_id, 0))
 
 

@@ -1,4 +1,4 @@
-"""A table of any format in a folder, as its users write and read it."""
+"""A helper that writes and reads a table of any supported format, as a user would."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ class Lake:
         if self.kind == "iceberg":
             table = self.catalog.load_table(self.name)
             files = [read_data_file(table, each, table.schema()) for each in table.scan().plan_files()]
-            return pa.concat_tables(files, promote_options="permissive")  # a scan would lose null lists
+            # The files are read one by one, because a scan would lose null lists.
+            return pa.concat_tables(files, promote_options="permissive")
         if self.kind == "delta":
             # Imported here, because one environment of `make lowest` tests Iceberg without deltalake.
             from deltalake import DeltaTable
@@ -44,6 +45,6 @@ class Lake:
         return pa.concat_tables(files, promote_options="permissive")
 
     def rows(self, *columns: str) -> list[tuple[Any, ...]]:
-        """These columns, in the order of the first."""
+        """Return these columns of all rows as tuples, sorted by the first column."""
         rows = self.table().select(columns).sort_by(columns[0]).to_pylist()
         return [tuple(row.values()) for row in rows]

@@ -1,4 +1,4 @@
-"""Pipelines into tables whose tasks run in this process, without Ray."""
+"""Helpers that write topics to tables without Ray, by running the tasks in this process."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.data.tables.lake_kit import Lake
 
 
 def kinds(*names: str) -> Any:
-    """Run a test with a ``feed`` of each of these table formats."""
+    """Parametrize a test's ``feed`` fixture with each of these table formats."""
     return pytest.mark.parametrize("feed", names, indirect=True)
 
 
 class LocalDataset:
-    """As much of a Dataset as tables use. Each block is a task."""
+    """A stand-in for the parts of a Ray Dataset that table writes use. Each block stands for one task."""
 
     def __init__(self, blocks: Callable[[], list[pa.Table]], context: Any = None, **operator: Any) -> None:
         self._blocks = blocks
@@ -38,7 +38,7 @@ class LocalDataset:
 
     @classmethod
     def reading(cls, source: TopicDatasource, options: Any) -> LocalDataset:
-        """In the place of ``dataset_of``."""
+        """Return a LocalDataset that reads ``source``. Tests patch this in for ``dataset_of``."""
         ds: Any = cls(
             lambda: [rows for task in source.get_read_tasks(1) for rows in task()], datasource=source
         )
@@ -70,7 +70,9 @@ class LocalDataset:
 
 
 class Feed:
-    """A topic and its table. Topic and group have the name of the test's folder."""
+    """A topic and the table that it is written to. The topic and the group are named after the test's
+    folder.
+    """
 
     def __init__(self, log: raftlog.Log, folder: Path, kind: str) -> None:
         self.log, self.name, self.lake = log, folder.name, Lake(kind, folder)
@@ -83,7 +85,7 @@ class Feed:
                 producer.send(self.name, value and value.encode(), key=key)
 
     def run(self, reading: Any = None, through: Any = None, **options: Any) -> None:
-        """To the end of the topic. ``through`` makes the Dataset to write of each batch."""
+        """Write the topic to the table, up to its end. If given, ``through`` transforms each batch first."""
         reading = {"schema": "json", "record_columns": []} | (reading or {})
         options = ({} if self.lake.kind == "parquet" else {"create": True}) | options
         for batch in raftlog.stream(self.name, group=self.name, until="end", log=self.log, **reading):

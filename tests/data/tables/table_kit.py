@@ -12,7 +12,7 @@ TOPIC_ID = "0a" * 16
 
 
 class Clock:
-    """Time that passes only while somebody waits."""
+    """A fake clock that advances only when ``wait`` is called."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -22,17 +22,17 @@ class Clock:
 
 
 def patient() -> Attempts:
-    """Waits without taking time."""
+    """Return a retry policy whose backoff takes no real time."""
     clock = Clock()
     return Attempts(lambda: clock.now, clock.wait)
 
 
 def changes(kept: list[int], deleted: list[int]) -> Changes:
-    """Of rows that have only a number, which is their key."""
+    """Return the changes that upsert ``kept`` and delete ``deleted``. A row's only column is its key."""
     return Changes(*(pa.table({"number": pa.array(each, pa.int64())}) for each in (kept, deleted)))
 
 
 def step(start: int | None, end: int, group: str = "lake", topic_id: str = TOPIC_ID) -> Step:
-    """Records of the topic's only partition."""
+    """Return a Step that advances the topic's only partition from ``start`` to ``end``."""
     place = Place(topic_id, 0)
     return Step(group, {topic_id: "orders"}, {} if start is None else {place: start}, {place: end})

@@ -51,7 +51,8 @@ def catalog(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Catalog]
 
 def test_pipeline_writes_through_the_catalog(log: raftlog.Log, catalog: Catalog) -> None:
     name = catalog.name
-    log.create_topic(name, partitions=24)  # so many that their offsets are in the manifest list
+    # With this many partitions, the offsets are stored in the manifest list.
+    log.create_topic(name, partitions=24)
 
     def run(**options: Any) -> None:
         for batch in raftlog.stream(name, group=name, schema="json", record_columns=[], until="end", log=log):

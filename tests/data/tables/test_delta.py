@@ -36,7 +36,7 @@ def uri(tmp_path: Path) -> str:
 
 @pytest.fixture
 def hooks(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The next commits go through these, one each."""
+    """Provide a list of hooks. Each commit is passed to the next hook, as long as any are left."""
     waiting: list[Any] = []
     real = DeltaTable.create_write_transaction
 
@@ -130,7 +130,9 @@ def test_writer_that_loses_a_commit_race_rechecks_the_offsets(uri: str, hooks: l
 
     hooks.append(overtaken_by("other"))
     write(uri, 0, 10)
-    assert numbers(uri) == sorted([*range(10), *range(15)]), "another pipeline has its own offsets"
+    assert numbers(uri) == sorted([*range(10), *range(15)]), (
+        "a commit by another group should not affect this group's offsets"
+    )
     hooks.append(overtaken_by("new"))
     with pytest.raises(StaleOffsets, match="at offset 15"):
         write(uri, 0, 10, "new")
@@ -170,7 +172,9 @@ def test_a_table_that_is_restored_gets_its_rows_again(uri: str) -> None:
     DeltaTable(uri).restore(2)
     assert (position(uri), position(uri, "other")) == (20, None)
     DeltaTable(uri).restore(4)
-    assert (position(uri), position(uri, "other")) == (10, 1), "a version that was restored itself"
+    assert (position(uri), position(uri, "other")) == (10, 1), (
+        "restoring a version that was itself a restore should give its offsets"
+    )
     write(uri, 10, 15)
     DeltaTable(uri).create_checkpoint()
     assert (position(uri), numbers(uri)) == (15, [0, *range(15)])
@@ -223,7 +227,9 @@ def test_changes_and_offsets_are_one_commit(uri: str, monkeypatch: pytest.Monkey
     table.append(Written([], table_id, changes([4, 7], [1])), step(5, 8))
     assert (numbers(uri), position(uri), DeltaTable(uri).version()) == ([0, 2, 3, 4, 7], 8, 2)
     table.append(Written([], table_id, changes([], [99])), step(8, 9))
-    assert (position(uri), DeltaTable(uri).version()) == (9, 3), "also if nothing changes"
+    assert (position(uri), DeltaTable(uri).version()) == (9, 3), (
+        "the offsets should be committed even if no row changes"
+    )
 
 
 def test_merge_that_loses_a_commit_race_rechecks_the_offsets(
@@ -259,7 +265,7 @@ def test_tables_with_constraints_or_generated_columns_are_rejected(uri: str, tmp
 
 
 class Killed(BaseException):
-    """The program has died."""
+    """Raised to simulate the death of the program."""
 
 
 def die_before(commit: Commit) -> None:
@@ -273,7 +279,9 @@ def die_after(commit: Commit) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_each_row_is_written_once(uri: str, hooks: list[Any], seed: int) -> None:
-    """A pipeline that is started again when it dies, another one, checkpoints, and an unreliable store."""
+    """The pipeline is restarted whenever it dies. Meanwhile another pipeline writes, checkpoints are created,
+    and the store loses requests and responses.
+    """
     random = Random(seed)
 
     def overtake(commit: Commit) -> None:

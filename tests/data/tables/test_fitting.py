@@ -60,7 +60,7 @@ def test_lossless_casts_are_accepted(column: str, values: pa.Array) -> None:
     ],
 )
 def test_lossy_casts_are_rejected(column: str, values: Any) -> None:
-    if column == "name":  # bytes are no text, also if they might be
+    if column == "name":  # Binary data must not be cast to a string, even if it is valid UTF-8.
         values = pa.array(values, pa.binary())
     with pytest.raises(InvalidRecord, match=f"column '{column}' has type"):
         fit(pa.table({column: values}), TABLE)
@@ -69,7 +69,8 @@ def test_lossy_casts_are_rejected(column: str, values: Any) -> None:
 @pytest.mark.parametrize(
     ("values", "kind"),
     [
-        (pa.array([1_700_000_000_000]), pa.timestamp("us", "UTC")),  # milliseconds, as JSON has them
+        # epoch milliseconds, as is common in JSON
+        (pa.array([1_700_000_000_000]), pa.timestamp("us", "UTC")),
         (pa.array([1_700_000_000_000], pa.timestamp("ms")), pa.int64()),
         (pa.array([5]), pa.bool_()),
         (pa.array(["007"]), pa.int64()),

@@ -20,11 +20,11 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ray_da
 
 
 class Died(Exception):
-    """The program has."""
+    """Raised to simulate the death of the program."""
 
 
 class Pipeline:
-    """From a topic into folders. Topic and group have the name of the test's folder."""
+    """Writes a topic to Parquet folders. The topic and the group are named after the test's folder."""
 
     def __init__(self, log: raftlog.Log, folder: Path) -> None:
         self.log, self.folder, self.name = log, folder, folder.name
@@ -34,7 +34,9 @@ class Pipeline:
         return raftlog.stream(self.name, group=self.name, columns=["value"], log=self.log, **options)
 
     def run(self, *tables: str | None, materialize: bool = False, **options: Any) -> None:
-        """It dies at a table that is None."""
+        """Write each batch to these tables in order. A None in ``tables`` makes the program die at that
+        point.
+        """
         with contextlib.suppress(Died):
             for batch in self.stream(**options):
                 commit = (self.name, raftlog.offsets_of(batch))
@@ -45,7 +47,7 @@ class Pipeline:
                     raftlog.write_parquet(rows, str(self.folder / table), commit=commit, log=self.log)
 
     def run_once(self, *tables: str, materialize: bool = False) -> None:
-        """With read_topic."""
+        """Write to these tables with a single ``read_topic`` instead of a stream."""
         ds = raftlog.read_topic(self.name, group=self.name, columns=["value"], log=self.log)
         commit, rows = (self.name, raftlog.offsets_of(ds)), ds.materialize() if materialize else ds
         for table in tables:
@@ -61,7 +63,7 @@ class Pipeline:
         )
 
     def roll_back(self, table: str) -> None:
-        """By one batch."""
+        """Undo the table's last batch by deleting its newest manifest."""
         max((self.folder / table).glob("_raftlog/*/*.json")).unlink()
 
 
@@ -72,7 +74,7 @@ def pipeline(log: raftlog.Log, tmp_path: Path) -> Pipeline:
 
 @pytest.mark.parametrize("materialize", [False, True])
 def test_a_program_dies_between_two_tables(pipeline: Pipeline, materialize: bool) -> None:
-    for start in (0, 20):  # in the first batch of all, and in a later one
+    for start in (0, 20):  # The program dies once in its very first batch, and once in a later one.
         pipeline.fill(range(start, start + 10))
         pipeline.run("a", None, materialize=materialize)
         pipeline.fill(range(start + 10, start + 20))
@@ -99,7 +101,7 @@ def test_one_shot_reads_write_to_a_table_per_day(pipeline: Pipeline) -> None:
     pipeline.fill(range(10))
     pipeline.run_once("all", "monday")
     pipeline.fill(range(10, 20))
-    pipeline.run_once("all")  # and dies
+    pipeline.run_once("all")  # The program dies before it writes Tuesday's table.
     pipeline.fill(range(20, 30))
     pipeline.run_once("all", "tuesday")
     found = [pipeline.numbers(each) for each in ("all", "monday", "tuesday")]
@@ -111,13 +113,17 @@ def test_one_of_two_tables_is_rolled_back(pipeline: Pipeline) -> None:
     pipeline.run("a", "b", max_rows=12)
     pipeline.roll_back("b")
     pipeline.run("a", "b")
-    assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(20)], "without a new record"
+    assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(20)], (
+        "the rolled-back table should catch up even though no new record arrived"
+    )
     shutil.rmtree(pipeline.folder / "a")
     pipeline.fill(range(20, 30))
     with pytest.raises(StaleOffsets):
         pipeline.run("b", "a", materialize=True)
     pipeline.run("b", "a", materialize=True)
-    assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(30)], "made anew"
+    assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(30)], (
+        "the deleted table should be rebuilt in full"
+    )
 
 
 def test_recreated_table_starts_at_its_original_offset(
@@ -130,7 +136,9 @@ def test_recreated_table_starts_at_its_original_offset(
     assert pipeline.numbers("a") == [*range(4, 10)]
     pipeline.fill(range(10, 15), partitions=1)
     pipeline.run("tomorrow")
-    assert pipeline.numbers("tomorrow") == [*range(10, 15)], "another name begins where the group is"
+    assert pipeline.numbers("tomorrow") == [*range(10, 15)], (
+        "a table with a new name should start at the group's offsets"
+    )
     assert "without the records that went to other tables" in caplog.text
 
 

@@ -48,7 +48,7 @@ def lose_request(commit: Commit) -> Any:
 
 
 def repeat_request(commit: Commit) -> Any:
-    """As something between does that sends a request again whose answer it has lost."""
+    """Commit twice, as a proxy would that resends a request after losing the response."""
     commit()
     return commit()
 
@@ -94,7 +94,7 @@ def test_faults_of_the_catalog(catalog: HookedCatalog, fault: Any) -> None:
     assert numbers(catalog) == [*range(20)]
     assert position(catalog) == 20
     write(catalog, 20, 30)
-    assert numbers(catalog) == [*range(30)], "also the files of manifests are there"
+    assert numbers(catalog) == [*range(30)], "the data files that the manifests list should still exist"
 
 
 def test_garbled_catalog_response_is_not_treated_as_a_rejection(catalog: HookedCatalog) -> None:
@@ -109,7 +109,7 @@ def test_garbled_catalog_response_is_not_treated_as_a_rejection(catalog: HookedC
 
 @pytest.mark.parametrize("first", [True, False])
 def test_a_commit_that_is_late_succeeds_once(catalog: HookedCatalog, first: bool) -> None:
-    """It arrives before the next attempt, or after it."""
+    """A commit that timed out reaches the catalog later, either before or after the retry."""
     write(catalog, 0, 10)
     late: list[Commit] = []
 
@@ -134,7 +134,9 @@ def test_a_commit_that_is_late_succeeds_once(catalog: HookedCatalog, first: bool
 
 
 def test_of_two_programs_for_a_group_one_commits(catalog: HookedCatalog) -> None:
-    """The second commits while the first one does, so the first is refused, and compares again."""
+    """The second program commits during the first one's commit. The first is rejected, and then finds that
+    its offsets are stale.
+    """
 
     def overtake(commit: Commit) -> Any:
         write(catalog, 0, 15)
@@ -192,7 +194,7 @@ def test_recreated_topic_is_read_from_its_start(catalog: HookedCatalog) -> None:
     write(catalog, 0, 10)
     write(catalog, 0, 5, topic_id="0b" * 16)
     assert position(catalog, topic_id="0b" * 16) == 5
-    assert position(catalog) is None, "and the former one is forgotten"
+    assert position(catalog) is None, "the offsets of the deleted topic should be dropped"
     assert numbers(catalog) == sorted([*range(10), *range(5)])
 
 
@@ -226,7 +228,7 @@ def test_lost_response_causes_no_duplicates_after_its_snapshot_expired(catalog: 
 
 
 def roll_back(catalog: HookedCatalog, table: Table) -> None:
-    """To what it was when it was loaded."""
+    """Roll the table back to the snapshot that was current when ``table`` was loaded."""
     snapshot = table.metadata.current_snapshot_id
     assert snapshot is not None
     catalog.load_table(NAME).manage_snapshots().rollback_to_snapshot(snapshot).commit()
@@ -301,11 +303,11 @@ def test_missing_or_invalid_table_is_a_config_error(catalog: HookedCatalog) -> N
         IcebergTable("shop.bills", catalog).load()
 
 
-# -- everything at once --------------------------------------------------------------------------------------
+# -- combined faults -----------------------------------------------------------------------------------------
 
 
 class Killed(BaseException):
-    """The program has died."""
+    """Raised to simulate the death of the program."""
 
 
 def die_before(commit: Commit) -> Any:
@@ -318,7 +320,7 @@ def die_after(commit: Commit) -> Any:
 
 
 def test_concurrent_programs_write_each_row_once_per_group(tmp_path: Path) -> None:
-    """Two programs for a group, and two for another one, as they come."""
+    """Four programs write concurrently, two for each of two groups."""
     make_catalog(tmp_path)
 
     def run(group: str) -> None:
@@ -334,7 +336,9 @@ def test_concurrent_programs_write_each_row_once_per_group(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("seed", range(8))
 def test_each_row_is_written_once(tmp_path: Path, seed: int) -> None:
-    """A pipeline that is started again when it dies, another one, maintenance, and an unreliable catalog."""
+    """The pipeline is restarted whenever it dies. Meanwhile another pipeline writes, snapshots expire, and
+    the catalog is unreliable.
+    """
     random = Random(seed)
     catalog = make_catalog(tmp_path)
     late: list[Commit] = []

@@ -43,7 +43,7 @@ def catalog(tmp_path: Path) -> HookedCatalog:
 
 
 def write_batches(catalog: HookedCatalog, partitions: int, count: int = 3) -> list[Any]:
-    """Ten rows each. Returns the snapshots."""
+    """Append ``count`` batches of ten rows each, and return the table's snapshots."""
     table, places = table_in(catalog), [Place(TOPIC_ID, each) for each in range(partitions)]
     for start in range(0, 10 * count, 10):
         offsets = dict.fromkeys(places, start), dict.fromkeys(places, start + 10)
@@ -66,7 +66,7 @@ def set_properties(catalog: HookedCatalog, properties: dict[str, str]) -> None:
 
 
 def forget_metadata(catalog: HookedCatalog) -> None:
-    """As a hundred commits do."""
+    """Delete the table's earlier metadata files, as would happen after a hundred more commits."""
     for each in catalog.load_table(NAME).metadata.metadata_log:
         Path(each.metadata_file.removeprefix("file://")).unlink()
 
@@ -80,7 +80,7 @@ def test_offsets_are_correct_after_rollback_compaction_and_expiry(
     assert position(catalog) == 10
     compact_and_expire(catalog)
     assert position(catalog) == 10
-    for each in snapshots:  # as Java's expiry does
+    for each in snapshots:  # Java's snapshot expiry also deletes the manifest lists.
         Path(each.manifest_list.removeprefix("file://")).unlink()
     assert position(catalog) == 10
     write(catalog, 10, 40)
@@ -120,15 +120,19 @@ def test_a_snapshot_does_not_grow_with_the_partitions(catalog: HookedCatalog) ->
     folder = Path(snapshots[0].manifest_list.removeprefix("file://")).parent
     assert len(list(folder.glob("*.metadata.json"))) == 3
     with open(snapshots[-1].manifest_list.removeprefix("file://"), "rb") as file:
-        assert len(list(fastavro.reader(file))) == 5, "other readers take the manifest list"
+        assert len(list(fastavro.reader(file))) == 5, (
+            "other Avro readers should be able to read the manifest list"
+        )
     roll_back(catalog, snapshots[1])
-    assert position(catalog) == 20, "although no metadata file of that time is left"
+    assert position(catalog) == 20, "the offsets should be found without that snapshot's metadata file"
 
 
 @pytest.mark.slow
 def test_many_partitions_take_no_more_metadata_than_one(tmp_path: Path) -> None:
-    """Their offsets cost the same with each commit, and the short ones of one partition more and more, since
-    each metadata file has all summaries. So what holds after 80 commits holds after a day's 1,440."""
+    """The offsets of many partitions add the same amount with each commit. Those of one partition are stored
+    in the snapshot summary, and cost more with each commit, because every metadata file repeats all
+    summaries. A result that holds after 80 commits therefore also holds after a day's 1,440.
+    """
 
     def size_after(commits: int, partitions: int) -> int:
         folder, random = tmp_path / f"{partitions:03}", Random(0)
@@ -162,7 +166,7 @@ def test_tables_own_metadata_retention_setting_is_respected(catalog: HookedCatal
 
 
 def test_table_of_an_earlier_release_is_resumed(catalog: HookedCatalog) -> None:
-    """That had all offsets in each summary, and no count of rows in the property."""
+    """That release stored all offsets in each snapshot summary, and no row count in the table property."""
     table = catalog.load_table(NAME)
     for end in (10, 20):
         positions = {TOPIC_ID: {"topic": "orders", "offsets": dict.fromkeys(map(str, range(100)), end)}}
@@ -189,7 +193,7 @@ def test_a_branch_has_its_own_rows_and_offsets(catalog: HookedCatalog, rows: int
     assert branch.positions(step(0, 0)).offsets == {Place(TOPIC_ID, 0): 20}
     assert (numbers(catalog), position(catalog)) == ([*range(rows)], rows or None)
     table.manage_snapshots().set_current_snapshot(head).commit()
-    assert position(catalog) == 20, "published"
+    assert position(catalog) == 20, "publishing the branch should also publish its offsets"
 
 
 def test_null_is_not_an_empty_list(catalog: HookedCatalog) -> None:

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ray_da
 
 
 def send(log: raftlog.Log, topic: str, *records: tuple[Any, Any]) -> None:
-    """Keys and values as JSON; None is a tombstone."""
+    """Send (key, value) pairs as JSON. A value of None is sent as a tombstone."""
     log.create_topic(topic, partitions=2, exist_ok=True)
     with log.producer() as producer:
         for key, value in records:
@@ -56,7 +56,9 @@ def test_partitions_of_iceberg(log: raftlog.Log, tmp_path: Path) -> None:
     assert table.scan("id = 1").to_arrow()["c"].to_pylist() == [datetime(2024, 1, 2, 3, 4, 5, tzinfo=UTC)]
     send(log, "parted", (1, {"id": 1, "name": "Bea", "region": "us"}), (2, None))
     run(log, "parted", lake, schema, key="id")
-    assert lake.rows("id", "name", "region") == [(1, "Bea", "us")], "a row moves to another partition"
+    assert lake.rows("id", "name", "region") == [(1, "Bea", "us")], (
+        "the updated row should move to its new partition"
+    )
 
 
 @pytest.mark.parametrize("kind", ["iceberg", "delta"])
@@ -114,7 +116,7 @@ def test_events_that_the_table_rejects_reach_the_dead_letter_topic(log: raftlog.
 
 @pytest.mark.parametrize("kind", ["iceberg", "delta", "parquet"])
 def test_integer_field_accepts_fractions_later(log: raftlog.Log, tmp_path: Path, kind: str) -> None:
-    """Also behind a transformation, where the table's types are not those of the rows."""
+    """This also holds after a transformation, where the rows' types differ from the table's."""
     lake, topic = Lake(kind, tmp_path), f"fraction-{kind}"
     creation = {} if kind == "parquet" else {"create": True}
     values = [{"price": 10, "tax": {"a": 1}}, {"price": 10.5, "tax": {"a": 2, "b": 3}}, {"tax": {"b": 0.5}}]
@@ -156,7 +158,9 @@ def test_materialized_rows_get_the_same_columns(log: raftlog.Log, tmp_path: Path
     assert lakes[1].table() == lakes[0].table()
     assert lakes[1].rows("timestamp", "value") == [("noon", 20)]
     lakes[2].write(ray.data.from_arrow(pa.table({"value_value": [1]})))
-    assert lakes[2].table().column_names == ["value_value"], "other Datasets know nothing of that read"
+    assert lakes[2].table().column_names == ["value_value"], (
+        "an unrelated Dataset should keep its column names"
+    )
 
 
 def test_last_block_wins_and_new_columns_are_added(tmp_path: Path) -> None:
@@ -184,7 +188,8 @@ def test_parquet_files_can_be_read_together(tmp_path: Path) -> None:
 
 
 def store_settings(endpoint: str) -> dict[str, str]:
-    return s3_servers.environment(endpoint) | {"AWS_EC2_METADATA_DISABLED": "true"}  # pyarrow would ask
+    # Without this variable, pyarrow would query the EC2 metadata service.
+    return s3_servers.environment(endpoint) | {"AWS_EC2_METADATA_DISABLED": "true"}
 
 
 @pytest.fixture

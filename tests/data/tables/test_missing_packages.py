@@ -19,7 +19,7 @@ def test_a_package_is_missing(monkeypatch: pytest.MonkeyPatch, module: str, pack
 
 
 def test_deltalake_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before 1.6 it left out the offsets, and said nothing."""
+    """Before version 1.6, deltalake silently left the offsets out of a commit."""
     monkeypatch.delitem(sys.modules, "raftlog.data.tables.delta", raising=False)
     monkeypatch.setattr("importlib.metadata.version", lambda name: "1.5.1")
     with pytest.raises(ConfigError, match=r"deltalake 1\.6 or newer"):

@@ -1,4 +1,4 @@
-"""With JSON that has no schema, one odd field costs no row, and one odd record stops no pipeline."""
+"""With schemaless JSON, an odd field does not lose its row, and an odd record does not stop the pipeline."""
 
 from __future__ import annotations
 

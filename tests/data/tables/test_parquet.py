@@ -32,7 +32,7 @@ def path(tmp_path: Path) -> str:
 
 @pytest.fixture
 def hooks(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The next manifests are created through these, one each."""
+    """Provide a list of hooks. Each creation of a manifest is passed to the next hook, while any are left."""
     waiting: list[Any] = []
     real = FolderBucket.create
 
@@ -84,7 +84,9 @@ def test_files_are_visible_only_when_a_manifest_lists_them(path: str) -> None:
     newest = json.loads(Path(path, "_raftlog", "lake", f"{3:020}.json").read_text())
     assert newest["files"] == []
     assert json.loads(newest["positions"]) == {TOPIC_ID: {"topic": "orders", "offsets": {"0": 40}}}
-    assert stat.S_IMODE(Path(parquet_files(path)[0]).stat().st_mode) & 0o044, "others may read them"
+    assert stat.S_IMODE(Path(parquet_files(path)[0]).stat().st_mode) & 0o044, (
+        "the files should be readable by other users"
+    )
 
 
 @pytest.mark.parametrize("start", [0, 20, 40])

@@ -23,12 +23,14 @@ from tests.data.week_kit import as_expected, expected, week
 
 PARTITIONS = 3
 KILLS = (9, 13, 18)
-"""For each program that is killed, at which of its instants: one is before each commit, and one after.
-The first one lives until all tables have the columns of Monday."""
+"""The kill point at which each run of the program dies. There is one before and one after each commit.
+
+The first run lasts until all tables have Monday's columns.
+"""
 
 
 def lakes(folder: Path) -> list[tuple[Lake, dict[str, Any]]]:
-    """The tables, and how each is written."""
+    """Return each table together with the options for writing to it."""
     appended = [(Lake(kind, folder), {}) for kind in ("iceberg", "delta", "parquet")]
     return appended + [(Lake(kind, folder, "current"), {"key": "_key"}) for kind in ("iceberg", "delta")]
 
@@ -67,7 +69,8 @@ def test_every_value_equals_duckdbs(log: raftlog.Log, tmp_path: Path) -> None:
     log.create_topic("week", partitions=PARTITIONS)
     (tmp_path / "cluster").write_bytes(pickle.dumps(log.bootstrap))
     for fatal, hours in zip(KILLS, (slice(0, 24), slice(24, 96), slice(96, None)), strict=True):
-        with log.producer() as producer:  # the tables are made when nobody knows what will come
+        # Send the data in parts, so that the tables are created before the later fields appear.
+        with log.producer() as producer:
             for key, value in (record for hour in week()[hours] for record in hour):
                 producer.send("week", value, key=key, partition=int(key) % PARTITIONS)
         arguments = [ray.get_runtime_context().gcs_address, str(tmp_path), str(fatal)]

@@ -1,4 +1,4 @@
-"""From topics to Iceberg tables, on a real Ray: each record is there once."""
+"""Tests on a real Ray cluster that each record of a topic is written to an Iceberg table exactly once."""
 
 from __future__ import annotations
 
@@ -46,13 +46,15 @@ def test_a_stream_ends_in_a_table(log: raftlog.Log, catalog: HookedCatalog, tmp_
     write(raftlog.read_topic("lake", group="lake", log=log), catalog, "lake", log)
     write(raftlog.read_topic("lake", group="lake", log=log), catalog, "lake", log)
     assert numbers(catalog) == [*range(600)]
-    assert len(catalog.load_table(NAME).metadata.snapshots) == 4, "nothing new, nothing written"
+    assert len(catalog.load_table(NAME).metadata.snapshots) == 4, (
+        "a write without new records should not create a snapshot"
+    )
 
 
 def test_write_resumes_at_the_tables_offsets(
     log: raftlog.Log, catalog: HookedCatalog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever the group says: its offsets were not committed, it was reset, it is ahead."""
+    """The table's offsets take precedence, whether the group's are missing, behind or ahead."""
     fill(log, "true", range(300), partitions=2)
     places = [("true", 0), ("true", 1)]
     with monkeypatch.context() as dying:
@@ -80,7 +82,9 @@ def test_dataset_with_fixed_offsets_is_not_written_twice(log: raftlog.Log, catal
     log.commit_offsets("fixed-lake", {("fixed-lake", 0): 10})
     with pytest.raises(StaleOffsets, match="at offset 60"):
         raftlog.write_iceberg(rows, NAME, catalog=catalog, commit=commit, log=log)
-    assert positions(log, "fixed-lake", [("fixed-lake", 0)]) == {("fixed-lake", 0): 60}, "for the next run"
+    assert positions(log, "fixed-lake", [("fixed-lake", 0)]) == {("fixed-lake", 0): 60}, (
+        "the group should be moved to the table's offsets, for the next run"
+    )
     assert numbers(catalog) == [*range(60)]
 
 
@@ -111,7 +115,9 @@ def test_raw_records_can_be_written_unchanged(log: raftlog.Log, catalog: HookedC
     raftlog.write_iceberg(ds, "shop.raw", catalog=catalog)
     raftlog.write_iceberg(ds, "shop.raw", catalog=catalog)
     rows = catalog.load_table("shop.raw").scan().to_arrow().to_pylist()
-    assert sorted(int(row["value"]) for row in rows) == sorted([*range(10)] * 2), "without commit= each time"
+    assert sorted(int(row["value"]) for row in rows) == sorted([*range(10)] * 2), (
+        "without commit=, each call should append all rows again"
+    )
     assert rows[0]["timestamp"].tzinfo is not None
 
 
@@ -121,7 +127,7 @@ def test_invalid_tables_and_rows_raise_errors(log: raftlog.Log, catalog: HookedC
     with pytest.raises(ConfigError, match="there is no table"):
         raftlog.write_iceberg(ds, "shop.nothing", catalog=catalog)
     text = ds.map_batches(lambda batch: {"number": ["a"] * len(batch["value"])})
-    text.context.max_errored_blocks = -1  # Ray would leave them out
+    text.context.max_errored_blocks = -1  # With this setting, Ray would silently skip failed blocks.
     commit = ("wrong", raftlog.offsets_of(ds))
     with pytest.raises(InvalidRecord, match="column 'number' has type"):
         raftlog.write_iceberg(text, NAME, catalog=catalog, commit=commit, log=log)

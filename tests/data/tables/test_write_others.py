@@ -1,4 +1,4 @@
-"""From topics to Delta tables and Parquet folders, on a real Ray."""
+"""Tests writing topics to Delta tables and Parquet folders on a real Ray cluster."""
 
 from __future__ import annotations
 
@@ -50,7 +50,9 @@ def test_stream_is_written_to_the_table(
     with pytest.raises(StaleOffsets):
         write(raftlog.read_topic(topic, log=log), where, to, log)
     to(raftlog.read_topic(topic, log=log).map_batches(parse), where)
-    assert numbers(where, to) == sorted([*range(300)] * 2), "without commit= each time"
+    assert numbers(where, to) == sorted([*range(300)] * 2), (
+        "without commit=, the call should append all rows again"
+    )
 
 
 def test_rows_that_do_not_match_a_delta_table_are_rejected(log: raftlog.Log, tmp_path: Path) -> None:
