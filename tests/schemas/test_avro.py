@@ -69,7 +69,7 @@ VALUE = {
 
 
 class Fixture:
-    """A subject in the client's own mock of a registry."""
+    """A subject in the mock registry that comes with the schema registry client."""
 
     def __init__(self, name: str) -> None:
         self.registry = Registry(f"mock://{name}")
@@ -103,7 +103,7 @@ def decode(schema: AvroSchema, *values: bytes, headers: Any = None) -> Decoded:
 
 
 def refuse_single(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AvroSchema, "_one_by_one", lambda *_: pytest.fail("that is slow"))
+    monkeypatch.setattr(AvroSchema, "_one_by_one", lambda *_: pytest.fail("not decoded in bulk"))
 
 
 def test_values_are_decoded_in_bulk(subject: Fixture, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ from raftlog.schemas.keys import Keys
 from raftlog.schemas.schema_arguments import schema_of
 
 MAP = {"type": "map", "values": "long"}
-"""A record with it is read one by one."""
+"""A record with a field of this type cannot be decoded in bulk, so this forces the slow path."""
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def registry():
 
 
 def register(registry, schema, kind="AVRO", subject="t-value", references=()):
-    """Returns what its values begin with."""
+    """Register a schema, and return the prefix of values that use it: a zero byte and the schema id."""
     number = registry.connection()._client.register_schema(
         subject, Schema(json.dumps(schema), kind, list(references))
     )
@@ -86,7 +86,9 @@ def test_missing_fields_get_their_defaults(registry, slow) -> None:
     row = read(registry, record("Order", *old), {"id": 1, "m": {}}, record("Order", *old, *new))
     at = datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
     assert [row[name] for name in ("fee", "mark", "at", "tags")] == [Decimal("-1.23"), b"\xff", at, []]
-    assert schema_of(registry, "t").defaults["fee"].as_py() == Decimal("-1.23"), "for rows that are written"
+    assert schema_of(registry, "t").defaults["fee"].as_py() == Decimal("-1.23"), (
+        "the default should also be available for writing rows"
+    )
 
 
 def test_removed_enum_symbol_becomes_the_default(registry) -> None:

@@ -62,7 +62,10 @@ def texts(*values):
 
 
 def column(values, present=None, **options):
-    """Return the type and the items of a field with these values, and the values in its siblings by row."""
+    """Decode a field with these values, and return its type, its items, and its sibling values by row.
+
+    A sibling is an extra column for values that do not fit the type of the field's own column.
+    """
     return decoded(texts(*({"x": each} for each in values)), present, **options)
 
 
@@ -242,7 +245,9 @@ def test_the_columns_of_earlier_batches_only_widen() -> None:
 
 
 def written(numbers, present=None):
-    """Return the items of a field with these JSON texts, and the rows whose value went to a sibling."""
+    """Decode a field from these JSON literals. Return its items, and the rows whose value went to a sibling
+    column.
+    """
     _, items, moved = decoded([b'{"x":%s}' % each.encode() for each in numbers], present)
     return items, [*moved]
 

@@ -51,7 +51,9 @@ def decode(schema: JsonSchema, *values: bytes) -> tuple[list[Any], dict[int, str
 
 
 def one_by_one(schema: JsonSchema, values: list[bytes]) -> tuple[list[Any], dict[int, str]]:
-    """Without pyarrow's parser."""
+    """Decode each value separately, without pyarrow's parser. Return the rows and the reasons for
+    failures.
+    """
     some = pa.array(values, pa.binary())
     found = schema._one_by_one(some, pa.nulls(len(some), schema.kind), np.arange(len(some)))
     return found.columns.to_pylist(), found.reasons
@@ -168,8 +170,8 @@ def test_times_of_any_zone_and_precision_are_one_moment() -> None:
     forms = [
         "2026-01-01T10:00:00.123456Z",
         "2026-01-01T12:00:00.123456+02:00",
-        "2026-01-01T10:00:00.123456789Z",  # Go
-        "2026-01-01 10:00:00.123456",  # UTC, for want of a zone
+        "2026-01-01T10:00:00.123456789Z",  # nanoseconds, as Go writes them
+        "2026-01-01 10:00:00.123456",  # a time without a zone is read as UTC
     ]
     rows, reasons = decode(SCHEMA, *(json.dumps({"id": 1, "at": each}).encode() for each in forms))
     assert reasons == {}

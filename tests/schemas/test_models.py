@@ -1,4 +1,4 @@
-"""Pydantic models as columns."""
+"""Tests decoding values into columns with a Pydantic model as the schema."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def decode(schema: JsonSchema, *objects: Any) -> tuple[list[Any], dict[int, str]
 
 
 def alone(monkeypatch: pytest.MonkeyPatch, schema: JsonSchema) -> list[bytes]:
-    """The values that pydantic will look at."""
+    """Return a list that records each value that is decoded individually by Pydantic."""
     seen: list[bytes] = []
     decode_one = schema._decode_one
     monkeypatch.setattr(schema, "_decode_one", lambda value: (seen.append(value), decode_one(value))[1])

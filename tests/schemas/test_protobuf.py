@@ -1,4 +1,4 @@
-"""Protobuf as columns."""
+"""Tests decoding Protobuf values into columns."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Kind = FieldDescriptorProto
 
 
 def made() -> Any:
-    """What protoc makes of::
+    """Build the message class that protoc would generate from::
 
     message Other { string x = 1; }
     message Order {

@@ -28,7 +28,7 @@ LATEST = {
 
 
 class Answers(BaseHTTPRequestHandler):
-    """One subject behind a login; another never answers, and a third is broken."""
+    """A fake registry that requires a login. One subject works, one never responds, and one is broken."""
 
     released = threading.Event()
     asked: ClassVar[list[str]] = []
@@ -61,7 +61,7 @@ class Answers(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_: Any) -> None:
-        """Nothing on the terminal."""
+        """Suppress the server's request log."""
 
 
 @pytest.fixture(scope="module")
@@ -76,7 +76,7 @@ def port() -> Iterator[int]:
 
 
 def refusal(url: str, topic: str, error: type[RaftlogError], **settings: Any) -> str:
-    """What the error says. It never has the password."""
+    """Return the message of the expected error, after checking that it does not contain the password."""
     registry = Registry(url, settings={"max.retries": 0} | settings)
     with pytest.raises(error) as raised:
         schema_of(registry, topic)

@@ -48,7 +48,8 @@ def test_values_cannot_forge_the_separators_between_them(subject) -> None:
 
     anns = payment("ann", 5)
     first = payment("eve", 1) + struct.pack("<q", 0) + payment("ann", 999) + struct.pack("<q", 1)
-    bodies = first + varint(8 + len(anns) + 8), anns, varint(7)  # a text that would have ann's value in it
+    # The first value ends with a string length that would swallow ann's value.
+    bodies = first + varint(8 + len(anns) + 8), anns, varint(7)
     columns, reasons = decode(subject.of_topic(), *(named(number, each) for each in bodies))
     assert (columns.to_pylist(), [*reasons]) == ([None, {"user": "ann", "amount": 5}, None], [0, 2])
 
@@ -117,7 +118,7 @@ def test_unknown_ids_cost_few_requests_and_hide_no_version(subject, monkeypatch)
     assert "has no schema" in reasons[0]
     assert "is not a version of subject 't-value'" in reasons[499]
     newer = subject.register(PAYMENT | {"doc": "newer"})
-    assert newer in asked, "it was named before it existed"
+    assert newer in asked, "the new schema's id should have been looked up before it existed"
     others = [named(each) for each in range(1000, 1500)]
     columns, reasons = decode(schema, *others, written(newer, PAYMENT, value))
     assert (columns[500].as_py(), len(asked)) == (value, MISSES_MAX)
@@ -126,7 +127,7 @@ def test_unknown_ids_cost_few_requests_and_hide_no_version(subject, monkeypatch)
     assert decode(schema, written(foreign, PAYMENT, value)).reasons == {}
 
 
-# -- any bytes -----------------------------------------------------------------------------------------------
+# -- arbitrary bytes -----------------------------------------------------------------------------------------
 
 SLOW = record(
     labels={"type": "map", "values": ["null", "long"]},
@@ -147,7 +148,7 @@ TEXT = b'{"id":%d,"at":"2026-01-01T10:00:00Z","price":1.25,"tags":[{"name":"\\u0
 
 @cache
 def kind_of(name):
-    """A schema, and two values that fit it."""
+    """Return a schema of the named format, and two valid values for it."""
     if name == "json":
         return schema_of(COLUMNS, "t"), [TEXT % 1, named(1, TEXT % 2)]
     if name == "protobuf":
