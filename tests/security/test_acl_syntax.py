@@ -152,7 +152,7 @@ def _acl(name, pattern=Pattern.LITERAL):
 
 
 def test_filters_select_acls_by_pattern_or_by_resource_name():
-    """The cases of KIP-290."""
+    """These are the cases in KIP-290."""
     acls = [_acl("orders"), _acl("*"), _acl("ord", Pattern.PREFIXED), _acl("logs")]
 
     def chosen(**fields):
@@ -192,7 +192,7 @@ def test_every_acl_is_parsed_back_from_its_description(data):
     )
     check_acl(acl)
     line = describe_acl(acl)
-    assume("\\u0000" not in line)  # no argument of a command can have it
+    assume("\\u0000" not in line)  # A command-line argument cannot contain a NUL character.
     permission, *words = (split_by_bash if "$'" in line else shlex.split)(line)
     options = {}
     if "--from" in words[-2:]:

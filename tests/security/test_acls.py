@@ -85,11 +85,13 @@ def test_allows_on_any_resource():
         assert rules.allows_on_any_resource(ANN, Operation.WRITE, Resource.TOPIC)
         assert not rules.allows_on_any_resource(BOB, Operation.WRITE, Resource.TOPIC)
     everywhere = Authorizer([acl(Operation.WRITE, "*"), acl(Operation.WRITE, permission=Permission.DENY)])
-    assert everywhere.allows_on_any_resource(ANN, Operation.WRITE, Resource.TOPIC), "in every other topic"
+    assert everywhere.allows_on_any_resource(ANN, Operation.WRITE, Resource.TOPIC), (
+        "denying one topic should leave writing allowed on all others"
+    )
 
 
 def test_allows_on_any_resource_agrees_with_checking_every_name():
-    """Random ACLs, compared with the decisions about all names that they could mean."""
+    """For random ACLs, the result is compared with checking every name that those ACLs could match."""
     rng = random.Random(1)
     names = ["".join(letters) for size in (1, 2, 3) for letters in itertools.product("abc", repeat=size)]
     names.append("*a")

@@ -29,7 +29,7 @@ ID: Final = "payments"
 
 
 class Places:
-    """The ids of what there is."""
+    """The ids of the test's topic and of the internal topics."""
 
     def __init__(self, world: World) -> None:
         topics = world.broker(0).metadata.image.topics
@@ -40,15 +40,15 @@ class Places:
 
 @dataclass(frozen=True)
 class Row:
-    """A request.
+    """A sample request and the permissions that it needs.
 
     Args:
-        make: makes it.
-        needs: the permissions that it needs. None: no user may send it.
-        shows: for a list: whether the answer names what the user may see with these permissions. Without
-            them it is answered all the same.
-        payload: of the request.
-        missing: what a refusal names, if another permission would do, too.
+        make: Builds the request.
+        needs: The required permissions, or None if no user may send the request.
+        shows: Set for requests that filter their response instead of failing. Returns whether the
+            response includes the resource that the permissions make visible.
+        payload: The request's payload.
+        missing: The permission that the error names, if it differs from ``needs`` because either would do.
     """
 
     make: Callable[[Places], rpc.Request[Any]]
@@ -405,7 +405,7 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
 
 @pytest.fixture(scope="module")
 def world() -> Iterator[World]:
-    """A broker with a topic, a group and a transactional id."""
+    """Provide a broker with a topic, a group and a transactional id."""
     with World(brokers=1, config=BrokerConfig(internal_partitions=1)) as made:
         connection = made.dial(0)
         made.call(connection, rpc.MetadataRequest(["__groups", "__transactions"]))
@@ -428,7 +428,7 @@ def test_every_request_has_a_row() -> None:
 
 
 def test_the_documentation_has_every_permission_that_is_needed() -> None:
-    """docs/reference/permissions.md."""
+    """The page in question is docs/reference/permissions.md."""
     needed = {need[1::-1] for rows in NATIVE.values() for row in rows for need in row.needs or ()}
     assert len(needed) > 15
     assert needed <= set(ALLOWS)
@@ -475,8 +475,11 @@ def test_native_request_needs_its_permissions(world: World, row: Row) -> None:
 
 
 def test_no_response_names_a_topic_that_the_user_may_not_see(world: World) -> None:
-    """Nor its id, which would lead to the name: also where a group or a transaction that the user may see
-    uses the topic, or where its name stands in the way."""
+    """Responses must not contain the topic's id either, which would lead to its name.
+
+    This also holds if the topic is used by a group or a transaction that the user may see, or if its name
+    collides with one that the user tries to create.
+    """
     secret, colliding = "secret.merger", "secret_merger"
     places, connection = Places(world), world.dial(0)
     world.call(connection, rpc.CreateTopicRequest(secret, 1, 1, {}, True))
@@ -501,6 +504,8 @@ def test_no_response_names_a_topic_that_the_user_may_not_see(world: World) -> No
         text = f"{answer!r} {[(str(each), each.details) for each in errors]}"
         assert not any(each in text for each in (secret, repr(secret_id), secret_id.hex())), request
         said += text
-    assert all(each in said for each in (TOPIC, GROUP, ID, repr(places.topic))), "what the user may see"
+    assert all(each in said for each in (TOPIC, GROUP, ID, repr(places.topic))), (
+        "the responses should still name the resources that the user may see"
+    )
     connection.close()
     user.close()

@@ -26,7 +26,7 @@ class Watched:
         self._caplog = caplog
 
     def do(self, work: Callable[[Audit], object]) -> list[str]:
-        """The lines that this makes."""
+        """Call ``work`` with the audit log, and return the lines that it logs."""
 
         async def run() -> None:
             work(self.audit)
@@ -36,7 +36,7 @@ class Watched:
         return self.lines
 
     def wait(self) -> list[str]:
-        """The lines of the next while."""
+        """Advance time past the interval for repeated events, and return the lines logged meanwhile."""
         self._caplog.clear()
         self._loop.run_for(REPEAT_S + 1)
         return self.lines
@@ -47,7 +47,7 @@ class Watched:
 
     @property
     def fields(self) -> dict[str, Any]:
-        """Of the last line."""
+        """The structured fields of the most recent line."""
         found: dict[str, Any] = self._caplog.records[-1].__dict__["fields"]
         return found
 
@@ -84,7 +84,7 @@ def test_a_flood_is_one_line_with_a_count(watched: Watched) -> None:
     assert watched.wait() == ["User:ann from 10.0.0.7 may not write topic orders (999 more times)"]
     assert watched.fields["times"] == 999
     assert watched.wait() == []
-    assert len(watched.do(refuse)) == 1, "it is news again"
+    assert len(watched.do(refuse)) == 1, "after a quiet interval, the event should be logged again at once"
     assert watched.audit.refusals == {"write": 1001}
 
 

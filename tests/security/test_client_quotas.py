@@ -45,7 +45,7 @@ def quotas_of(clock: Clock, *keys: QuotaKey, limit: str = PRODUCED) -> ClientQuo
 
 
 def exhaust(quotas: ClientQuotas, client: Client, client_id: str) -> None:
-    """Use more than a burst."""
+    """Use twice the allowed burst, and check that the client is throttled."""
     assert quotas.use(client, client_id, PRODUCED, 2 * RATE * BURST_S) > 0
 
 
@@ -89,7 +89,9 @@ def test_burst_is_not_throttled_and_throttle_time_is_capped() -> None:
     assert quotas.use(ANN, "", PRODUCED, RATE / 2) == pytest.approx(0.5)
     assert quotas.use(ANN, "", PRODUCED, 100 * RATE) == PAUSE_MAX_S
     clock.now += PAUSE_MAX_S
-    assert quotas.use(ANN, "", PRODUCED, 0) == PAUSE_MAX_S, "what was not waited for is not forgotten"
+    assert quotas.use(ANN, "", PRODUCED, 0) == PAUSE_MAX_S, (
+        "throttle time beyond the cap should carry over to the next request"
+    )
     clock.now += 100.0
     assert quotas.use(ANN, "", PRODUCED, 0) == 0
 
@@ -120,7 +122,9 @@ def test_clients_that_are_gone_are_forgotten() -> None:
         clock.now += 0.00001
         quotas.use(ANN, f"client-{number}", PRODUCED, 0)
     assert len(quotas._bucket_by_client) + len(quotas._buckets) <= 3000
-    assert quotas.use(ANN, "greedy", PRODUCED, 0) > 0, "who still owes something is remembered"
+    assert quotas.use(ANN, "greedy", PRODUCED, 0) > 0, (
+        "a client that is still over its quota should not be forgotten"
+    )
 
 
 def test_without_quotas_there_is_nothing_to_do() -> None:

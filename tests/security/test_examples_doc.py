@@ -33,7 +33,7 @@ RIGHTS = [
 
 
 class Example:
-    """A cluster as the page sets it up."""
+    """A cluster that is set up as docs/SECURITY.md describes."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
@@ -47,7 +47,8 @@ class Example:
             self.command(*words)
 
     def command(self, *words: str) -> None:
-        result = self._command(*words, input="y\n")  # it asks before the first ACL
+        # The command asks for confirmation before it adds the first ACL.
+        result = self._command(*words, input="y\n")
         assert result.exit_code == 0, result.output
 
     def connect(self, user: str) -> raftlog.Log:
@@ -61,7 +62,8 @@ class Example:
         with self.log.consumer(topic) as consumer:
             return [record.value for record in consumer.records(until="end")]
 
-    # Each of these runs a user's program on all that it may meet, and checks what has come of it.
+    # Each of the following methods runs one user's program on every kind of input that it may get, and checks
+    # the results.
 
     def worker(self) -> None:
         with self.log.queue("videos", group="render") as queue:
@@ -106,7 +108,7 @@ def test_all_four_users_can_do_their_work(example):
         getattr(example, user)()
     replicas = [each for broker in example.cluster._brokers.values() for each in broker.replicas]
     (videos,) = (each for each in replicas if each.log.spec.topic == "videos")
-    assert videos.machine.queues.queue("render").keeps, "retention spares the tasks"
+    assert videos.machine.queues.queue("render").keeps, "retention should keep the queue's unfinished tasks"
 
 
 @pytest.mark.parametrize("right", RIGHTS, ids=" ".join)
@@ -114,7 +116,8 @@ def test_each_permission_is_needed(example, right):
     example.allow(right[0])
     example.command("acls", "remove", "allow", *right)
     user, operation, *resource = right
-    if operation != "describe":  # which it includes, and which is not enough
+    # Grant describe, which the removed permission implied, to show that it is not enough.
+    if operation != "describe":
         example.command("acls", "allow", user, "describe", *resource)
     with pytest.raises(PermissionDenied, match=f"User:{user} may not"):
         getattr(example, user)()

@@ -20,7 +20,7 @@ class Clock:
 
 
 def fail(failures: FailedLogins, host: str, user: str, times: int) -> list[float]:
-    """Fail so often; returns how long each answer took."""
+    """Fail to log in ``times`` times, and return the delay of each response."""
     delays = []
     for _ in range(times):
         delays.append(failures.delay_s(host, user))

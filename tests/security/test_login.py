@@ -24,7 +24,7 @@ FEW = 4096
 
 
 class Users:
-    """One cluster's."""
+    """An in-memory store of a cluster's users and security settings."""
 
     def __init__(self) -> None:
         self.settings = SecurityConfig()
@@ -92,7 +92,7 @@ def test_only_the_correct_password_logs_in(loop: SimLoop, logins: Authenticator,
 
 @pytest.mark.parametrize("mechanism", [*HASHES, "PLAIN"])
 def test_password_guessing_delays_the_response(loop: SimLoop, logins: Authenticator, mechanism: str) -> None:
-    """Whether the password is right or wrong."""
+    """The delay applies whether the next password is right or wrong."""
 
     async def fail(attempt: Attempt) -> None:
         if mechanism == "PLAIN":
@@ -113,7 +113,9 @@ def test_password_guessing_delays_the_response(loop: SimLoop, logins: Authentica
         return loop.time() - began
 
     assert seconds(guess(3)) == 0
-    assert seconds(log_in(logins, mechanism, "ann", "secret")) == 0, "a few mistakes are not punished"
+    assert seconds(log_in(logins, mechanism, "ann", "secret")) == 0, (
+        "a few failed logins should not cause a delay"
+    )
     seconds(guess(20))
     assert seconds(guess(1)) == DELAY_MAX_S
     assert seconds(log_in(logins, mechanism, "ann", "secret", "10.0.0.8")) == 0
@@ -121,7 +123,7 @@ def test_password_guessing_delays_the_response(loop: SimLoop, logins: Authentica
 
 
 def test_a_password_is_derived_once(loop: SimLoop, logins: Authenticator, users: Users) -> None:
-    """As long as it fits."""
+    """The derived key is cached until the user's password changes."""
     loop.run_until_complete(log_in(logins, "PLAIN", "ann", "secret"))
     logins.compute = None  # type: ignore[misc, assignment]
     loop.run_until_complete(log_in(logins, "PLAIN", "ann", "secret"))
@@ -140,7 +142,7 @@ def test_plain_mechanism_needs_tls(logins: Authenticator) -> None:
 
 
 def test_login_does_not_reveal_whether_a_user_exists(logins: Authenticator, users: Users) -> None:
-    """An unknown one has a salt, which stays the same, and as many iterations as others."""
+    """An unknown user gets a stable fake salt, and the same iteration count as real users."""
     known, unknown = logins.find("ann", "SCRAM-SHA-256"), logins.find("bob", "SCRAM-SHA-256")
     assert known[1] == users.users["ann"].verifiers["SCRAM-SHA-256"]
     assert unknown == logins.find("bob", "SCRAM-SHA-256")

@@ -60,7 +60,7 @@ def sign(key: str = "one", *, kid: str | None = "", **claims: Any) -> str:
 
 
 class Provider:
-    """Serves ``keys`` at an address on this machine, and counts how often."""
+    """A local HTTP server that serves the key set ``keys`` and counts its requests."""
 
     def __init__(self) -> None:
         self.keys = key_set("one")
@@ -115,7 +115,9 @@ def test_only_valid_tokens_are_accepted(tmp_path: Any) -> None:
     for key in KEYS:
         expires = int(time.time()) + 600
         assert checker.check(sign(key, exp=expires)) == ("ann", (expires + 30) * 1000)
-    assert checker.check(sign(exp=time.time() - 20))[0] == "ann", "clocks differ"
+    assert checker.check(sign(exp=time.time() - 20))[0] == "ann", (
+        "a token that expired within the allowed clock skew should be accepted"
+    )
     shared = jwt.encode(
         {"sub": "ann", "aud": AUDIENCE, "exp": time.time() + 9}, "x" * 32, headers={"kid": "one"}
     )
@@ -138,7 +140,10 @@ def test_only_valid_tokens_are_accepted(tmp_path: Any) -> None:
 
 
 def test_without_a_configured_audience_only_tokens_without_one_are_accepted(provider: Provider) -> None:
-    """As in Kafka without ``sasl.oauthbearer.expected.audience``. Nobody could log in with a token."""
+    """Kafka does the same if ``sasl.oauthbearer.expected.audience`` is not set.
+
+    Regression test: without a configured audience, no token was accepted at all.
+    """
     checker = Checker(oauth_keys=provider.address, oauth_audience=None)
     assert checker.check(sign(aud=None))[0] == "ann"
     for audience in (AUDIENCE, "others", [AUDIENCE]):
@@ -192,7 +197,7 @@ def test_signing_keys_are_fetched_when_needed(provider: Provider) -> None:
 def test_signature_must_match_its_entry_in_the_key_set(
     changes: dict[str, Any], kid: str | None, refusal: str | None, tmp_path: Any
 ) -> None:
-    """The other key of the set has an id if the first one has."""
+    """The set has two keys. Either both have a key id or neither has."""
     one, two = (json.loads(key_set(name))["keys"][0] for name in ("one", "two"))
     one |= changes
     if one["kid"] is None:

@@ -31,7 +31,7 @@ def world():
 
 
 def permit(world, *rights):
-    """Let Ann take the queue's tasks, and perform these (operation, topic) pairs."""
+    """Allow Ann to take the queue's tasks, and grant her these additional (operation, topic) pairs."""
     topics = [acl(operation, Resource.TOPIC, name) for operation, name in ((READ, TOPIC), *rights)]
     set_acls(world.cluster, acl(READ, Resource.GROUP, "workers"), *topics)
 

@@ -46,7 +46,7 @@ OWN_IDS = replace(acl(Operation.WRITE, Resource.TRANSACTIONAL_ID, "ann-"), patte
 
 
 class Readers(World):
-    """One broker, a connection of the reader Ann, and one that may do everything."""
+    """A broker with two connections: ``ann``, who may only read, and ``root``, who may do everything."""
 
     def __init__(self) -> None:
         super().__init__(1, config=BrokerConfig(internal_partitions=1))
@@ -59,12 +59,12 @@ class Readers(World):
         self.groups, self.transactions = topics["__groups"].topic_id, topics["__transactions"].topic_id
 
     def refusal(self, request):
-        """The class of the error that Ann gets; None: there is none."""
+        """Send a request as Ann, and return the class of the error, or None if it succeeds."""
         _, errors = outcome(self, self.ann, request)
         return type(errors[0]) if errors else None
 
     def begin(self, name, *, groups=(GROUP,), partitions=(0,)):
-        """The identity of an open transaction."""
+        """Open a transaction, and return its (producer id, epoch)."""
         opened, _ = self.call(self.root, txn.InitTransactionsRequest(self.transactions, 0, name, 60_000))
         identity = opened.producer_id, opened.epoch
         places = [(self.topic_id, each) for each in partitions]
@@ -101,7 +101,7 @@ def offsets_of(world, producer):
 
 @pytest.fixture(params=[tasks_of, offsets_of])
 def staged(request, world):
-    """Makes a request in a transaction."""
+    """Provide a function that builds a transactional request for a given producer identity."""
     put(world, 0, 1)
     world.call(world.ann, world.open())
     return lambda producer: request.param(world, producer)
@@ -130,7 +130,9 @@ def test_own_transactional_id_authorizes_only_its_open_transaction(world, staged
     for named in (others, (own, 30_000), (own + 1, 0)):
         assert world.refusal(replace(staged(named), transactional_id="ann-id")) is ProducerFenced
     elsewhere = world.begin("ann-elsewhere", groups=("ann-2",), partitions=())
-    assert world.refusal(staged(elsewhere)) is InvalidTransaction, "no marker would end it here"
+    assert world.refusal(staged(elsewhere)) is InvalidTransaction, (
+        "the partition is not enlisted, so no marker would ever end the transaction there"
+    )
     assert not known_producers(world)
     assert world.refusal(replace(staged((own, epoch)), transactional_id="ann-id")) is None
     assert known_producers(world) == {own}
@@ -175,7 +177,9 @@ def test_cost_of_a_workers_task_ranges_is_bounded_by_the_request_size(world, mon
     assert sum(looked_at) < count // 2
     answer, _ = world.call(world.root, world.take(room=1, wait_ms=1_000))
     assert list(answer.partitions[0].failed) == [(0, 1)]
-    assert world.replica(0).queues[GROUP].counts[1] == 1, "all others are back"
+    assert world.replica(0).queues[GROUP].counts[1] == 1, (
+        "all tasks except the one just taken should have been released"
+    )
 
 
 def test_stored_failure_counts_do_not_grow_with_the_topic(world, monkeypatch):
@@ -221,7 +225,9 @@ def test_one_user_cannot_exhaust_the_queues(world, monkeypatch):
     for number in range(18):
         world.call(world.ann, world.open(f"ann-{number}"))
     assert [world.refusal(each) for each in creations(world, "ann-more")] == [ConfigError] * 3
-    assert world.refusal(world.open("ann-0")) is None, "those that it has"
+    assert world.refusal(world.open("ann-0")) is None, (
+        "the user should still be able to open an existing queue"
+    )
     bob = acl(Operation.READ, Resource.GROUP, "bob", principal="User:bob")
     set_acls(world.cluster, *READER, bob)
     world.call(dial_as(world, principal="User:bob"), world.open("bob"))
@@ -255,7 +261,8 @@ def test_broker_stops_reading_for_a_client_that_does_not_read_responses(world, k
     (served,) = (each for each in world.broker(0).server.connections if not each.client.is_trusted)
     request = rpc.FetchRequest(1_000, 1 << 20, [rpc.FetchPartition(world.topic_id, 0, 0)])
     world.cluster.run(called(served.pause_writing), node=broker_name(0))
-    served._pauses.resume(served._pauses.reasons)  # as if all had come in the chunk before
+    # Resume reading, as if the following requests had arrived before the broker paused.
+    served._pauses.resume(served._pauses.reasons)
     asked = [
         world.ask(world.ann, request if kind == "fetch" else world.take(f"w{number}", 1, wait_ms=9_000))
         for number in range(3)
@@ -291,7 +298,7 @@ def test_concurrent_disk_reads_per_connection_are_limited(world, monkeypatch):
     world.until(lambda: len(reading) == 8)
     world.ann.close()
     world.loop.run_for(0.15)
-    assert not reading, "nothing is read for who has gone"
+    assert not reading, "disk reads should stop once the client has disconnected"
     assert all(each.exception() for each in asked)
 
 
@@ -362,7 +369,7 @@ def test_health_reports_a_queue_that_retention_can_empty(world):
         return world.cluster.run(look(), node="admin")
 
     world.call(world.ann, world.open())
-    assert reported() == [], "a share group, which stores no settings, is meant to work this way"
+    assert reported() == [], "a share group stores no settings, and is not meant to hold back retention"
     world.call(world.ann, replace(world.open(), settings=StoredSettings.of(QueueConfig())))
     assert [f"group {GROUP}" in what for what in reported()] == [True]
     world.call(world.root, world.open())

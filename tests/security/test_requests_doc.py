@@ -50,7 +50,7 @@ class Row(NamedTuple):
 
 @cache
 def table(heading: str) -> dict[str, Row]:
-    """Request -> its row."""
+    """Parse the table under this heading, and return its rows by request name."""
     section = PAGE.read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]
     rows = {}
     for line in [each for each in section.splitlines() if each.startswith("|")][2:]:
@@ -70,7 +70,7 @@ def kafka_rows() -> dict[str, Row]:
 
 
 def own_fields(kind) -> Iterator[str]:
-    """The names of the fields in a type, however deep."""
+    """Yield the names of all fields in a type, including nested ones."""
     for field in getattr(kind, "fields", ()):
         yield field.name
         yield from own_fields(field.type)
@@ -87,7 +87,7 @@ def kafka_fields(entity) -> Iterator[str]:
 
 
 def unanswered(row: Row, fields: set[str]) -> list[str]:
-    """What the row should speak of, and does not."""
+    """Return the row's empty cells, and the request fields that it should mention but does not."""
     missing = [name for name, cell in row._asdict().items() if not cell]
     for pattern, cell in ((IDENTITY, row.identity), (AMOUNT, row.number)):
         missing += [name for name in sorted(fields) if pattern.fullmatch(name) and f"`{name}`" not in cell]
@@ -122,7 +122,9 @@ def test_row_that_omits_a_field_is_detected():
 
 
 def test_every_producer_id_from_a_user_is_verified_by_a_coordinator():
-    """Its own coordinator, to which the request goes, or the one that is asked for a claim."""
+    """Either the request goes to the transaction coordinator itself, or the broker asks the coordinator to
+    verify the claimed producer id.
+    """
     for kind, rule in PERMISSIONS.items():
         fields = set(own_fields(msgspec.inspect.type_info(kind)))
         if (
@@ -151,7 +153,7 @@ def test_documented_limits_match_the_code():
 
 @pytest.fixture(scope="module")
 def world() -> Iterator[World]:
-    """A broker with a record, a group and a transactional id."""
+    """Provide a broker with a record, a group and a transactional id."""
     with World(1, config=BrokerConfig(kafka_port=9092, internal_partitions=1)) as made:
         connection = made.dial(0)
         made.written(connection, batch(b"a"))
@@ -165,7 +167,7 @@ def world() -> Iterator[World]:
 
 
 def entries(world: World) -> int:
-    """In all logs, when all is done that has begun."""
+    """Let pending writes finish, and return the total number of entries in all logs."""
     world.loop.run_for(0.05)
     return sum(
         each.machine.applied_index for each in {*world.broker(0).replicas, world.broker(0).metadata.replica}
@@ -179,7 +181,7 @@ def test_native_requests_documented_as_stateless_write_no_log_entries(world):
             assert outcome(world, connection, row.make(Places(world)))[1] == [], name
         assert entries(world) == before, name
     world.written(connection, batch(b"b"))
-    assert entries(world) > before, "it would be seen"
+    assert entries(world) > before, "a real write should increase the count, or this test proves nothing"
 
 
 def test_kafka_requests_documented_as_stateless_write_no_log_entries(world):

@@ -24,7 +24,7 @@ CLIENT_NONCE = "rOprNGfwEbeRWgbNEkqO"
 SERVER_NONCE = "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
 PROOF = f"c=biws,r={CLIENT_NONCE}{SERVER_NONCE},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=".encode()
 SIGNATURE = b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4="
-"""The example of RFC 7677: user "user", password "pencil"."""
+"""These values are from the example in RFC 7677, with the user "user" and the password "pencil"."""
 
 
 def test_the_example_of_the_rfc(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,7 +62,7 @@ def test_client_and_server_complete_a_login(mechanism: str, name: str) -> None:
 
 @pytest.mark.parametrize("mechanism", HASHES)
 def test_kafka_client_derives_the_same_keys(mechanism: str) -> None:
-    """It derives the same keys from a password that SASLprep would change."""
+    """The password is one that SASLprep would change."""
     client: Any = ScramAuthenticator(
         loop=None, sasl_plain_password="sécret ², =", sasl_plain_username="ann", sasl_mechanism=mechanism
     )
@@ -75,7 +75,7 @@ def test_kafka_client_derives_the_same_keys(mechanism: str) -> None:
     ("other", "succeeds"), [("", True), ("a=a=3Db", True), ("a=bob", False), ("bob", False)]
 )
 def test_authorization_id_may_equal_the_user(other: str, succeeds: bool) -> None:
-    """RFC 5802 calls that the authorization id. Kafka takes it, too."""
+    """RFC 5802 lets a client name an authorization id. Like Kafka, raftlog accepts it if it is the user."""
     server = ScramServer("SCRAM-SHA-256", lambda _: VERIFIERS["SCRAM-SHA-256"])
     client = ScramClient("SCRAM-SHA-256", "a=b", "sécret ², =")
     bare = client.first().decode().removeprefix("n,,")

@@ -30,7 +30,7 @@ def certificate(subject: x509.Name) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("parts", "written"),  # what java.security.cert.X509Certificate says of them
+    ("parts", "written"),  # The expected strings are what java.security.cert.X509Certificate returns.
     [
         ([(NameOID.COUNTRY_NAME, "DE"), (NameOID.COMMON_NAME, "ann")], "CN=ann,C=DE"),
         ([(NameOID.COMMON_NAME, 'A"b = <c;d> #1 + 2\\,')], 'CN=A\\"b \\= \\<c\\;d\\> \\#1 \\+ 2\\\\\\,'),
@@ -89,7 +89,7 @@ PIECES = ["RULE:", "/", "/L", ",", "DEFAULT", "$1", "$", "\\", "(", ")", ".*", "
 @pytest.mark.parser
 @given(st.lists(st.sampled_from([*PIECES, f"{{{2**32}}}"]) | st.text(max_size=3), max_size=9).map("".join))
 def test_any_string_is_parsed_as_rules_or_rejected(text: str) -> None:
-    """Also if a rule comes first, so that there is more to refuse."""
+    """The string is also tried inside a ``RULE:``, so that it reaches more of the parser."""
     for rules in (text, f"RULE:{text}/$1/"):
         with contextlib.suppress(ConfigError, AuthenticationFailed):
             assert isinstance(PrincipalRules(rules).name_of("CN=Ann,OU=ops,C=DE"), str)
