@@ -12,12 +12,12 @@ from raftlog.testing.local_cluster import LocalCluster
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    """One broker, without Ray."""
+    """Provide a single broker without Ray."""
     with LocalCluster(users={"serve": "secret"}, super_users=["serve"]) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def login(cluster: LocalCluster) -> dict[str, Any]:
-    """What ``adapter_config`` and ``Backlog`` take for it."""
+    """Provide the login settings to pass to ``adapter_config`` and ``Backlog``."""
     return {"servers": cluster.servers, "user": "serve", "password": "secret"}

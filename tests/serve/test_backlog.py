@@ -22,22 +22,22 @@ from raftlog.testing.local_cluster import LocalCluster
 
 
 def policy_of(**arguments: Any) -> Any:
-    """The policy as the controller gets it: pickled by value."""
+    """Return the policy as Serve's controller gets it, after it has been pickled by value."""
     given = AutoscalingPolicy(policy_function=Backlog, policy_kwargs=arguments)
     return given.get_policy()(**given.policy_kwargs)
 
 
 def context(requests: float = 0.0, replicas: int = 3) -> Any:
-    """What a policy is told of its deployment."""
+    """Return the context that Serve passes to an autoscaling policy."""
     config = AutoscalingConfig(min_replicas=0, max_replicas=9, target_ongoing_requests=2)
     return SimpleNamespace(total_num_requests=requests, target_num_replicas=replicas, config=config)
 
 
 def until_wanted(policy: Any, replicas: float, ctx: Any) -> None:
-    """Wait until it wants so many."""
+    """Wait until the policy asks for ``replicas`` replicas."""
 
     def is_wanted() -> bool:
-        policy._asked_at = float("-inf")  # two seconds are over
+        policy._asked_at = float("-inf")  # Pretend that the two seconds between queries have passed.
         return bool(policy(ctx) == (replicas, {}))
 
     until(f"{replicas} replicas", is_wanted)
@@ -45,7 +45,9 @@ def until_wanted(policy: Any, replicas: float, ctx: Any) -> None:
 
 def test_replica_count_follows_the_backlog(cluster: LocalCluster, login: dict[str, Any]) -> None:
     policy = policy_of(queue="videos", login=login)
-    assert policy(context()) == (3, {}), "it stays until the brokers have answered"
+    assert policy(context()) == (3, {}), (
+        "the replica count should not change until the brokers have responded"
+    )
     until_wanted(policy, 0, context())
     cluster.log.create_topic("videos", partitions=2)
     with cluster.log.queue("videos") as queue:
@@ -59,7 +61,8 @@ def test_replica_count_follows_the_backlog(cluster: LocalCluster, login: dict[st
         until_wanted(policy, 1.5, context())
         until_wanted(policy, 4.0, context(requests=5))
         for task in tasks:
-            task.done(bytes(100_000))  # a transaction, whose marker is in the queue's topic
+            # A large result is written in a transaction, which leaves a marker in the queue's topic.
+            task.done(bytes(100_000))
         until_wanted(policy, 0, context())
 
 
@@ -72,5 +75,7 @@ def test_the_controller_does_not_wait_for_brokers_that_hang() -> None:
         began = time.thread_time()
         for _ in range(100):
             assert policy(context(replicas=7)) == (7, {})
-        assert policy._thread.is_alive(), "it still waits for them"
+        assert policy._thread.is_alive(), (
+            "the policy's background thread should still be waiting for the brokers"
+        )
         assert time.thread_time() - began < 1.0

@@ -38,7 +38,7 @@ Configures = Callable[..., TaskProcessorConfig]
 
 @pytest.fixture
 def configure(login: dict[str, Any], request: pytest.FixtureRequest) -> Configures:
-    """Makes the configuration of a queue of the test's own."""
+    """Provide a function that builds the configuration for a queue named after the test."""
     name = request.node.name.partition("[")[0]
 
     def config(settings: dict[str, Any] | None = None, **given: Any) -> TaskProcessorConfig:
@@ -51,14 +51,14 @@ def configure(login: dict[str, Any], request: pytest.FixtureRequest) -> Configur
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is tried again begins at once."""
+    """Remove all backoff, so that retries start immediately."""
     monkeypatch.setattr(consumer, "BACKOFF_S_MAX", 0.0)
     monkeypatch.setattr(consumer, "UNKNOWN_HANDLER_BACKOFF_S", 0.0)
     monkeypatch.setattr(consumer, "REDELIVERY_DELAY_S", 0.0)
 
 
 class Replica:
-    """What Serve does with a deployment: it makes one, initialises it and deletes it."""
+    """Creates, initialises and deletes a deployment, as Serve does for a replica."""
 
     def __init__(self, config: TaskProcessorConfig, deployment: type[Any], concurrency: int = 5) -> None:
         self.callable = task_consumer(task_processor_config=config)(deployment)()
@@ -72,7 +72,7 @@ class Replica:
 
 
 def ended(queue: TaskQueue, task_id: str) -> Any:
-    """The status of a task when it has ended."""
+    """Wait until a task has ended, and return its status."""
     until(
         "the task ends",
         lambda: queue.get_task_status_sync(task_id).status in ("SUCCESS", "FAILURE", "REVOKED"),
@@ -119,7 +119,9 @@ def test_application_written_for_celery_works(configure: Configures, log: Log) -
         done = ended(queue, queue.enqueue_task_sync("nothing").id)
         assert (done.status, done.result) == ("SUCCESS", None)
     with log.consumer(f"{config.queue_name}.results") as results:
-        assert b"null" not in [each.value for each in results.records(until="end")], "None is no result"
+        assert b"null" not in [each.value for each in results.records(until="end")], (
+            "a return value of None should not be stored as a result"
+        )
     other = pickle.loads(pickle.dumps(queue))
     assert other.get_task_status_sync(first.id).status == "SUCCESS"
 
@@ -205,7 +207,7 @@ def test_cancelled_tasks_are_revoked(configure: Configures) -> None:
 
 
 def test_unfinished_tasks_of_a_removed_replica_are_done_once_elsewhere(configure: Configures) -> None:
-    """It ends what it can within its time. The rest is done elsewhere, and once."""
+    """The replica finishes what it can within ``stop_timeout``. Another replica finishes the rest, once."""
     began: list[int] = []
     go_on = threading.Event()
 
