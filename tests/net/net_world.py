@@ -1,4 +1,4 @@
-"""Simulated processes that exchange RPCs."""
+"""Helpers that run simulated processes which exchange RPCs."""
 
 from __future__ import annotations
 
@@ -40,9 +40,11 @@ def client(name: str = "app") -> LocalIdentity:
 
 
 class Recorder:
-    """A handler that notes everything; it answers a request with its partition and its own payload.
+    """A handler that records every event, and responds to a request with its partition number and payload.
 
-    ``held``: replies that are kept back while ``hold`` is set. ``refuse``: raised from ``on_open``.
+    Attributes:
+        held: The replies that are withheld while ``hold`` is set.
+        refuse: An error for ``on_open`` to raise.
     """
 
     def __init__(self) -> None:
@@ -144,7 +146,7 @@ class RpcWorld:
 
 
 class RawPeer(asyncio.Protocol):
-    """A peer that sends whatever bytes the test likes."""
+    """A peer that sends arbitrary bytes and records what it receives."""
 
     def __init__(self) -> None:
         self.received = b""

@@ -25,7 +25,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[RpcWorld]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _collect() -> Iterator[None]:
-    """What was dropped without being closed warns here, and warnings are errors."""
+    """Collect garbage at the end, so that warnings about unclosed objects fail this module and no other."""
     yield
     gc.collect()
 
@@ -45,7 +45,7 @@ def test_a_connection_over_its_budget_is_not_read_until_half_is_answered(world: 
     world.loop.run_for(30.0)
     (accepted,) = server.connections
     assert 1000 * KIB < accepted.in_flight_bytes < 1000 * KIB + 512 * KIB, (
-        "one received chunk may come on top"
+        "the budget may be exceeded by at most one received chunk"
     )
     assert accepted.in_flight_bytes == server.in_flight_bytes
     assert not is_reading(accepted)
@@ -71,7 +71,9 @@ def test_small_requests_are_charged_their_full_memory_cost(world: RpcWorld) -> N
     world.loop.run_for(30.0)
     (accepted,) = server.connections
     assert not is_reading(accepted)
-    assert len(world.handler.held) < 2500, "those of one received chunk may come on top"
+    assert len(world.handler.held) < 2500, (
+        "the budget may be exceeded only by the requests of one received chunk"
+    )
 
 
 def test_the_broker_budget_pauses_only_the_connections_that_use_it(world: RpcWorld) -> None:
@@ -100,7 +102,9 @@ def test_a_closed_client_releases_its_budget_only_when_its_requests_are_answered
     world.until(lambda: bool(world.handler.held))
     connection.close()
     world.until(lambda: bool(world.handler.closed))
-    assert server.in_flight_bytes > 10 * KIB, "the payload is still held"
+    assert server.in_flight_bytes > 10 * KIB, (
+        "the unanswered request's payload should still count against the budget"
+    )
     world.handler.release()
     assert server.in_flight_bytes == 0
 
@@ -114,7 +118,7 @@ def test_a_client_that_does_not_read_its_answers_is_not_read_either(world: RpcWo
     world.loop.run_for(30.0)
     (accepted,) = server.connections
     assert not is_reading(accepted)
-    assert accepted.buffered_bytes < 2_000 * KIB, "of 10,000 KiB"
+    assert accepted.buffered_bytes < 2_000 * KIB, "the server should buffer only part of the 10,000 KiB"
     assert len(world.handler.requests) < 150
     connection._transport.resume_reading()
     world.until(lambda: all(future.done() for future in futures))

@@ -23,7 +23,7 @@ LIMITS = Limits(connection_bytes=200_000, broker_bytes=300_000, write_buffer_byt
 
 
 class Caller:
-    """Calls again and again, over a new connection after each one that broke."""
+    """Makes calls in a loop, and reconnects whenever its connection breaks."""
 
     def __init__(self, world: RpcWorld, name: str) -> None:
         self.world = world
@@ -57,7 +57,9 @@ class Caller:
         except RaftlogError:
             self.failed += 1
             return
-        assert (response.batches[0].base_offset, payload) == (number, data), "the answer to another request"
+        assert (response.batches[0].base_offset, payload) == (number, data), (
+            "the response belongs to another request"
+        )
         self.answered += 1
 
 
@@ -107,14 +109,16 @@ def run(seed: int, seconds: float) -> tuple[int, list[int], list[int]]:
         before = [caller.answered for caller in callers]
         world.loop.run_for(1.0)
         after = [caller.answered for caller in callers]
-        assert all(b > a for a, b in zip(before, after, strict=True)), "no progress after the last fault"
+        assert all(b > a for a, b in zip(before, after, strict=True)), (
+            "a caller made no progress after the last fault"
+        )
         for caller in callers:
             got = [
                 message.messages[1]
                 for message, _ in world.handler.one_way
                 if message.messages[0] == caller.name
             ]
-            assert got == sorted(set(got)), "one-way messages doubled or out of order"
+            assert got == sorted(set(got)), "one-way messages were duplicated or reordered"
         return world.loop.trace, after, [caller.failed for caller in callers]
 
 
@@ -122,7 +126,7 @@ def run(seed: int, seconds: float) -> tuple[int, list[int], list[int]]:
 def test_chaos(seed: int) -> None:
     _, answered, failed = run(seed, 12.0)
     assert min(answered) > 50
-    assert sum(failed) > 5, "the faults were felt"
+    assert sum(failed) > 5, "the injected faults should have made some calls fail"
 
 
 def test_chaos_is_repeatable() -> None:

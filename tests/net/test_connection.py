@@ -1,4 +1,4 @@
-"""Requests, replies and one-way messages between two simulated processes."""
+"""Tests requests, responses and one-way messages between two simulated processes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[RpcWorld]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _collect() -> Iterator[None]:
-    """What was dropped without being closed warns here, and warnings are errors."""
+    """Collect garbage at the end, so that warnings about unclosed objects fail this module and no other."""
     yield
     gc.collect()
 
@@ -100,7 +100,10 @@ def test_answers_may_come_in_any_order(world: RpcWorld) -> None:
 
 
 def ask_and_hold(world: RpcWorld, connection: RpcConnection) -> tuple[list[tuple[Any, Any]], Reply]:
-    """Ask with a kilobyte; what is told, and the reply that the server has to give."""
+    """Send a 1,000-byte request, which the server holds without responding.
+
+    Return a list that records the client's (response, error) callbacks, and the server's pending reply.
+    """
     world.handler.hold = True
     told: list[tuple[Any, Any]] = []
 
@@ -175,11 +178,13 @@ def test_frames_of_one_iteration_leave_together_and_a_lone_one_at_once(world: Rp
 
     async def burst() -> list[Any]:
         first = connection.request(produce())
-        assert len(writes) == 1, "a lone frame does not wait"
+        assert len(writes) == 1, "a single frame should be written immediately"
         rest = [connection.request(produce()) for _ in range(99)]
         assert len(writes) == 2
         await asyncio.sleep(0)
-        assert len(writes) == 3, "the rest leaves in one write at the end of the iteration"
+        assert len(writes) == 3, (
+            "the other frames should go out in one write at the end of the loop iteration"
+        )
         return await asyncio.gather(first, *rest)
 
     assert len(world.run("c", burst())) == 100
@@ -248,8 +253,9 @@ def test_a_bug_in_a_handler_is_logged_and_returned_as_an_error(world: RpcWorld) 
 
 
 def test_a_connection_that_closes_before_it_is_awaited_logs_nothing() -> None:
-    """asyncio makes the protocol some turns of the loop before it returns it, and closes it if the caller is
-    cancelled in between."""
+    """asyncio creates the protocol a few loop iterations before it returns it, and closes it if the caller is
+    cancelled in between.
+    """
     reported: list[dict[str, Any]] = []
 
     async def connect() -> None:
@@ -369,7 +375,7 @@ def test_requests_in_flight_are_indeterminate_when_the_connection_breaks(world: 
         connection.send(Addresses({}))
     assert connection.closed
     assert len(lost) == len(world.handler.closed) == 1
-    world.handler.release()  # dropped silently
+    world.handler.release()  # A response on the closed connection must be dropped without an error.
 
 
 @pytest.mark.parametrize("how", ["process killed", "server closed"])
@@ -427,7 +433,7 @@ def test_pending_writes_are_dropped_when_the_peer_has_closed(world: RpcWorld) ->
     world.network.cut("c", "s", both=False)
     accepted._transport.close()
     world.loop.run_for(0.1)
-    assert future.done(), "at once, not when TCP gives up"
+    assert future.done(), "the request should fail at once, not after a TCP timeout"
     assert isinstance(future.exception(), ConnectionLost)
 
 

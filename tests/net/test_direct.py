@@ -1,4 +1,4 @@
-"""Connections that any thread may write to."""
+"""Tests connections that any thread may write to directly."""
 
 import asyncio
 import socket

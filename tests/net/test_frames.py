@@ -41,7 +41,7 @@ def parse(parser: FrameParser, chunks: list[bytes]) -> list[Frame]:
 
 
 def receive(parser: FrameParser, chunks: list[bytes]) -> list[Frame]:
-    """As ``parse``, into the buffers that the parser gives, as many bytes at a time as they hold."""
+    """Like ``parse``, but write the chunks into the parser's own buffers, as much at a time as fits."""
     frames = []
     for chunk in chunks:
         while chunk:
@@ -181,7 +181,9 @@ def test_memory_follows_what_arrived_not_what_was_announced() -> None:
     parse(parser, [PREFIX.pack(60 << 20, Kind.REQUEST, 1, 1, 0, 0, 0) + b"x"])
     assert parser._partial is not None
     assert len(parser._partial) == PREFIX_BYTES + 1
-    assert len(parser.buffer()) == GROWTH_BYTES, "and then a step of limited size"
+    assert len(parser.buffer()) == GROWTH_BYTES, (
+        "the buffer should grow by a limited step, not to the announced size"
+    )
 
 
 @pytest.mark.parametrize("take", [parse, receive])
@@ -197,4 +199,4 @@ def test_collecting_a_big_frame_is_not_quadratic(
 
     small = min(seconds(1 << 20) for _ in range(3))
     large = min(seconds(16 << 20) for _ in range(3))
-    assert large < 16 * 8 * small, "16 times the bytes would take 256 times as long"
+    assert large < 16 * 8 * small, "parsing looks quadratic: 16 times the bytes took over 128 times as long"

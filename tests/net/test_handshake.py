@@ -1,4 +1,4 @@
-"""The handshake: secret, cluster, versions, incarnations and timeouts."""
+"""Tests the handshake: the secret, the cluster id, versions, incarnations and timeouts."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ anything = st.sampled_from(
 def test_input_before_authentication_is_rejected_or_parses_to_a_valid_message(
     fields: list[tuple[int, object]], changes: list[tuple[int, int]], cut: int, mac: bytes
 ) -> None:
-    """Everybody who reaches a broker's port may send it."""
+    """Anyone who can reach a broker's port can send this input."""
     values = list(FIELDS)
     for position, value in fields:
         values[position : position + 1] = [value]
@@ -102,12 +102,12 @@ def test_wrong_secret_is_refused_and_logged(world: RpcWorld, caplog: pytest.LogC
 
 
 def test_a_server_that_does_not_know_the_secret_is_found_out(world: RpcWorld) -> None:
-    """It accepts every proof; the client still refuses it."""
+    """The server accepts any proof, but the client must still reject the server."""
     server = world.serve(secret=b"not the secret")
 
     class Impostor(Handshake):
         def verify(self, header: Buffer, *, dialer: bool) -> None:
-            """Whatever."""
+            """Accept any proof."""
 
     def accept() -> ServerConnection:
         connection = server.accept()
@@ -227,7 +227,7 @@ def test_the_handler_may_refuse_with_a_typed_error(world: RpcWorld) -> None:
     assert caught.value.limit == 3
     world.loop.run_for(1.0)
     assert not server.connections
-    assert not world.handler.closed, "what was never opened is not closed"
+    assert not world.handler.closed, "the handler should not be told of closing a connection that it rejected"
     world.handler.refuse = None
     next_valid_request_succeeds(world)
 
@@ -272,23 +272,27 @@ def test_giving_up_at_any_moment_leaves_no_connection_behind(world: RpcWorld) ->
         else:
             task.cancel()
         world.loop.run_for(1.0)
-        assert not server.connections, f"given up after {steps} steps"
+        assert not server.connections, f"a connection remained after cancelling at step {steps}"
         assert not server._connections_in_handshake
     assert 0 < finished < 59
-    assert len(closed) == finished, "only connections that the caller saw are reported as closed"
+    assert len(closed) == finished, (
+        "only connections that were returned to the caller should be reported as closed"
+    )
 
 
 def test_too_many_half_open_handshakes(world: RpcWorld) -> None:
     world.serve(limits=Limits(handshakes_max=3))
     raws = [world.dial_raw(f"n{i}") for i in range(4)]
     world.until(lambda: raws[0].lost, 1.0)
-    assert not any(raw.lost for raw in raws[1:]), "the one that was silent for longest gives way"
+    assert not any(raw.lost for raw in raws[1:]), (
+        "only the connection that has been silent the longest should be closed"
+    )
     next_valid_request_succeeds(world)
     world.until(lambda: all(raw.lost for raw in raws))
 
 
 def test_silent_connections_do_not_lock_out_other_clients(world: RpcWorld) -> None:
-    """Also if somebody opens a new one for each that the server closes."""
+    """This holds even if a new silent connection replaces each one that the server closes."""
     server = world.serve(limits=Limits(handshakes_max=3))
     raws = [world.dial_raw(f"n{i}") for i in range(3)]
     for _ in range(20):
@@ -324,7 +328,7 @@ def test_garbage_before_the_handshake_closes_the_connection(
 
 
 def test_at_most_4_kib_are_read_before_the_handshake_ends(world: RpcWorld) -> None:
-    """Frames that are each within the limit do not get around it together."""
+    """The limit applies to the total, so several frames that are each small enough cannot bypass it."""
     world.serve()
     raw = world.dial_raw()
     hello = Handshake(client("x" * 200), SECRET, "client", world.runtime("c").random).hello
@@ -341,7 +345,7 @@ def test_a_client_id_too_long_for_a_hello_is_a_config_error(world: RpcWorld) -> 
 
 
 def test_a_replayed_handshake_is_rejected(world: RpcWorld) -> None:
-    """What a client said to the server, word for word on another connection, does not get in."""
+    """The test resends a successful client's handshake messages verbatim on a new connection."""
     world.serve()
     world.dial()
     overheard = world.handler.opened[0]._handshake

@@ -50,7 +50,7 @@ def log_in(
 @pytest.mark.parametrize("mechanism", HASHES)
 @pytest.mark.parametrize("cluster", ["c1", ""])
 def test_a_user_logs_in(world: RpcWorld, mechanism: str, cluster: str) -> None:
-    """Whatever mechanism the user has, and whether or not the client knows the cluster's id."""
+    """The login works with each mechanism, whether or not the client knows the cluster id."""
     serve(world, mechanism)
     connection = log_in(world, local=LocalIdentity(cluster, "client", client_id="app"))
     assert connection.peer.cluster_id == "c1"
@@ -87,7 +87,7 @@ def test_login_fails_on_a_broker_of_a_release_without_users(
 def test_the_client_rejects_a_broker_that_does_not_know_the_user(
     world: RpcWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It lets everybody in, to learn what they send."""
+    """The broker accepts every login, as an impostor would in order to see what clients send."""
     serve(world)
     monkeypatch.setattr("raftlog.security.scram.ScramServer.verify", lambda *_: b"v=eA==")
     with pytest.raises(AuthenticationFailed, match="does not belong to the cluster"):
@@ -106,7 +106,9 @@ def test_the_connection_of_a_dropped_user_closes(world: RpcWorld) -> None:
 
 
 def test_out_of_protocol_messages_during_login_are_rejected(world: RpcWorld) -> None:
-    """A proof by a user, and messages before the last one was answered."""
+    """The cases include a user who sends a proof of the cluster secret, and messages sent before the previous
+    one has had its response.
+    """
     serve(world)
     hello = LocalIdentity("c1", "client")
     for kinds in ([Kind.PROOF], [Kind.LOGIN, Kind.LOGIN], [Kind.REQUEST], [Kind.WELCOME]):

@@ -1,4 +1,4 @@
-"""TLS on real loopback sockets, with both event loops."""
+"""Tests TLS on real loopback sockets, with both asyncio's event loop and uvloop."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ BY_SECRET = ClientTls.by_secret(SECRET)
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The machine may be slow."""
+    """Lengthen the handshake timeouts, because the machine may be slow."""
     monkeypatch.setattr(first_byte, "FIRST_BYTE_S", PATIENCE_S)
     monkeypatch.setattr(first_byte, "HANDSHAKE_S", PATIENCE_S)
 
@@ -143,7 +143,7 @@ def test_a_wrong_certificate_is_refused_with_the_reason(
             assert raised.value.hint
             await (await dial(server)).request(
                 produce()
-            )  # who knows the secret sees the broker's own certificate
+            )  # A client that knows the secret gets the broker's own certificate instead.
 
     run(main)
 
@@ -221,7 +221,7 @@ def test_a_brokers_own_certificate_is_renewed_long_before_it_expires(monkeypatch
 
 
 def test_a_certificate_issued_while_the_clock_was_ahead_is_recreated(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise clients would refuse it as not valid yet, until the clock gets there."""
+    """Otherwise, clients would reject the certificate as not yet valid until real time caught up."""
 
     async def main() -> None:
         monkeypatch.setattr("raftlog.net.tls.CHECK_S", -1.0)
@@ -241,7 +241,8 @@ def test_a_certificate_issued_while_the_clock_was_ahead_is_recreated(monkeypatch
 def test_clock_skew_does_not_block_peers_that_know_the_secret(
     run, days: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(authority, "CLOCK_SKEW", timedelta(days=-days))  # as if the server's clock were wrong
+    # This shifts the certificate's validity, as if the server's clock were wrong.
+    monkeypatch.setattr(authority, "CLOCK_SKEW", timedelta(days=-days))
 
     async def main() -> None:
         async with served(server_tls()) as server:
@@ -268,7 +269,7 @@ def test_silent_and_half_open_connections_do_no_harm(run, monkeypatch: pytest.Mo
             for each in (*silent[:40], *begun[:39]):
                 each.settimeout(PATIENCE_S)
                 assert await asyncio.to_thread(_ended, each)
-        for each in (*silent, *begun):  # closing the server has ended the others
+        for each in (*silent, *begun):  # Closing the server must have closed the remaining connections.
             each.settimeout(PATIENCE_S)
             assert await asyncio.to_thread(_ended, each)
             each.close()
@@ -326,7 +327,9 @@ def test_closed_connections_leave_no_reference_cycles(run) -> None:
             before = protocols()
             for _ in range(5):
                 connection = await dial(server)
-                assert protocols() == before + 2, "one at each end"
+                assert protocols() == before + 2, (
+                    "there should be one protocol object at each end of the connection"
+                )
                 connection.close()
                 await until(lambda: not server.connections)
                 del connection
@@ -360,7 +363,7 @@ def test_connecting_to_a_server_without_tls_does_not_hang(run) -> None:
 
 
 def test_a_strict_client_accepts_the_certificates() -> None:
-    """Python does so from 3.13 on."""
+    """Python verifies certificates strictly by default from version 3.13 on."""
 
     async def main() -> None:
         async with served(server_tls()) as server:
@@ -373,7 +376,7 @@ def test_a_strict_client_accepts_the_certificates() -> None:
 
 
 def test_the_expiry_of_the_certificate_in_the_configured_files_is_reported(run, tmp_path: Path) -> None:
-    """Also of one that replaces it, before anybody has connected."""
+    """A renewed certificate is reported too, even before any client has connected."""
 
     async def main() -> None:
         assert await server_tls().expires_ms() == 0
@@ -383,14 +386,14 @@ def test_the_expiry_of_the_certificate_in_the_configured_files_is_reported(run, 
         expected = (now - CLOCK_SKEW).timestamp() * 1000
         assert await tls.expires_ms() == expected
         write(tmp_path, authority.issue(["localhost", "renewed"], now))
-        tls._last_check_s = -100.0  # the last look at the files was long ago
+        tls._last_check_s = -100.0  # Pretend that the files were last checked long ago.
         assert await tls.expires_ms() == expected + VALIDITY.total_seconds() * 1000
 
     run(main)
 
 
 def test_clients_have_to_show_certificates_from_the_next_connection_on() -> None:
-    """A restarted broker learns of that setting when its port is open already."""
+    """A restarted broker learns of this setting only after its port is already open."""
 
     async def scenario() -> None:
         settings = SecurityConfig()

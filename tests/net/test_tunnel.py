@@ -24,7 +24,7 @@ from tests.net.net_world import SECRET, RpcWorld, broker, client, produce
 
 
 class Calls:
-    """Carries calls to a server: late, in any order, never twice. A Network for who dials."""
+    """A client-side Network that delivers calls to a server with delays and in any order, but never twice."""
 
     def __init__(self, tunnels: Tunnels, rng: random.Random) -> None:
         self.tunnels = tunnels
@@ -80,7 +80,7 @@ class Calls:
 
 
 class TunnelWorld(RpcWorld):
-    """A server and those who call it."""
+    """A server, and clients that reach it through tunnels."""
 
     def __init__(self, seed: int = 0, limits: Limits | None = None) -> None:
         super().__init__(seed)
@@ -168,7 +168,8 @@ def test_a_long_poll_holds_two_calls_at_most(world: TunnelWorld) -> None:
 
 async def _asked(connection: RpcConnection, number: int) -> asyncio.Future[Any]:
     future: asyncio.Future[Any] = connection.request(produce(number))
-    future.add_done_callback(asyncio.Future.exception)  # some of them, nobody looks at
+    # Retrieve the exception, because the tests do not await all of these futures.
+    future.add_done_callback(asyncio.Future.exception)
     return future
 
 
@@ -191,7 +192,7 @@ def test_a_call_that_fails_is_a_broken_connection(world: TunnelWorld) -> None:
     world.until(waiting.done)
     error: Any = waiting.exception()
     assert isinstance(error, ConnectionLost)
-    assert error.indeterminate, "it was sent"
+    assert error.indeterminate, "the request was sent, so its outcome should be indeterminate"
     assert len(lost) == 1
     assert connection.closed
     with pytest.raises(ConnectionLost, match="the actor died"):
@@ -231,7 +232,7 @@ def test_both_sides_may_close(world: TunnelWorld) -> None:
     connection.send(_one_way())
     connection.close()
     world.sleep(1.0)
-    assert world.handler.one_way, "what was written goes first"
+    assert world.handler.one_way, "data written before the close should be delivered"
     assert world.handler.closed[0][1] is None
     assert world.calls.under_way == 0
     lost: list[Exception | None] = []
@@ -294,11 +295,11 @@ async def _exchange(world: TunnelWorld, encoded: bytes) -> bytes:
     return await world.tunnels.exchange(encoded)
 
 
-# -- which way -----------------------------------------------------------------------------------------------
+# -- choosing a transport ------------------------------------------------------------------------------------
 
 
 class Streams:
-    """Ports that answer, or not."""
+    """A fake Network on which only the ports in ``open_ports`` accept connections."""
 
     def __init__(self, calls: Calls, open_ports: set[int]) -> None:
         self.calls = calls
@@ -340,7 +341,7 @@ def test_auto_takes_streams_where_a_port_answers(
     streams.open_ports.clear()
     with pytest.raises(ConnectionLost):
         world.run("s", world.opening(network))
-    assert network.transport == "streams", "a broker that died is no reason"
+    assert network.transport == "streams", "the death of a broker should not change the transport"
 
 
 def test_auto_stays_with_streams_where_another_port_answers(world: TunnelWorld) -> None:
@@ -360,7 +361,7 @@ def test_auto_takes_actors_where_no_port_answers(
     assert "reached over transport='actor'" in caplog.text
     tried = len(streams.dialed)
     world.run("s", world.opening(network))
-    assert len(streams.dialed) == tried, "and tries no port any more"
+    assert len(streams.dialed) == tried, "no more ports should be tried once the actor transport is chosen"
 
 
 def test_auto_stays_undecided_while_neither_transport_responds(world: TunnelWorld) -> None:

@@ -1,4 +1,4 @@
-"""RPCs on real loopback sockets with uvloop, as in production."""
+"""Tests RPCs on real loopback sockets with uvloop, as in production."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def run(main: Callable[[], Awaitable[None]]) -> None:
 
 
 async def until(condition: Check) -> None:
-    """Let the loop turn until ``condition`` holds (the test's timeout bounds it)."""
-    while not condition():  # noqa: ASYNC110 - conditions are of the outside, there is no event to wait for
+    """Run the event loop until ``condition`` holds. Only the test's timeout limits the wait."""
+    while not condition():  # noqa: ASYNC110 - no event signals these external conditions
         await asyncio.sleep(0)
 
 
@@ -120,7 +120,9 @@ def test_budget_and_slow_reader_hold_real_sockets_back() -> None:
             await until(lambda: len(handler.held) >= 2)
             for _ in range(200):
                 await asyncio.sleep(0)
-            assert len(handler.held) < 50, "the budget is two requests, and what one chunk brings"
+            assert len(handler.held) < 50, (
+                "the server should read only its budget (two requests) plus one chunk"
+            )
             assert connection.buffered_bytes > 5_000_000
             draining = asyncio.ensure_future(connection.drain())
             await asyncio.sleep(0)
@@ -152,7 +154,8 @@ def test_wrong_secret_garbage_and_refused_connections() -> None:
             assert response.batches[0].base_offset == 4
             connection.close()
         with socket.socket() as deaf:
-            deaf.bind(("127.0.0.1", 0))  # nobody else gets this port, and it refuses connections
+            # A socket that is bound but not listening reserves the port and refuses connections.
+            deaf.bind(("127.0.0.1", 0))
             with pytest.raises(ConnectionLost, match="cannot connect"):
                 await RpcConnection.open(real_runtime(2), *deaf.getsockname(), client(), SECRET)
 
