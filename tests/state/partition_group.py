@@ -25,7 +25,7 @@ class Group:
     def produce(
         self, count: int = 1, pid: int = -1, epoch: int = -1, seq: int = -1, txn: bool = False
     ) -> int | Duplicate:
-        """Send a batch; returns its base offset, or the Duplicate it was recognised as."""
+        """Produce a batch. Return its base offset, or a Duplicate if it was already appended."""
         batch = encode_batch(
             [b"v"] * count,
             None,
@@ -43,7 +43,7 @@ class Group:
         return offset
 
     def mark(self, pid: int, epoch: int, commit: bool, coordinator: int = 1, number: int = 0) -> int | None:
-        """Send a marker; returns its offset, or None if that transaction has ended so already."""
+        """Write a transaction marker. Return its offset, or None if the transaction has already ended."""
         marker = Marker(pid, epoch, coordinator, commit, number)
         if not self.state.check_marker(marker):
             return None
@@ -62,8 +62,10 @@ class Group:
         return result
 
     def replay(self, snapshot_at: int | None = None) -> PartitionState:
-        """A follower's state: all entries applied, through a snapshot after ``snapshot_at`` of them if
-        given."""
+        """Apply all entries to a new state, as a follower would.
+
+        If ``snapshot_at`` is given, the state is saved to a snapshot and restored after that many entries.
+        """
         state = PartitionState()
         for position, entry in enumerate(self.entries):
             if position == snapshot_at:

@@ -54,7 +54,7 @@ PRODUCER = 7
 
 
 class Groups:
-    """A ``__groups`` partition in miniature: ``state`` is what its leader stages."""
+    """A minimal ``__groups`` partition. ``state`` is the leader's staged state."""
 
     def __init__(self) -> None:
         self.state = GroupsState()
@@ -62,7 +62,7 @@ class Groups:
         self.time_ms = 1000
 
     def do(self, command: Command) -> object:
-        """Apply the command; what the leader's check says must be what apply does."""
+        """Apply a command and return its result. Assert that the leader's check predicted that result."""
         refusal = self.state.check(command)
         before = self.state.copy()
         result = self.append(FrameKind.COMMAND, CODEC.encode(command))
@@ -72,7 +72,7 @@ class Groups:
             assert isinstance(result, RaftlogError)
             assert to_wire(result) == to_wire(refusal)
             before.applied_index += 1
-            assert self.state == before, "a refused command changes nothing"
+            assert self.state == before, "a rejected command should not change the state"
         self.state.check_invariants()
         return result
 
@@ -141,14 +141,16 @@ def test_a_change_creates_the_group_and_adds_and_removes_members() -> None:
     groups.do(ChangeGroup("g", 2, "sticky", None, 1, (member("b", 2),)))
     group = groups.state.groups["g"]
     assert (group.epoch, group.assignor, list(group.members)) == (2, "sticky", ["a", "b"])
-    assert group.topics == {"t": (T, 4)}, "None leaves the topics as they were"
+    assert group.topics == {"t": (T, 4)}, "a change with topics=None should keep the topics"
     groups.time_ms = 5000
     groups.do(change(3, removed=("a", "b")))
     group = groups.state.groups["g"]
     assert (group.epoch, group.members, group.empty_since_ms) == (3, {}, 5000)
     groups.time_ms = 6000
     groups.do(change(4))
-    assert groups.state.groups["g"].empty_since_ms == 5000, "empty since then, still"
+    assert groups.state.groups["g"].empty_since_ms == 5000, (
+        "a change to an empty group should not reset the time at which it became empty"
+    )
     groups.do(change(5, member("a", 5)))
     assert groups.state.groups["g"].empty_since_ms == 0
 
@@ -303,7 +305,7 @@ def test_offsets_keep_their_metadata() -> None:
     assert (known.offset, known.leader_epoch, known.metadata, known.time_ms) == (17, 4, "m", 1000)
     assert groups.state.groups["g"].empty_since_ms == 1000
     groups.do(put(offset(3, 2)))
-    assert groups.committed() == {(T, 3): 2, (U, 0): 1}, "an offset may go back"
+    assert groups.committed() == {(T, 3): 2, (U, 0): 1}, "a commit should be able to lower an offset"
 
 
 def test_removing_offsets_counts_those_that_were_there() -> None:
@@ -343,7 +345,7 @@ def test_offsets_of_a_transaction_show_only_after_its_marker() -> None:
     groups.time_ms = 2000
     assert groups.do(end(3, commit=True)) is True
     assert groups.committed() == {(T, 0): 11, (T, 1): 20}
-    assert groups.state.offsets["g"][T, 0].time_ms == 2000, "committed when the marker came"
+    assert groups.state.offsets["g"][T, 0].time_ms == 2000, "the commit time should be the time of the marker"
     assert groups.state.pending_keys("g") == set()
 
 
@@ -433,7 +435,9 @@ def test_late_transactional_offsets_affect_no_other_transaction(state: str, epoc
     elif state == OPEN and epoch == 5:
         assert found is None
     elif state == OPEN or epoch == 5:
-        assert isinstance(found, InvalidTransaction), "not ended yet, or ended"
+        assert isinstance(found, InvalidTransaction), (
+            "offsets should be rejected if their transaction has ended, or if an earlier one is still open"
+        )
     else:
         assert found is None
         assert groups.state.pending[PRODUCER].epoch == 6
@@ -477,7 +481,9 @@ def test_ended_transactions_are_forgotten_by_age_and_count(monkeypatch: pytest.M
     groups.time_ms += 10
     groups.do(end(1, commit=True, producer_id=1))
     groups.do(end(0, commit=True, producer_id=4))
-    assert list(groups.state.ended) == [3, 1, 4], "2 was the one of longest ago"
+    assert list(groups.state.ended) == [3, 1, 4], (
+        "producer 2 should be evicted, because its transaction ended first"
+    )
     assert groups.do(ExpireProducers(groups.time_ms)) == 1
     assert list(groups.state.ended) == [1, 4]
 
@@ -541,7 +547,7 @@ def test_replay_copies_and_snapshots_give_the_same_state(
     assert groups.replay(data.draw(st.integers(0, len(steps)))) == groups.state
     assert GroupsState.restore(groups.state.snapshot()) == groups.state
     if copy is not None:
-        assert copy.snapshot() == image, "a copy is independent"
+        assert copy.snapshot() == image, "a copy should not change with the original"
         for entry in groups.entries[copied_at:]:
             copy.apply(entry)
         assert copy == groups.state

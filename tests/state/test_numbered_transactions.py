@@ -32,7 +32,7 @@ def admitted(group: Group, number: int, epoch: int = 0) -> None:
 
 
 def marker(group: Group, number: int, epoch: int = 0, *, commit: bool = True) -> bool:
-    """A numbered marker arrives. Returns whether it was written."""
+    """Write the marker of a numbered transaction, and return whether it was appended."""
     return group.mark(A, epoch, commit, number=number) is not None
 
 
@@ -76,13 +76,15 @@ def test_an_admitted_producer_continues_its_sequence(group: Group) -> None:
     assert group.state.last_stable_offset == 3
     assert group.produce(1, A, 0, 2, txn=True) == 3
     assert group.produce(2, A, 0, 0, txn=True) == Duplicate(0, group.now_ms)
-    assert not marker(group, 0), "the marker of the transaction before"
+    assert not marker(group, 0), "a repeated marker of the previous transaction should be ignored"
     assert not marker(group, 0, commit=False)
     assert group.state.last_stable_offset == 3
     assert marker(group, 1, commit=False)
     assert group.state.aborted_in(0, 5) == [(A, 3, 4)]
     assert not marker(group, 1, commit=False)
-    assert not marker(group, 2), "it wrote nothing here"
+    assert not marker(group, 2), (
+        "the marker of a transaction that wrote nothing to this partition should be ignored"
+    )
     for position in range(len(group.entries)):
         assert group.replay(position) == group.state
 
@@ -92,7 +94,9 @@ def test_a_marker_of_a_later_transaction_commits_no_earlier_one(group: Group) ->
     group.produce(1, A, 0, 0, txn=True)
     with pytest.raises(InvalidTransaction, match="open here"):
         marker(group, 2)
-    assert marker(group, 2, commit=False), "but it may abort what nobody else will end"
+    assert marker(group, 2, commit=False), (
+        "a later transaction's marker should be able to abort the abandoned one"
+    )
 
 
 def test_an_unknown_producer_begins_at_sequence_0(group: Group) -> None:
@@ -108,11 +112,13 @@ def test_an_unknown_producer_begins_at_sequence_0(group: Group) -> None:
     assert group.produce(1, A, 1, 0, txn=True) == 2
     with pytest.raises(ProducerFenced):
         group.state.check_admission(header(1))
-    assert isinstance(group.command(AdmitProducer(A, 1, 4)), InvalidTransaction), "one is open"
+    assert isinstance(group.command(AdmitProducer(A, 1, 4)), InvalidTransaction), (
+        "the admission should be rejected while a transaction is open"
+    )
 
 
 def test_a_transaction_that_lost_its_only_batch_still_ends(group: Group) -> None:
-    """A new leader may have the admission, and not the batch behind it."""
+    """A new leader's log may have the producer's admission, but not the batch that followed it."""
     group.produce(1, A, 0, 0, txn=True)
     marker(group, 0)
     admitted(group, 1)
@@ -123,7 +129,7 @@ def test_a_transaction_that_lost_its_only_batch_still_ends(group: Group) -> None
 
 
 class _OldTransaction(msgspec.Struct, array_like=True):
-    """As the first release has it."""
+    """A transaction as the first release stored it."""
 
     transactional_id: str
     identity: tuple[int, int]
@@ -176,11 +182,13 @@ def test_offsets_belong_to_the_transaction_of_their_number() -> None:
         return world.log(groups.EndNumberedOffsets(A, 0, 1, commit, number))
 
     assert stage(1, 10) is None
-    assert isinstance(stage(2, 20), InvalidTransaction), "number 1 is open"
+    assert isinstance(stage(2, 20), InvalidTransaction), (
+        "transaction 2 should be rejected while transaction 1 is open"
+    )
     assert end(1) is True
-    assert isinstance(stage(1, 11), InvalidTransaction), "it has ended"
+    assert isinstance(stage(1, 11), InvalidTransaction), "offsets for an ended transaction should be rejected"
     assert stage(2, 20) is None
-    assert isinstance(end(1), ProducerFenced), "a late marker"
+    assert isinstance(end(1), ProducerFenced), "a late marker of transaction 1 should be rejected"
     restored = groups.GroupsState.restore(world.state.snapshot())
     assert restored == world.state
     assert restored.pending[A].number == 2

@@ -33,7 +33,9 @@ from tests.state.partition_group import Group
 
 
 def halted(group: Group, error: type[ApplyHalted], entry: Entry) -> str:
-    """Applying the entry halts, and leaves the state as it was."""
+    """Assert that applying the entry halts the replica without changing its state. Return the error
+    message.
+    """
     before = group.state.snapshot()
     with pytest.raises(error) as caught:
         group.state.apply(entry)
@@ -68,7 +70,7 @@ def test_offsets_begin_at_zero_and_entries_that_are_not_batches_leave_no_holes(g
 def test_the_log_start_moves_forward_only_and_not_past_the_end(group: Group) -> None:
     group.produce(10)
     assert group.command(SetLogStart(4)) == 4
-    assert group.command(SetLogStart(2)) == 4, "a command that a slower leader proposed earlier"
+    assert group.command(SetLogStart(2)) == 4, "a stale command should not move the log start back"
     for wrong in (11, -1):
         assert isinstance(group.state.check_command(SetLogStart(wrong)), OffsetOutOfRange)
         refusal = group.command(SetLogStart(wrong))
@@ -201,7 +203,9 @@ def test_replay_through_a_snapshot_gives_an_equal_state(
     finally:
         PartitionState.PRODUCERS_MAX = limit
     assert replayed == restored == group.state == group.state.copy()
-    assert list(restored.producers) == list(group.state.producers), "eviction would diverge"
+    assert list(restored.producers) == list(group.state.producers), (
+        "the producers should keep their order, or replicas would evict different ones"
+    )
     assert restored.next_offset == group.state.next_offset
 
 
@@ -247,11 +251,13 @@ def test_volumes_cover_the_log_from_its_start_to_a_stable_offset(group: Group) -
         assert isinstance(group.command(command), OffsetOutOfRange)
         assert group.state.volumes == ()
     assert group.command(SetVolumes((volume(0, 4), volume(4, 8)))) is None
-    assert isinstance(group.command(SetVolumes((volume(0, 7),))), OffsetOutOfRange), "the log begins at 8"
+    assert isinstance(group.command(SetVolumes((volume(0, 7),))), OffsetOutOfRange), (
+        "new volumes should have to reach offset 8, where the previous ones end"
+    )
     assert group.command(SetVolumes((volume(0, 8), volume(8, 10)))) is None
     assert group.replay(group.state.applied_index - 1) == group.state == group.replay()
     group.command(SetLogStart(9))
-    assert group.state.volumes == (volume(8, 10),), "what retention removes is not needed any more"
+    assert group.state.volumes == (volume(8, 10),), "a volume below the log start should be dropped"
     group.command(SetLogStart(10))
     assert group.state.volumes == ()
 
@@ -276,9 +282,13 @@ def test_the_volumes_only_offset_advances_and_is_tracked_over_time(group: Group)
     for offset, now_ms, expired_ms in ((3, 2000, 0), (2, 2500, 0), (6, 3000, 0), (9, 4000, 3500)):
         group.now_ms = 1_000_000 + now_ms
         group.command(VolumesOnly(offset, 1_000_000 + expired_ms))
-    assert group.state.volumes_only == ((6, 1_003_000), (9, 1_004_000)), "nobody needs the first one any more"
+    assert group.state.volumes_only == ((6, 1_003_000), (9, 1_004_000)), (
+        "only the newest of the expired items should be kept"
+    )
     assert [group.state.volumes_only_before(1_000_000 + each) for each in (3000, 3001, 4001)] == [0, 6, 9]
-    assert len(group.state.aborted) == 0, "aborted records are not in volumes"
+    assert len(group.state.aborted) == 0, (
+        "aborted ranges should be dropped, because volumes have no aborted records"
+    )
     assert group.replay(len(group.entries) - 1) == group.state == group.state.copy()
 
 

@@ -33,7 +33,7 @@ A, B, C = 7, 8, 9
 def refused(
     group: Group, error: type[RaftlogError], pid: int, epoch: int, seq: int, txn: bool = True
 ) -> None:
-    """The batch is refused with exactly this error, and the state is as before."""
+    """Assert that the batch is rejected with exactly this error, and that the state is unchanged."""
     before = group.state.snapshot()
     with pytest.raises(RaftlogError) as caught:
         group.produce(1, pid, epoch, seq, txn)
@@ -58,23 +58,28 @@ def test_the_last_stable_offset_is_where_the_first_open_transaction_begins(group
     state = group.state
     assert state.last_stable_offset == 0
     group.produce(3)
-    assert state.last_stable_offset == 3, "nothing is open"
-    group.produce(2, A, 0, 0, txn=True)  # 3, 4
-    group.produce(1, B, 0, 0, txn=True)  # 5
-    group.produce(4)  # 6 to 9
-    group.produce(2, A, 0, 2, txn=True)  # 10, 11
+    assert state.last_stable_offset == 3, (
+        "without an open transaction, the last stable offset should be the end of the log"
+    )
+    group.produce(2, A, 0, 0, txn=True)  # offsets 3 and 4
+    group.produce(1, B, 0, 0, txn=True)  # offset 5
+    group.produce(4)  # offsets 6 to 9
+    group.produce(2, A, 0, 2, txn=True)  # offsets 10 and 11
     assert state.last_stable_offset == 3
     assert [(pid, each.first_offset) for pid, each in state.open_transactions()] == [(A, 3), (B, 5)]
     assert group.mark(B, 0, commit=True) == 12
-    assert state.last_stable_offset == 3, "A still holds it back"
+    assert state.last_stable_offset == 3, (
+        "the open transaction of A should still hold back the last stable offset"
+    )
     assert group.mark(A, 0, commit=True) == 13
     assert state.last_stable_offset == state.next_offset == 14
     assert state.open_transactions() == []
 
 
 def test_mistake_7_the_last_stable_offset_ahead_of_applied_state(group: Group) -> None:
-    """A leader has staged what is not committed yet: what its readers may see goes by what is applied, in
-    which the transaction has not even begun, or has not ended."""
+    """The leader's staged state includes uncommitted entries. Readers must be limited by the applied state,
+    in which the transaction may not have begun or ended yet.
+    """
     group.produce(2)
     applied = group.state.copy()
     group.produce(2, A, 0, 0, txn=True)
@@ -104,13 +109,13 @@ def test_the_log_start_may_pass_an_open_transaction_and_readers_stay_before_it(g
 
 
 def test_an_aborted_range_hides_a_producer_from_its_first_offset_to_its_marker(group: Group) -> None:
-    group.produce(1, A, 0, 0, txn=True)  # 0
-    group.produce(1, B, 0, 0, txn=True)  # 1
+    group.produce(1, A, 0, 0, txn=True)  # offset 0
+    group.produce(1, B, 0, 0, txn=True)  # offset 1
     assert group.mark(A, 0, commit=False) == 2
-    group.produce(1, C, 0, 0, txn=True)  # 3
+    group.produce(1, C, 0, 0, txn=True)  # offset 3
     assert group.mark(C, 0, commit=False) == 4
     assert group.mark(B, 0, commit=False) == 5
-    group.produce(1, A, 1, 0, txn=True)  # 6
+    group.produce(1, A, 1, 0, txn=True)  # offset 6
     assert group.mark(A, 1, commit=True) == 7
     everything = [(A, 0, 2), (C, 3, 4), (B, 1, 5)]
     assert group.state.aborted_in(0, 8) == everything
@@ -124,7 +129,9 @@ def test_an_aborted_range_hides_a_producer_from_its_first_offset_to_its_marker(g
 
 
 def test_mistake_13_aborts_filtered_by_producer_without_epoch(group: Group) -> None:
-    """The same producer aborts, commits and aborts: only what lies in an aborted range is hidden."""
+    """One producer alternates between aborts and commits. Only the records in its aborted ranges are
+    hidden.
+    """
     for epoch, commit in enumerate((False, True, False, True)):
         group.produce(2, A, epoch, 0, txn=True)
         group.mark(A, epoch, commit)
@@ -139,7 +146,8 @@ def hidden(state: PartitionState, pid: int, offset: int, end: int) -> bool:
 
 def test_ranges_that_ended_below_the_log_start_are_forgotten(group: Group) -> None:
     for epoch in range(4):
-        group.produce(1, A, epoch, 0, txn=True)  # 0, 2, 4, 6 and markers 1, 3, 5, 7
+        # The records get offsets 0, 2, 4 and 6, and the markers 1, 3, 5 and 7.
+        group.produce(1, A, epoch, 0, txn=True)
         group.mark(A, epoch, commit=False)
     for start, left in ((1, 4), (2, 3), (5, 2), (8, 0)):
         group.command(SetLogStart(start))
@@ -147,7 +155,7 @@ def test_ranges_that_ended_below_the_log_start_are_forgotten(group: Group) -> No
 
 
 def test_the_search_for_ranges_stops_where_no_other_can_overlap() -> None:
-    """A long history of aborts is not looked at to read its beginning."""
+    """A read of a few offsets does not scan a long history of aborted transactions."""
     ranges = AbortedRanges()
     for number in range(10_000):
         ranges.append(AbortedRange(number, 0, 2 * number, 2 * number + 1, 2 * number + 2))
@@ -183,7 +191,9 @@ def test_the_marker_ends_the_epoch_so_a_late_append_opens_nothing(
         refused(group, ProducerFenced, A, 2, 0, txn)
     assert not group.state.open
     if written:
-        assert group.produce(2, A, 3, 0, txn=True) == Duplicate(0, group.now_ms), "it is there, and says so"
+        assert group.produce(2, A, 3, 0, txn=True) == Duplicate(0, group.now_ms), (
+            "a resent batch should still be reported as a duplicate"
+        )
     refused(group, OutOfOrderSequence, A, 4, 2)
     assert group.produce(1, A, 4, 0, txn=True) == group.state.next_offset - 1
 
@@ -200,7 +210,7 @@ def test_the_end_is_idempotent_and_the_opposite_is_refused(group: Group) -> None
 
 
 def test_a_stale_coordinators_marker_is_refused(group: Group) -> None:
-    """Paused while it was about to write its marker, when a new coordinator came and went on."""
+    """The old coordinator pauses just before it writes its marker, and a new coordinator takes over."""
     group.produce(1, A, 0, 0, txn=True)
     group.mark(A, 0, commit=True, coordinator=5)
     group.produce(1, A, 1, 0, txn=True)
@@ -233,7 +243,7 @@ def test_an_earlier_hanging_transaction_is_aborted_with_the_next_one_and_never_c
 
 
 def test_a_zombie_is_refused_before_and_after_the_first_write_of_the_new_one(group: Group) -> None:
-    """The new producer's Init aborted the zombie's transaction, at this partition too."""
+    """Initializing the new producer has aborted the zombie's transaction, including in this partition."""
     group.produce(1, A, 0, 0, txn=True)
     group.mark(A, 0, commit=False)
     refused(group, TransactionAborted, A, 0, 1)
@@ -246,14 +256,14 @@ def test_a_zombie_is_refused_before_and_after_the_first_write_of_the_new_one(gro
 def test_batches_are_checked_in_the_order_duplicate_open_transaction_epoch_sequence(group: Group) -> None:
     group.produce(1, A, 1, 0, txn=True)
     group.produce(1, A, 1, 1, txn=True)
-    # duplicate before open transaction
+    # The check for duplicates precedes the check for an open transaction.
     assert group.produce(1, A, 1, 0, txn=False) == Duplicate(0, group.now_ms)
-    # open transaction before epoch and before sequence
+    # The check for an open transaction precedes those of the epoch and the sequence.
     refused(group, InvalidTransaction, A, 0, 2, txn=False)
     refused(group, InvalidTransaction, A, 1, 2, txn=False)
     refused(group, InvalidTransaction, A, 1, 9, txn=False)
     refused(group, InvalidTransaction, A, 2, 9, txn=True)
-    # epoch before sequence
+    # The check of the epoch precedes that of the sequence.
     refused(group, ProducerFenced, A, 0, 9, txn=True)
     refused(group, OutOfOrderSequence, A, 1, 9, txn=True)
     assert group.produce(1, A, 1, 2, txn=True) == 2
@@ -262,11 +272,16 @@ def test_batches_are_checked_in_the_order_duplicate_open_transaction_epoch_seque
 def test_mistake_8_a_batch_in_doubt_resent_under_a_new_epoch_is_refused_inside_the_transaction(
     group: Group,
 ) -> None:
-    """Its acknowledgement was lost. To number it anew would write it twice: a new epoch cannot be written
-    while the transaction that may hold it is open, and once that is aborted nobody reads the first copy."""
+    """The batch's acknowledgement was lost, and resending it under a new epoch could duplicate it.
+
+    The new epoch is therefore rejected while the transaction is open. After an abort, the first copy is
+    hidden from readers.
+    """
     group.produce(1, A, 0, 0, txn=True)
     refused(group, InvalidTransaction, A, 1, 0)
-    assert group.produce(1, A, 0, 0, txn=True) == Duplicate(0, group.now_ms), "the same identity is safe"
+    assert group.produce(1, A, 0, 0, txn=True) == Duplicate(0, group.now_ms), (
+        "a resend with the same epoch and sequence should be recognized as a duplicate"
+    )
     group.mark(A, 0, commit=False)
     assert group.produce(1, A, 1, 0, txn=True) == 2
     group.mark(A, 1, commit=True)
@@ -274,7 +289,9 @@ def test_mistake_8_a_batch_in_doubt_resent_under_a_new_epoch_is_refused_inside_t
 
 
 def test_mistake_8_a_batch_in_doubt_is_unknown_after_its_producer_was_forgotten(group: Group) -> None:
-    """It is refused, and not appended again: the client hears that its outcome is not known."""
+    """The batch is rejected instead of being appended again, so the client learns that its outcome is
+    unknown.
+    """
     group.produce(1, A, 0, 0)
     group.produce(1, A, 0, 1)
     group.now_ms += 1
@@ -324,7 +341,9 @@ def test_open_transactions_are_neither_evicted_nor_expired(
     assert list(group.state.producers) == [A]
     for pid in (30, 31, 32):
         group.produce(1, pid, 0, 0, txn=True)
-    assert list(group.state.producers) == [A, 30, 31, 32], "no room can be made: they are all open"
+    assert list(group.state.producers) == [A, 30, 31, 32], (
+        "producers with open transactions should be kept even above the limit"
+    )
     group.mark(A, 0, commit=True)
     group.now_ms += 1
     group.produce(1, 33, 0, 0)
@@ -376,13 +395,15 @@ steps = st.one_of(
 def test_readers_of_committed_records_see_exactly_the_committed_batches(
     script: list[tuple[object, ...]], at: int
 ) -> None:
-    """Books of its own: who wrote each offset, and how that transaction ended."""
+    """The state is compared with a model that tracks which producer wrote each offset, and how its
+    transaction ended.
+    """
     group = Group()
     written: list[tuple[int, int] | None] = []
     transaction_at: list[int | None] = []
-    """Per offset: number of its transaction; None: outside of any, or a marker."""
+    """For each offset, the number of its transaction, or None for a marker or a non-transactional record."""
     transactions: list[bool | None] = []
-    """Per transaction: how it ended; None: open."""
+    """For each transaction, True if it committed, False if it aborted, and None while it is open."""
     open_now: dict[int, int] = {}
     stable = 0
     for step in script:
@@ -413,7 +434,7 @@ def test_readers_of_committed_records_see_exactly_the_committed_batches(
         state = group.state
         firsts = [transaction_at.index(number) for number in open_now.values()]
         assert state.last_stable_offset == max([min([*firsts, len(written)]), state.log_start])
-        assert state.last_stable_offset >= stable, "it never moves back"
+        assert state.last_stable_offset >= stable, "the last stable offset should never decrease"
         stable = state.last_stable_offset
         assert {pid: each.first_offset for pid, each in state.open.items()} == dict(
             zip(open_now, firsts, strict=True)
@@ -436,7 +457,7 @@ def check_views(
     transaction_at: list[int | None],
     transactions: list[bool | None],
 ) -> None:
-    """Whatever part is read, it shows what is committed and nothing else."""
+    """Check that reads of various ranges hide exactly the records of aborted transactions."""
     stable = state.last_stable_offset
     for start in range(state.log_start, stable + 1):
         for end in {start, min(start + 3, stable), stable}:
@@ -444,7 +465,7 @@ def check_views(
             for offset in range(start, end):
                 by, number = written[offset], transaction_at[offset]
                 if by is None:
-                    continue  # a marker: clients pass over it
+                    continue  # This offset is a marker, which clients skip.
                 concealed = any(pid == by[0] and first <= offset < last for pid, first, last in aborted)
                 assert concealed == (number is not None and transactions[number] is False)
 

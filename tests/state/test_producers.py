@@ -20,7 +20,7 @@ PID = 7
 
 
 def refused(group: Group, error: type[RaftlogError], **batch: int) -> RaftlogError:
-    """The batch is refused with exactly this error, and the state is as before."""
+    """Assert that the batch is rejected with exactly this error, and that the state is unchanged."""
     before = group.state.snapshot()
     with pytest.raises(RaftlogError) as caught:
         group.produce(pid=PID, **batch)
@@ -30,7 +30,7 @@ def refused(group: Group, error: type[RaftlogError], **batch: int) -> RaftlogErr
 
 
 def write_seven(group: Group) -> None:
-    """Batches of two records: sequences 0-1, 2-3 … 12-13 at the offsets of the same numbers."""
+    """Write seven batches of two records. Each record's sequence number equals its offset (0 to 13)."""
     for number in range(7):
         group.now_ms = 1000 + number
         assert group.produce(2, PID, 0, 2 * number) == 2 * number
@@ -44,7 +44,7 @@ def test_each_of_the_last_five_batches_resent_succeeds_with_its_original_offset_
     for number in range(2, 7):
         assert group.produce(2, PID, 0, 2 * number) == Duplicate(2 * number, 1000 + number)
     assert group.state.snapshot() == before
-    assert group.produce(2, PID, 0, 14) == 14, "the producer goes on as if nothing had happened"
+    assert group.produce(2, PID, 0, 14) == 14, "the duplicates should not affect the producer's next batch"
 
 
 def test_the_sixth_oldest_resent_is_a_duplicate_without_an_offset(group: Group) -> None:
@@ -65,7 +65,9 @@ def test_a_gap_is_out_of_order_and_says_what_was_expected(group: Group) -> None:
 def test_a_batch_that_is_half_duplicate_is_neither_a_success_nor_appended(
     group: Group, seq: int, count: int
 ) -> None:
-    """Calling it a duplicate would lose its second half, appending it would double its first."""
+    """Treating the batch as a duplicate would lose its second half, and appending it would repeat its
+    first.
+    """
     write_seven(group)
     assert "in part" in refused(group, OutOfOrderSequence, count=count, epoch=0, seq=seq).message
 
@@ -80,11 +82,13 @@ def test_a_resend_with_different_batch_boundaries_never_gets_a_wrong_offset(
 
 @pytest.mark.parametrize("distance", range(1, 12))
 def test_the_rules_hold_across_the_wrap_of_the_sequence(group: Group, distance: int) -> None:
-    """Batches of three, one of which may begin before and end after the largest sequence."""
+    """The batches have three records each, and one of them may span the point where the sequence wraps to
+    0.
+    """
     first = SEQUENCE_MODULUS - distance
     state = group.state
     group.produce(1, PID, 0, 0)
-    # the producer has come close to the end: as if all in between had been written
+    # Move the producer's sequence close to the maximum, as if it had written all records in between.
     known = state.producers[PID]
     packed = (0).to_bytes(4, "big") + (first - 1).to_bytes(4, "big") + bytes(16)
     state.producers[PID] = type(known)(0, packed, known.last_time_ms)
@@ -103,12 +107,16 @@ def test_the_rules_hold_across_the_wrap_of_the_sequence(group: Group, distance: 
 def test_a_new_epoch_begins_at_zero_and_the_older_one_is_fenced(group: Group) -> None:
     write_seven(group)
     refused(group, OutOfOrderSequence, count=2, epoch=1, seq=14)
-    assert group.produce(2, PID, 0, 14) == 14, "before the new one's first write the zombie still writes"
+    assert group.produce(2, PID, 0, 14) == 14, (
+        "the old epoch should be accepted until the new one has written"
+    )
     assert group.produce(2, PID, 1, 0) == 16
     assert refused(group, ProducerFenced, count=2, epoch=0, seq=16).epoch == 1
     refused(group, ProducerFenced, count=2, epoch=0, seq=14)
     refused(group, ProducerFenced, count=2, epoch=0, seq=0)
-    assert group.produce(2, PID, 1, 0) == Duplicate(16, group.now_ms), "window of the new epoch only"
+    assert group.produce(2, PID, 1, 0) == Duplicate(16, group.now_ms), (
+        "the duplicate should be looked up among the batches of the new epoch only"
+    )
     assert group.produce(2, PID, 1, 2) == 18
     assert len(group.state.producers[PID].batches) == 2
 
@@ -120,7 +128,9 @@ def test_an_unknown_producer_begins_at_zero(group: Group) -> None:
 
 def test_an_expired_producer_is_unknown(group: Group) -> None:
     write_seven(group)
-    assert group.command(ExpireProducers(before_ms=1006)) == 0, "its last batch has leader time 1006"
+    assert group.command(ExpireProducers(before_ms=1006)) == 0, (
+        "a producer whose last batch has time 1006 should not expire yet"
+    )
     assert group.command(ExpireProducers(before_ms=1007)) == 1
     refused(group, UnknownProducer, count=2, epoch=0, seq=12)
     refused(group, UnknownProducer, count=2, epoch=0, seq=14)
@@ -154,10 +164,10 @@ def test_the_longest_idle_producer_is_evicted_on_every_replica(
     monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 3)
     for pid in (10, 11, 12):
         group.produce(1, pid, 0, 0)
-    group.produce(1, 10, 0, 1)  # 11 is now the idlest
+    group.produce(1, 10, 0, 1)  # Producer 11 has now been idle the longest.
     group.produce(1, 13, 0, 0)
     assert list(group.state.producers) == [12, 10, 13]
-    group.produce(1, 12, 1, 0)  # a new epoch of a known producer takes no room
+    group.produce(1, 12, 1, 0)  # A new epoch of a known producer evicts no other producer.
     assert list(group.state.producers) == [10, 13, 12]
     for at in range(len(group.entries)):
         assert list(group.replay(snapshot_at=at).producers) == [10, 13, 12]
@@ -173,7 +183,7 @@ def test_a_snapshot_keeps_all_five_batches(group: Group) -> None:
 
 
 def test_a_truncated_batch_was_never_written(group: Group) -> None:
-    """What a deposed leader staged is dropped with its copy; the resend to the new leader is appended."""
+    """A deposed leader's staged state is discarded, so the new leader appends the resent batch."""
     write_seven(group)
     applied = group.state.copy()
     assert group.produce(2, PID, 0, 14) == 14
@@ -191,7 +201,7 @@ def test_a_forgotten_producer_resumes_at_the_given_sequence(group: Group) -> Non
     refused(group, DuplicateSequence, count=1, epoch=0, seq=13)
     assert group.produce(2, PID, 0, 14) == 14
     group.command(ResumeProducer(PID, 0, 3))
-    assert group.produce(2, PID, 0, 16) == 16, "it is known, so this had no effect"
+    assert group.produce(2, PID, 0, 16) == 16, "ResumeProducer should have no effect on a known producer"
     assert group.replay() == group.replay(snapshot_at=9) == group.state
 
 

@@ -50,12 +50,16 @@ def accepted(group: Group, command: Command) -> None:
 
 
 def refused(group: Group, command: Command, kind: type[RaftlogError]) -> RaftlogError:
-    """It is refused in the same way when it is decided and when it is applied, and changes nothing."""
+    """Assert that both checking and applying the command reject it with this error, and that it changes
+    nothing.
+    """
     before = msgspec.msgpack.decode(group.state.snapshot())
     refusal = group.state.check_command(command)
     assert isinstance(refusal, kind)
     assert isinstance(group.command(command), kind)
-    assert msgspec.msgpack.decode(group.state.snapshot())[2:] == before[2:], "all but the applied index"
+    assert msgspec.msgpack.decode(group.state.snapshot())[2:] == before[2:], (
+        "a rejected command should change only the applied index"
+    )
     return refusal
 
 
@@ -64,7 +68,7 @@ def of(group: Group) -> QueueState:
 
 
 def open_tasks(group: Group) -> list[int]:
-    """What is not finished."""
+    """Return the offsets of the unfinished tasks."""
     return [offset for offset in range(group.state.next_offset) if not of(group).is_done(offset)]
 
 
@@ -92,11 +96,11 @@ def test_failed_tasks_count_their_attempts_until_they_are_finished(queue: Group)
     accepted(queue, SettleTasks(WORKERS, (), ((4, 1, 900), (7, 2, 0))))
     assert of(queue).attempts(4) == 1
     accepted(queue, SettleTasks(WORKERS, (), ((7, 1, 50),)))
-    assert of(queue).returned == {4: (1, 900), 7: (2, 0)}, "attempts never go down"
+    assert of(queue).returned == {4: (1, 900), 7: (2, 0)}, "the number of attempts should never decrease"
     accepted(queue, done(*range(3, 8)))
     assert of(queue).returned == {}
     accepted(queue, SettleTasks(WORKERS, (), ((4, 5, 0),)))
-    assert of(queue).returned == {}, "finished tasks stay so"
+    assert of(queue).returned == {}, "a late failure should not reopen a finished task"
 
 
 def test_a_queue_stays_as_it_is_when_it_is_opened_again(queue: Group) -> None:
@@ -143,14 +147,18 @@ def test_a_commit_finishes_tasks_and_an_abort_does_not(queue: Group) -> None:
     accepted(queue, stage(7, 0, 2, 3))
     accepted(queue, stage(7, 0, 3, 6))
     assert open_tasks(queue) == list(range(10))
-    assert queue.state.last_stable_offset == 10, "readers do not wait for it"
+    assert queue.state.last_stable_offset == 10, (
+        "a transaction that only finishes tasks should not hold back the last stable offset"
+    )
     queue.mark(7, 0, commit=True)
     assert open_tasks(queue) == [0, 1, 4, 5, 7, 8, 9, 10]
     accepted(queue, stage(7, 1, 4))
     queue.mark(7, 1, commit=False)
     assert 4 in open_tasks(queue)
     assert not of(queue).staged
-    assert queue.state.aborted_in(0, queue.state.next_offset) == [], "it had no records"
+    assert queue.state.aborted_in(0, queue.state.next_offset) == [], (
+        "a transaction without records should leave no aborted range"
+    )
 
 
 def test_a_task_belongs_to_one_transaction(queue: Group) -> None:
@@ -185,7 +193,8 @@ def test_a_transaction_may_finish_a_task_and_put_another(queue: Group) -> None:
     accepted(queue, stage(7, 0, 3))
     assert queue.state.last_stable_offset == 10
     with pytest.raises(InvalidTransaction):
-        queue.produce(1, 7, 1, 0, txn=True)  # the next one has to bring the marker
+        # The next transaction cannot write before the marker of this one.
+        queue.produce(1, 7, 1, 0, txn=True)
     queue.mark(7, 0, commit=True)
     assert open_tasks(queue) == [0, 1, *range(4, 13)]
     assert queue.produce(1, 7, 1, 0, txn=True) == 13
@@ -259,7 +268,7 @@ STEPS = st.lists(
 @settings(max_examples=examples(200), deadline=None)
 @given(STEPS, st.integers(0, 40))
 def test_a_queue_matches_a_dict_model(steps: list[tuple[str, int, list[int]]], snapshot_at: int) -> None:
-    """Every task is in one of the states that a dict has for it, on every replica."""
+    """Random operations leave every task in the state that the model predicts, also after a replay."""
     group = Group()
     group.produce(5)
     group.command(OpenQueue(WORKERS, 0, keeps=True, moves=False))
@@ -271,7 +280,8 @@ def test_a_queue_matches_a_dict_model(steps: list[tuple[str, int, list[int]]], s
         if what == "produce":
             group.produce(number)
         elif what == "done":
-            offsets -= set().union(*staged.values())  # the leader refuses those
+            # The leader would reject tasks that a transaction has staged.
+            offsets -= set().union(*staged.values())
             accepted(group, done(*offsets))
             finished |= offsets
         elif what == "fail":
@@ -280,7 +290,8 @@ def test_a_queue_matches_a_dict_model(steps: list[tuple[str, int, list[int]]], s
                 attempts[each] = max(attempts.get(each, 0), number)
         elif what == "stage":
             taken = finished.union(*(tasks for other, tasks in staged.items() if other != number))
-            taken -= staged.get(number, set())  # a transaction may name its own again, also below the start
+            # A transaction may stage its own tasks again, even those below the queue's start.
+            taken -= staged.get(number, set())
             is_free = bool(offsets) and not offsets & taken
             command = stage(number, epochs[number], *offsets)
             assert (group.command(command) is None) == is_free
@@ -301,7 +312,8 @@ def test_a_queue_matches_a_dict_model(steps: list[tuple[str, int, list[int]]], s
             assert state.attempts(each) == (0 if each in finished else attempts.get(each, 0))
         assert set(state.staged.offsets()) == set().union(*staged.values())
     restored = PartitionState.restore(group.state.snapshot()).queues.queue(WORKERS)
-    # States are equal if their snapshots are, whatever those leave out. Only a statistic may be left out.
+    # Equality compares snapshots, so it would miss a field that snapshots omit. Compare the fields directly.
+    # Only the statistic ``skipped`` may be omitted.
     for name in set(QueueState.__slots__) - {"skipped"}:
         assert getattr(restored, name) == getattr(of(group), name)
     assert group.replay(min(snapshot_at, len(group.entries))) == group.state

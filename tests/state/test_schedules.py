@@ -73,7 +73,8 @@ def test_a_schedule_restarts_only_if_its_timing_changes(group):
     assert progress(group)[0] == 6_500
     group.command(SetSchedule(schedule(every_ms=2000), 9_000))
     assert progress(group)[0] == 9_000
-    group.command(SetSchedule(schedule(every_ms=3000), 8_000))  # by a leader whose clock is behind
+    # This command comes from a leader whose clock is behind.
+    group.command(SetSchedule(schedule(every_ms=3000), 8_000))
     assert progress(group)[0] == 9_000
 
 

@@ -76,7 +76,7 @@ def apply(state: TransactionsState, command: Command, term: int = 1) -> object:
 
 
 def at(phase: Phase) -> TransactionsState:
-    """A state in which "x" is in that phase."""
+    """Return a state in which the transactional id "x" is in the given phase."""
     state = TransactionsState()
     if phase is not Phase.DEAD:
         state.transactions["x"] = transaction(phase)
@@ -108,11 +108,12 @@ def test_every_step_between_phases_is_legal_or_halts(before: Phase, after: Phase
 @pytest.mark.parametrize(
     ("before", "after", "epoch", "pid"),
     [
-        (Phase.EMPTY, Phase.EMPTY, 0, 7),  # the same identity given to a second producer
+        (Phase.EMPTY, Phase.EMPTY, 0, 7),  # A second producer would get the same identity.
         (Phase.COMPLETE_COMMIT, Phase.EMPTY, 0, 7),
-        (Phase.EMPTY, Phase.ONGOING, 1, 7),  # a transaction under an identity that nobody was given
+        # A transaction would run under an identity that was never assigned.
+        (Phase.EMPTY, Phase.ONGOING, 1, 7),
         (Phase.ONGOING, Phase.ONGOING, 1, 7),
-        (Phase.ONGOING, Phase.PREPARE_COMMIT, 0, 7),  # the next one would have the same identity
+        (Phase.ONGOING, Phase.PREPARE_COMMIT, 0, 7),  # The next transaction would have the same identity.
         (Phase.PREPARE_COMMIT, Phase.COMPLETE_COMMIT, 1, 7),
         (Phase.PREPARE_ABORT, Phase.COMPLETE_ABORT, 0, 8),
     ],
@@ -159,7 +160,9 @@ def test_commands_and_snapshots_keep_everything(phase: Phase) -> None:
 
 
 def test_mistake_11_a_snapshot_keeps_the_open_transaction_that_has_no_data_yet() -> None:
-    """It is enlisted, nothing is written: a new leader still knows where its marker is due."""
+    """The transaction has added partitions but written nothing. A new leader must still know where to write
+    its markers.
+    """
     state = TransactionsState()
     apply(state, PutTransaction(transaction(Phase.EMPTY)))
     apply(state, PutTransaction(transaction(Phase.ONGOING)))
@@ -199,7 +202,7 @@ def test_replay_through_a_snapshot_gives_an_equal_state(
         copied = leader.copy()
         before = copied.snapshot()
         apply(leader, command)
-        assert copied.snapshot() == before, "a copy is independent"
+        assert copied.snapshot() == before, "a copy should not change with the original"
         if position == snapshot_at:
             follower = TransactionsState.restore(follower.snapshot())
         apply(follower, command)
