@@ -178,7 +178,7 @@ def test_at_most_once_rows_are_committed_before_they_are_seen(
         world.run(work())
 
 
-# -- the other way -------------------------------------------------------------------------------------------
+# -- producing columns ---------------------------------------------------------------------------------------
 
 
 def produce(world: SimWorld, work: Any, **settings: Any) -> None:

@@ -303,7 +303,7 @@ def test_asyncio_api_works_over_real_sockets(world: RealWorld) -> None:
     assert asyncio.run(work()) == [b"%d" % n for n in range(20)]
 
 
-# -- what is wrong is told -----------------------------------------------------------------------------------
+# -- error reporting -----------------------------------------------------------------------------------------
 
 
 def test_a_wrong_secret_is_refused_at_once(world: RealWorld, caplog: pytest.LogCaptureFixture) -> None:
@@ -543,7 +543,7 @@ assert not heavy, heavy
         raftlog.nosuch  # noqa: B018
 
 
-# -- two faces -----------------------------------------------------------------------------------------------
+# -- the blocking and asyncio APIs match ---------------------------------------------------------------------
 
 
 def surface(cls: type) -> dict[str, Any]:

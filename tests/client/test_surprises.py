@@ -193,7 +193,7 @@ def test_unencodable_arguments_are_rejected_immediately() -> None:
         world.run(work())
 
 
-# -- topics that go and come ---------------------------------------------------------------------------------
+# -- deleted and recreated topics ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("reset", "comes"), [("earliest", (0, 20)), ("latest", (10, 20))])

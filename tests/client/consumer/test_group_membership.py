@@ -304,7 +304,7 @@ def test_callback_error_is_raised_and_the_rebalance_still_completes() -> None:
         assert world.members() == []
 
 
-# -- user code in the way ------------------------------------------------------------------------------------
+# -- slow or blocked user code -------------------------------------------------------------------------------
 
 
 def test_partitions_do_not_move_while_slow_user_code_processes_them() -> None:

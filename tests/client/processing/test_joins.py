@@ -82,7 +82,7 @@ def test_a_record_is_late_only_if_both_watermarks_have_passed_it() -> None:
     assert late == [(b"L99", b"left"), (b"R99", b"right")]
 
 
-# -- as of ---------------------------------------------------------------------------------------------------
+# -- as-of joins ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("how", ["inner", "left"])
@@ -133,7 +133,7 @@ def test_an_idle_table_does_not_hold_the_stream_back() -> None:
     assert shown(driver.advance_clock("2s")) == [(f"L{DAY_MS}+R0", DAY_MS)]
 
 
-# -- both ----------------------------------------------------------------------------------------------------
+# -- both kinds of join --------------------------------------------------------------------------------------
 
 KINDS = {
     "interval": lambda combine: joins.interval(combine, before="10ms", after="10ms", how="left"),

@@ -334,7 +334,7 @@ def test_an_unencodable_or_huge_error_message_still_makes_a_dead_letter(
     assert 0 < len(caplog.text.encode()) < 10_000
 
 
-# -- who dies ------------------------------------------------------------------------------------------------
+# -- crashes -------------------------------------------------------------------------------------------------
 
 
 def dying_at(world: ProcessWorld, node: str, step: str, batch: int) -> Any:
@@ -637,7 +637,7 @@ def test_unusual_exceptions_make_dead_letters(error: BaseException) -> None:
         assert dict(letter.headers)["dead.error"].startswith(type(error).__name__.encode())
 
 
-# -- faults of the program -----------------------------------------------------------------------------------
+# -- mistakes in the user's program --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("order", ["partition", "none"])

@@ -499,7 +499,7 @@ def test_a_source_that_gains_partitions(world: StateWorld) -> None:
     assert sorted(world.values()[4:]) == [f"{key}{n}" for key in "abcd" for n in (1, 2)]
 
 
-# -- the ordinary events of a year ---------------------------------------------------------------------------
+# -- routine operations, such as rescaling and restarts ------------------------------------------------------
 
 
 @pytest.mark.slow

@@ -209,7 +209,7 @@ def test_outage_of_all_brokers_only_delays_delivery(world: SimWorld) -> None:
     assert partition.values() == numbered(8)
 
 
-# -- giving up -----------------------------------------------------------------------------------------------
+# -- timeouts and permanent failures -------------------------------------------------------------------------
 
 
 def test_delivery_timeout_says_whether_it_may_have_been_written(world: SimWorld) -> None:

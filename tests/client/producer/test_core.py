@@ -38,7 +38,7 @@ from tests.client.fake_cluster import (
     send_singly,
 )
 
-# -- the way of a record -------------------------------------------------------------------------------------
+# -- batching, partitioning and delivery ---------------------------------------------------------------------
 
 
 def test_acknowledged_records_are_at_the_reported_offsets(world: SimWorld) -> None:
@@ -172,7 +172,7 @@ def test_send_batch_and_send_keep_their_order(world: SimWorld) -> None:
     assert partition.values() == numbered(60)
 
 
-# -- refused by send -----------------------------------------------------------------------------------------
+# -- records that send rejects -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

@@ -258,7 +258,7 @@ def test_consumer_expelled_from_its_group_commits_nothing() -> None:
         assert world.read() == [b"7"] * PARTITIONS
 
 
-# -- zombies, and time ---------------------------------------------------------------------------------------
+# -- fencing and timeouts ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("touched", [False, True])
@@ -366,7 +366,7 @@ def test_race_between_timeout_and_commit_has_one_outcome(early_ms: int) -> None:
         assert world.read() == ([b"a", b"1"] if committed else [b"1"]) * PARTITIONS
 
 
-# -- who dies ------------------------------------------------------------------------------------------------
+# -- crashes -------------------------------------------------------------------------------------------------
 
 DELAYS_MS = (0, 2, 4, 6, 8, 11, 15, 20, 30)
 """Delays after the start of the first transaction, chosen to hit each of its steps and the time after it."""
@@ -424,7 +424,7 @@ def test_coordinator_crash_at_any_step_is_invisible_to_the_producer(delay_ms: in
         assert world.read() == [b"%d" % number for number in range(40)] * PARTITIONS
 
 
-# -- outcomes that are not known -----------------------------------------------------------------------------
+# -- outcomes in doubt ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("heard", [True, False], ids=["answer lost", "request lost"])

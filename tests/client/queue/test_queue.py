@@ -273,7 +273,7 @@ def test_results_can_be_read_by_any_client(world: QueueWorld) -> None:
     world.start("ann", double())
     results = world.run(ask())
     assert results == [None if each == 7 else b"%d" % each * 2 for each in range(30)]
-    assert world.run(ask()) == results, "later, too"
+    assert world.run(ask()) == results, "the results should still be readable later"
 
 
 def test_a_result_behind_an_open_transaction_is_waited_for(world: QueueWorld) -> None:
