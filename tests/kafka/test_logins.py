@@ -242,7 +242,7 @@ def test_only_handshake_requests_are_allowed_before_login(cluster: LocalCluster)
         response = client.ask("sasl_handshake", 1, mechanism="PLAIN")
         assert response.error_code is ErrorCode.unsupported_sasl_mechanism
         assert response.mechanisms == tuple(SCRAM)
-        assert client.receive() == b"", "closed"
+        assert client.receive() == b"", "the broker should have closed the connection"
     with Client(cluster.kafka_servers) as client:
         response = client.ask("sasl_authenticate", 2, auth_bytes=b"\0ann\0s\xc3\xa9cret")
         assert response.error_code is ErrorCode.illegal_sasl_state
@@ -279,7 +279,7 @@ def test_raw_sasl_messages_of_pre_1_0_clients_are_accepted(cluster: LocalCluster
             client.send(framed(scram.prove(client.receive())))
             answer = client.receive()
             if password == "secret":
-                assert answer == b"", "closed"
+                assert answer == b"", "the broker should have closed the connection"
                 continue
             scram.check(answer)
             assert client.ask("init_producer_id", 4).error_code is ErrorCode.none
@@ -306,7 +306,7 @@ def test_a_client_logs_in_again_as_the_same_user() -> None:
         assert log_in(client, "ann", "secret") is ErrorCode.none
         assert client.ask("init_producer_id", 4).error_code is ErrorCode.none
         assert log_in(client, "bob", "secret") is ErrorCode.sasl_authentication_failed
-        assert client.receive() == b"", "closed"
+        assert client.receive() == b"", "the broker should have closed the connection"
 
 
 @pytest.mark.parametrize("protocol", ["SASL_PLAINTEXT", "SASL_SSL"])
