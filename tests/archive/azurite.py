@@ -45,7 +45,9 @@ def azurite() -> Iterator[dict[str, str]]:
 
 
 def _create_container(endpoint: str) -> None:
-    """See https://learn.microsoft.com/en-us/rest/api/storageservices/authorize-with-shared-key."""
+    """Create the container, with a request that is signed as described in
+    https://learn.microsoft.com/en-us/rest/api/storageservices/authorize-with-shared-key.
+    """
     headers = {"x-ms-date": formatdate(usegmt=True), "x-ms-version": "2023-11-03"}
     path = f"/{_ACCOUNT}/{CONTAINER}"
     standard_headers = [""] * 11

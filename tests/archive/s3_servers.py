@@ -26,7 +26,7 @@ BUCKET = "trial-bucket"
 
 
 def environment(endpoint: str) -> dict[str, str]:
-    """The environment variables of a program that uses the stand-in."""
+    """Return the environment variables that point a program at the stand-in."""
     return {
         "AWS_ACCESS_KEY_ID": KEY,
         "AWS_SECRET_ACCESS_KEY": SECRET,
@@ -39,7 +39,7 @@ def environment(endpoint: str) -> dict[str, str]:
 
 @contextmanager
 def moto() -> Iterator[str]:
-    """moto. Two who create an object at the same moment may both succeed."""
+    """Run moto and yield its endpoint. In moto, two concurrent creates of one object may both succeed."""
     port = free_port()
     command = [sys.executable, "-W", "ignore", "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
     with running(command, port) as endpoint:
@@ -49,7 +49,7 @@ def moto() -> Iterator[str]:
 
 @contextmanager
 def minio(folder: Path) -> Iterator[str]:
-    """MinIO, a real object store."""
+    """Run MinIO, a real object store, and yield its endpoint."""
     port = free_port()
     program = _find("minio", "minio-server")
     command = [program, "server", "--quiet", "--address", f"127.0.0.1:{port}", str(folder)]
@@ -62,16 +62,20 @@ def minio(folder: Path) -> Iterator[str]:
 
 @contextmanager
 def seaweedfs(folder: Path) -> Iterator[str]:
-    """SeaweedFS, another real one. Some releases need seconds when two create an object at once."""
+    """Run SeaweedFS, a real object store, and yield its endpoint.
+
+    Some releases take seconds to resolve two concurrent creates of one object.
+    """
     program = _find("weed", "seaweedfs")
     ports = {name: (free_port(), free_port()) for name in ("master", "volume", "filer", "s3")}
     command = [program, "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3"]
-    command.append("-master.telemetry=false")  # it would report to its makers
+    command.append("-master.telemetry=false")  # SeaweedFS would otherwise send usage reports.
     user = {"name": KEY, "credentials": [{"accessKey": KEY, "secretKey": SECRET}], "actions": ["Admin"]}
     (folder / "users.json").write_text(json.dumps({"identities": [user]}))
     command.append(f"-s3.config={folder / 'users.json'}")
     known = subprocess.run([program, "server", "-h"], capture_output=True, text=True, check=False)
-    others = [f"-s3.port.{name}" for name in ("iceberg", "lance")]  # their usual ports may be taken
+    # Disable these services, because their default ports may be in use.
+    others = [f"-s3.port.{name}" for name in ("iceberg", "lance")]
     command += [f"{option}=0" for option in others if option in known.stdout + known.stderr]
     for name, (port, grpc) in ports.items():
         command += [f"-{name}.port={port}", f"-{name}.port.grpc={grpc}"]
@@ -82,7 +86,7 @@ def seaweedfs(folder: Path) -> Iterator[str]:
 
 
 def _find(program: str, package: str) -> str:
-    """A program on the path, or what ``make setup`` took from conda-forge."""
+    """Find a program on the PATH or among those that ``make setup`` installed, or else skip the test."""
     ours = Path(sys.prefix) / "programs" / "bin"
     found = shutil.which(program) or shutil.which(program, path=ours)
     if found is None:
@@ -91,7 +95,7 @@ def _find(program: str, package: str) -> str:
 
 
 def free_port() -> int:
-    """A port that nobody uses."""
+    """Return a port that is not in use."""
     while True:
         port = random.randrange(20_000, 30_000)
         if _is_free(port):
@@ -109,7 +113,7 @@ def _is_free(port: int) -> bool:
 
 @contextmanager
 def running(command: Sequence[str], port: int, settings: Mapping[str, str] | None = None) -> Iterator[str]:
-    """Run a server until the end of the block. It has answered once."""
+    """Run a server for the duration of the block. Yield its endpoint as soon as it responds."""
     endpoint = f"http://127.0.0.1:{port}"
     variables = os.environ | (settings or {})
     output = subprocess.DEVNULL
@@ -117,8 +121,8 @@ def running(command: Sequence[str], port: int, settings: Mapping[str, str] | Non
         try:
             deadline = time.monotonic() + 120
             while not _answers(endpoint):
-                assert server.poll() is None, f"{command} has ended"
-                assert time.monotonic() < deadline, f"{command} does not answer"
+                assert server.poll() is None, f"{command} exited before it responded"
+                assert time.monotonic() < deadline, f"{command} did not respond within 120 s"
             yield endpoint
         finally:
             server.kill()

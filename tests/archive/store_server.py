@@ -31,11 +31,11 @@ _KEY = "a2V5"
 
 
 class Request(NamedTuple):
-    """A request that has come, whole."""
+    """A request that the server has received completely."""
 
     method: str
     name: str
-    """Of the object; empty: it concerns the bucket."""
+    """The object's name, or an empty string if the request is for the bucket."""
     query: dict[str, str]
     headers: dict[str, str]
     body: bytes
@@ -46,11 +46,11 @@ class Answer(NamedTuple):
     body: bytes = b""
     headers: Mapping[str, str] = MappingProxyType({})
     sent: int | None = None
-    """The connection breaks after so many bytes of the body."""
+    """If this is set, the connection breaks after this many bytes of the body."""
 
 
 def refusal(status: int, code: str, message: str = "") -> Answer:
-    """An answer with one of the codes that a store's documents list."""
+    """Return an error response with one of the codes from a store's documentation."""
     text = f"<Error><Code>{code}</Code><Message>{message}</Message></Error>"
     return Answer(
         status,
@@ -60,13 +60,11 @@ def refusal(status: int, code: str, message: str = "") -> Answer:
 
 
 class Store:
-    """What all of them do.
+    """The behaviour that all three stores share.
 
-    Attributes:
-        objects: what there is.
-        requests: what was asked.
-        rule: is asked first what to answer. None: what is right.
-        write_headers: of the answers to writes.
+    ``objects`` holds the stored objects, and ``requests`` records every request. ``rule`` is called first for
+    each request, and returns either a scripted response or None for the normal one. ``write_headers`` are
+    added to the responses to writes.
     """
 
     def __init__(self) -> None:
@@ -78,7 +76,7 @@ class Store:
         self.uploads: dict[str, dict[Any, bytes]] = {}
 
     def answer(self, request: Request) -> Answer:
-        """The answer to a request."""
+        """Record a request, and return the response to it."""
         self.requests.append(request)
         planned = self.rule(request)
         if planned is not None:
@@ -86,7 +84,7 @@ class Store:
         return getattr(self, f"on_{request.method.lower()}")(request)
 
     def once(self, method: str, *answers: Answer) -> None:
-        """Give these answers to the next requests of a method."""
+        """Use these responses for the next requests that have the given HTTP method."""
         left = list(answers)
         self.rule = lambda request: left.pop(0) if left and request.method == method else None
 
@@ -157,7 +155,10 @@ class Store:
 
 
 class S3(Store):
-    """What is absent counts as removed: https://docs.aws.amazon.com/AmazonS3/latest/API/API_DeleteObjects.html"""
+    """Amazon S3, which reports success when a missing object is deleted.
+
+    See https://docs.aws.amazon.com/AmazonS3/latest/API/API_DeleteObjects.html.
+    """
 
     url = f"s3://{BUCKET}/f"
 
@@ -181,7 +182,10 @@ class S3(Store):
 
 
 class Google(Store):
-    """404 for what is absent: https://cloud.google.com/storage/docs/xml-api/delete-object"""
+    """Google Cloud Storage, which responds with 404 when a missing object is deleted.
+
+    See https://cloud.google.com/storage/docs/xml-api/delete-object.
+    """
 
     url = f"gs://{BUCKET}/f"
 
@@ -199,7 +203,10 @@ class Google(Store):
 
 
 class Azure(Store):
-    """An answer for each object: https://learn.microsoft.com/en-us/rest/api/storageservices/blob-batch"""
+    """Azure Blob Storage, which responds to a batch delete with one result for each object.
+
+    See https://learn.microsoft.com/en-us/rest/api/storageservices/blob-batch.
+    """
 
     url = f"az://{BUCKET}/f"
 

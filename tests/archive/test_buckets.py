@@ -102,7 +102,7 @@ def test_one_of_many_concurrent_creations_of_an_object_succeeds(bucket: Bucket) 
 
 
 def test_objects_are_read_in_part_and_as_a_whole(bucket: Bucket) -> None:
-    data = bytes(range(256)) * 65_536  # more than one part of an upload
+    data = bytes(range(256)) * 65_536  # This is large enough for a multipart upload.
 
     async def main() -> None:
         await bucket.put("volumes/t/0/one.vol", memoryview(data))
@@ -176,7 +176,7 @@ def test_a_store_check_passes_and_leaves_no_objects(bucket: Bucket) -> None:
 
 
 class Forgetful(FolderBucket):
-    """A store that ignores the condition of a create."""
+    """A faulty store on which ``create`` overwrites an existing object."""
 
     async def create(self, name, data):
         await self.put(name, data)
@@ -213,7 +213,7 @@ def test_a_missing_bucket_is_distinguished_from_a_missing_object(
 
 def test_an_unreachable_store_is_reported_as_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))  # bound, but nobody listens
+        closed.bind(("127.0.0.1", 0))  # The port is reserved, but refuses connections.
         bucket = bucket_at(f"http://127.0.0.1:{closed.getsockname()[1]}", "folder", monkeypatch)
         with pytest.raises(ArchiveUnavailable, match="s3://trial-bucket/folder/a"):
             asyncio.run(bucket.create("a", b""))
@@ -241,7 +241,7 @@ def test_an_interrupted_write_is_in_no_listing(tmp_path: Path) -> None:
 
 
 def test_files_added_by_the_file_system_are_not_listed_as_objects(tmp_path: Path) -> None:
-    """A listing of cuts would end with it."""
+    """Otherwise a listing of the cuts would stop at such a file."""
     bucket = FolderBucket(tmp_path)
     asyncio.run(bucket.put("cuts/1", b"1"))
     (tmp_path / "cuts" / ".nfs00000000011a0b").write_bytes(b"removed, and still open")
@@ -253,7 +253,7 @@ def test_files_added_by_the_file_system_are_not_listed_as_objects(tmp_path: Path
 def test_leftovers_of_a_killed_writer_are_removed_after_a_day(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the clock of the file system: that of this machine may be days ahead."""
+    """The age is measured by the file system's clock, because this machine's clock may be days ahead."""
     monkeypatch.setattr(time, "time", lambda: 1e10)
     (tmp_path / "a").mkdir()
     new, old = tmp_path / "a" / ".partial-1", tmp_path / "a" / ".partial-2"
@@ -298,7 +298,7 @@ def test_credentials_in_a_url_are_refused_and_not_repeated(url: str) -> None:
 
 
 def test_a_rejection_includes_the_stores_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the store's own words, a wrong key and a missing right look the same."""
+    """Without the store's message, a wrong key and a missing permission would look the same."""
     answer = (
         b'<?xml version="1.0" encoding="UTF-8"?>\n<Error><Code>SignatureDoesNotMatch</Code>'
         b"<Message>Check your key.</Message><StringToSign>secret</StringToSign></Error>"
@@ -314,8 +314,10 @@ def test_a_rejection_includes_the_stores_reason(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_missing_credentials_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As when the environment has no keys, and the machine no role. (Here it has keys, so that nobody asks
-    the machine's metadata.)"""
+    """A local server simulates the error of a machine that has neither keys nor a role.
+
+    The test does set keys, so that the library never queries the real metadata service.
+    """
     with answering(500, b"") as endpoint:
         bucket = bucket_at(f"{endpoint}/latest/api/token", "folder", monkeypatch)
         with pytest.raises(ArchiveUnavailable, match="folder/a: there are no credentials"):
@@ -323,7 +325,7 @@ def test_missing_credentials_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_not_found_on_a_write_is_not_reported_as_a_missing_object(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As when an upload was ended by the store, or a proxy knows no such path."""
+    """This happens if the store has aborted an upload, or if a proxy does not know the path."""
     with answering(404, b"") as endpoint:
         bucket = bucket_at(endpoint, "folder", monkeypatch)
         for work in (bucket.create("a", b""), bucket.put("a", b"")):
@@ -333,7 +335,7 @@ def test_not_found_on_a_write_is_not_reported_as_a_missing_object(monkeypatch: p
 
 @contextmanager
 def answering(status: int, body: bytes) -> Iterator[str]:
-    """A server that gives the same answer to every request."""
+    """Run a server that sends the same response to every PUT, and yield its endpoint."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_PUT(self) -> None:
@@ -377,7 +379,7 @@ except PermissionError:
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="such threads end by themselves")
 def test_a_program_may_end_right_after_its_last_request() -> None:
-    """If the interpreter ends while the library hands over a result, the process aborts now and then."""
+    """If the interpreter exits while the library is delivering a result, the process sometimes aborts."""
     with answering(403, b"") as endpoint:
         variables = os.environ | environment(endpoint)
         command = [sys.executable, "-c", LAST_REQUEST]
@@ -418,14 +420,14 @@ def test_a_full_or_unwritable_folder_is_not_reported_as_a_missing_object(
 def test_a_hanging_share_does_not_block_the_event_loops_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Logins and look-ups of names need the event loop's own threads."""
+    """Logins and DNS lookups need the threads of the event loop's default executor."""
     goes_on = threading.Event()
     monkeypatch.setattr(os, "fsync", lambda _: goes_on.wait())
 
     async def main() -> None:
         bucket = FolderBucket(tmp_path)
         writes = [asyncio.ensure_future(bucket.put(f"a/{number}", b"")) for number in range(100)]
-        await asyncio.sleep(0)  # they begin
+        await asyncio.sleep(0)  # Let the writes start.
         try:
             async with asyncio.timeout(10):
                 assert await asyncio.to_thread(lambda: "done") == "done"

@@ -52,7 +52,7 @@ def write(bucket: Bucket, pieces: CutIndex, *parts: GroupToArchive) -> Tail:
 
 
 def contents(pieces: CutIndex) -> tuple[int, list[int]]:
-    """(index of the snapshot, indexes of the entries behind it)."""
+    """Return the index of the snapshot, and the indexes of the entries after it."""
     snapshot, entries = asyncio.run(pieces.contents(TOPIC, 0))
     return 0 if snapshot is None else snapshot.index, [entry.index for entry in entries]
 
@@ -77,7 +77,9 @@ def test_a_tail_can_merge_earlier_tails(bucket: Bucket) -> None:
     joined = write(bucket, pieces, part(11, 22))
     assert pieces.tails == (first, joined)
     again = asyncio.run(CutIndex.read(bucket, cut_of((first, *recent, joined))))
-    assert again.tails == pieces.tails, "other groups may need the earlier ones"
+    assert again.tails == pieces.tails, (
+        "the merged tails should be dropped from an index that is read from the cut too"
+    )
     assert contents(again) == (0, list(range(1, 23)))
 
 

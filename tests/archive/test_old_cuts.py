@@ -18,7 +18,7 @@ from simulator.environment.sim_cluster import SimCluster
 
 
 class World:
-    """An archive, and a leader that makes cuts."""
+    """An archive, and the state of a leader that creates cuts in it."""
 
     def __init__(self) -> None:
         self.cluster = SimCluster(1, 1)
@@ -34,7 +34,7 @@ class World:
         *,
         own: bool = True,
     ) -> None:
-        """Create a cut that names these tails."""
+        """Create a cut that refers to the given tails."""
         began_s = asyncio.get_running_loop().time()
         for name in names:
             if not self.bucket.has(name):
@@ -46,7 +46,9 @@ class World:
             self.kept.created(cut, began_s)
 
     async def clean(self) -> int:
-        """Remove what is old. Returns the number of the oldest cut that is left, apart from takeovers."""
+        """Remove the old cuts and tails. Return the number of the oldest remaining cut, not counting
+        takeovers.
+        """
         await self.kept.look()
         await self.kept.remove_old()
         return self.kept.oldest
@@ -59,7 +61,7 @@ class World:
         return sorted(name.rpartition("/")[2] for name in names if "/tails/" in name)
 
     async def check(self) -> None:
-        """Each cut that is there can be read whole."""
+        """Check that every remaining cut still has all its tails."""
         for number in self.cuts():
             cut = await read_cut(self.bucket, cut_name(number))
             assert all(self.bucket.has(tail.name) for tail in cut.tails), number
@@ -82,12 +84,13 @@ def test_cuts_and_tails_are_removed_an_hour_after_they_were_last_needed(world: W
         assert await world.clean() == 1
         await asyncio.sleep(3500)
         await world.make(5, ["tails/3"])
-        assert await world.clean() == 2  # the third one is younger than an hour
+        assert await world.clean() == 2  # Cut 2 is kept, because cut 3 replaced it less than an hour ago.
         assert world.tails() == ["0", "1", "2", "3"]
         await asyncio.sleep(200)
         await world.make(6, ["tails/3"])
         assert await world.clean() == 4
-        assert world.cuts() == [1, 4, 5, 6]  # nobody else may create the number of a takeover, ever
+        # A takeover is kept for ever, so that no other cluster can create a cut with its number.
+        assert world.cuts() == [1, 4, 5, 6]
         assert world.tails() == ["2", "3"]
         await world.check()
 
@@ -95,7 +98,7 @@ def test_cuts_and_tails_are_removed_an_hour_after_they_were_last_needed(world: W
 
 
 def test_correcting_the_stores_clock_removes_nothing_that_a_cut_refers_to(world: World) -> None:
-    """It was two hours ahead, and each cut has a tail that only the next one still names."""
+    """The store's clock is two hours ahead at first. Each cut shares one tail with the next cut."""
 
     def shift(by_ms: int) -> None:
         store = world.cluster.store
@@ -115,7 +118,7 @@ def test_correcting_the_stores_clock_removes_nothing_that_a_cut_refers_to(world:
         assert world.cuts() == list(range(1, 9))
         await asyncio.sleep(2 * KEPT_MS / 1000)
         await world.make(9, ["tails/9"])
-        assert await world.clean() == 8  # those from the future keep nothing back
+        assert await world.clean() == 8  # Cuts with timestamps in the future do not prevent removals.
         await world.check()
 
     world.cluster.run(scenario(), seconds=20_000.0)
@@ -138,7 +141,8 @@ def test_leftovers_of_a_failed_cut_are_removed_unless_the_next_cut_needs_them(wo
     async def scenario() -> None:
         await world.make(1, ["tails/1"])
         await world.bucket.put("tails/of-a-broker-that-died", b"pieces")
-        await world.bucket.put("tails/3", b"pieces")  # the third cut is being made since before the look
+        # This tail belongs to cut 3, which is begun before the archive is scanned.
+        await world.bucket.put("tails/3", b"pieces")
         began_s = asyncio.get_running_loop().time()
         await world.clean()
         await asyncio.sleep(8000)
@@ -180,13 +184,13 @@ def test_a_damaged_cut_does_not_prevent_removal_of_the_others(world: World) -> N
         await asyncio.sleep(4000)
         await world.make(5, ["tails/4"])
         assert await world.clean() == 4
-        assert world.cuts() == [2, 4, 5]  # it may be a takeover
+        assert world.cuts() == [2, 4, 5]  # The damaged cut is kept, because it could be a takeover.
 
     world.cluster.run(scenario(), seconds=10_000.0)
 
 
 def test_the_start_of_a_clusters_ownership_of_the_archive_is_known(world: World) -> None:
-    """Starts after a clean stop look the same, and change nothing."""
+    """A restart after a clean stop also writes a takeover, which does not count as a change of owner."""
 
     async def scenario() -> None:
         await world.make(1, [], TAKEOVER, "a")

@@ -52,7 +52,7 @@ class World:
         self.run(save(self.bucket, cluster_id, 5, tails, NOW_MS))
 
     def cut(self, cluster_id: str, tails: Sequence[Tail] = TAILS, next_s: int = 60) -> Cut:
-        """One of a cluster that runs."""
+        """Create the next cut of a running cluster."""
         newest = self.run(newest_cut(self.bucket))
         number = 1 if newest is None else newest.number + 1
         cut = Cut(number, bytes(16), cluster_id, 5, RUNNING, NOW_MS, tuple(tails), next_s)
@@ -80,7 +80,7 @@ def test_after_a_clean_stop_only_one_new_cluster_can_restore(world: World) -> No
     assert cut is not None
     assert cut.tails == TAILS
     assert world.take("b", cut).tails == TAILS
-    with pytest.raises(ArchiveInUse):  # it had read the same cut, and was slower
+    with pytest.raises(ArchiveInUse):  # Cluster c read the same cut as cluster b, but was slower.
         world.take("c", cut)
     with pytest.raises(ArchiveTaken, match="not to the cluster on these disks"):
         world.find("a", has_data=True)
@@ -133,7 +133,7 @@ def test_liveness_of_a_cluster_of_an_earlier_release_is_unknown(world: World) ->
 
 
 def test_a_living_cluster_that_is_taken_over_loses_nothing_until_then(world: World) -> None:
-    """It makes one more cut while the new cluster starts."""
+    """The old cluster creates one more cut while the new cluster is starting."""
     first = world.find("b", take_over=True) if world.cut("a") else None
     later = world.cut("a", [Tail("tails/2", 9)])
     assert world.take("b", first, take_over=True).tails == later.tails
@@ -183,7 +183,7 @@ def test_a_clean_stop_is_recorded_after_a_cut_in_flight(world: World) -> None:
     def list_slowly(folder: str, after: str = "") -> Any:
         nonlocal cuts
         cuts += 1
-        if cuts == 1:  # the listing does not have it yet
+        if cuts == 1:  # Create a cut that the first listing misses.
             asyncio.get_running_loop().create_task(
                 create_cut(world.bucket, Cut(2, b"x" * 16, "a", 5, RUNNING, NOW_MS, TAILS, 60))
             )

@@ -18,7 +18,9 @@ def test_every_upload_eventually_completes(bytes_per_s: float) -> None:
     assert tries < 10
     pace.record_upload(size, size / bytes_per_s)
     for others in (1, 3):
-        assert pace.timeout_s(size) > others * size / bytes_per_s, "the next one arrives at once"
+        assert pace.timeout_s(size) > others * size / bytes_per_s, (
+            "the next upload should fit within its first timeout"
+        )
 
 
 def test_a_store_that_never_answers_is_noticed_soon() -> None:
@@ -33,7 +35,7 @@ def test_data_in_flight_is_limited_by_the_bandwidth() -> None:
     assert pace.parts(part, 12) == 12
     pace.record_upload(40 * MIB, 45.0)
     assert pace.parts(part, 12) == 1
-    pace.record_upload(100, 30.0)  # says nothing of the line's width
+    pace.record_upload(100, 30.0)  # A small upload does not update the bandwidth estimate.
     assert pace.parts(part, 12) == 1
     pace.record_upload(40 * MIB, 10.0)
     assert pace.parts(part, 12) == 5

@@ -26,7 +26,7 @@ LARGE = 200_000
 
 @pytest.fixture(autouse=True)
 def _haste(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Objects need not be large to be sent in parts, and nobody waits long."""
+    """Use small parts and chunks, so that even small objects need multipart uploads."""
     monkeypatch.setattr(object_store, "_PART_BYTES", 64 << 10)
     monkeypatch.setattr(object_store, "_CHUNK_BYTES", 16 << 10)
 
@@ -105,7 +105,7 @@ def test_an_upload_that_loses_a_race_finds_the_existing_object(s3: S3, s3_bucket
 def test_an_upload_that_always_conflicts_fails_with_a_retriable_error(
     s3: S3, s3_bucket: ObjectStoreBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody is told that there is an object, and then reads none."""
+    """The error must not claim that the object exists, because a caller could then fail to read it."""
     monkeypatch.setattr(object_store, "_CONFLICT_BACKOFFS_S", (0.0, 0.0))
     s3.rule = lambda request: CONFLICT if request.method == "PUT" else None
     with pytest.raises(ArchiveUnavailable, match="ConditionalRequestConflict") as refused:
@@ -118,7 +118,7 @@ def test_an_upload_that_always_conflicts_fails_with_a_retriable_error(
 
 
 def test_a_removal_whose_answer_was_lost_is_repeated(bucket: ObjectStoreBucket, store: Store) -> None:
-    """Google and Azure say then that there is no such object."""
+    """Google and Azure respond to the repeated request with "not found"."""
 
     def lose(request: Request) -> Answer | None:
         if request.method not in ("DELETE", "POST") or store.count(request.method) > 1:
@@ -144,7 +144,7 @@ def test_already_removed_objects_do_not_stop_a_bulk_removal(bucket: ObjectStoreB
 
 
 def test_a_missing_delete_permission_is_reported_as_a_rejection(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
-    """The answer to a removal of many is 200, and says for each what came of it."""
+    """S3 responds to a batch delete with status 200, and reports errors for each object in the body."""
     error = "<Error><Key>f/a</Key><Code>AccessDenied</Code><Message>no</Message></Error>"
     s3.once("POST", Answer(200, f"<DeleteResult>{error}</DeleteResult>".encode()))
     with pytest.raises(ArchiveRefused, match="AccessDenied"):
@@ -155,7 +155,7 @@ def test_a_missing_delete_permission_is_reported_as_a_rejection(s3: S3, s3_bucke
 
 
 def test_the_store_gives_no_upload_the_id_of_another(s3: S3) -> None:
-    """Refused uploads are given up and begun anew while others go on."""
+    """A rejected upload is aborted and restarted while other uploads are still in flight."""
 
     def begin(name: str) -> bytes:
         return s3.answer(Request("POST", name, {"uploads": ""}, {}, b"")).body
@@ -167,7 +167,10 @@ def test_the_store_gives_no_upload_the_id_of_another(s3: S3) -> None:
 
 @pytest.mark.parametrize("size", [5, LARGE])
 def test_a_bucket_with_object_lock_gets_checksums(s3: S3, s3_bucket: ObjectStoreBucket, size: int) -> None:
-    """It takes nothing without: https://docs.aws.amazon.com/AmazonS3/latest/API/API_PutObject.html"""
+    """Such a bucket rejects uploads that have no checksum.
+
+    See https://docs.aws.amazon.com/AmazonS3/latest/API/API_PutObject.html.
+    """
 
     def insist(request: Request) -> Answer | None:
         checksum = request.headers.get("x-amz-checksum-sha256")
@@ -182,7 +185,7 @@ def test_a_bucket_with_object_lock_gets_checksums(s3: S3, s3_bucket: ObjectStore
         await asyncio.gather(*(s3_bucket.put(name, bytes(size)) for name in "abc"))
         refused = len(s3.requests)
         await s3_bucket.create("d", bytes(5))
-        assert len(s3.requests) == refused + 1, "it is known by then"
+        assert len(s3.requests) == refused + 1, "later uploads should include a checksum at the first attempt"
 
     s3.rule = insist
     asyncio.run(main())
@@ -282,7 +285,9 @@ OPERATIONS: dict[str, Callable[[ObjectStoreBucket], Awaitable[object]]] = {
     "remove": lambda bucket: bucket.remove(["a", "b"]),
 }
 MEANT = {("create", 304): FileExistsError, ("create", 412): FileExistsError, ("read", 404): FileNotFoundError}
-"""What is no trouble, but an answer. (S3 says 412, and others have said 304.)"""
+"""The statuses that are normal results rather than failures. For an existing object, S3 responds with 412,
+and other stores have used 304.
+"""
 STATUSES = (200, 204, 301, 304, 307, 400, 401, 403, 404, 405, 409, 410, 411, 412, 416, 429, 500, 501, 503)
 
 
@@ -290,7 +295,7 @@ STATUSES = (200, 204, 301, 304, 307, 400, 401, 403, 404, 405, 409, 410, 411, 412
 def test_no_response_raises_an_unexpected_exception_type(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Tasks of brokers repeat what has failed with a RaftlogError. Anything else ends them."""
+    """A broker's tasks retry after a RaftlogError, but any other exception ends them."""
     for retries in ("_READING", "_WRITING"):
         monkeypatch.setattr(object_store, retries, {"max_retries": 0})
     monkeypatch.setattr(object_store, "_CONFLICT_BACKOFFS_S", ())
