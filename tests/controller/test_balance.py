@@ -107,13 +107,17 @@ def test_a_plan_is_legal_and_final(cluster: tuple[list[PartitionAssignment], lis
         gone = [each for each in each.brokers if state.get(each, LOST) in (LOST, DRAINING)]
         others = [site.id for site in alive if site.id not in each.brokers]
         if gone or len(each.brokers) < each.factor:
-            assert not others, "somebody could have taken it"
+            assert not others, "another live broker could have taken the replica"
         if not gone and all(state[broker_id] is ALIVE for broker_id in each.brokers):
             nodes = len({site.node_id for site in alive})
             here = len({node_of[broker_id] for broker_id in each.brokers})
-            assert here == min(len(each.brokers), nodes), "two replicas on a node, and a node without"
+            assert here == min(len(each.brokers), nodes), (
+                "two replicas share a node although another node has none"
+            )
         if any(state.get(broker_id) is ALIVE for broker_id in each.brokers):
-            assert state.get(each.brokers[0], LOST) in (ALIVE, AWAY), "who is to lead goes"
+            assert state.get(each.brokers[0], LOST) in (ALIVE, AWAY), (
+                "the preferred leader is lost or draining, although a live broker has a replica"
+            )
 
 
 @settings(max_examples=examples(200), deadline=None)
@@ -184,7 +188,9 @@ def test_replicas_stay_if_no_broker_can_take_them() -> None:
     sites = one_per_node(3)
     sites[1] = replace(sites[1], state=LOST)
     after = apply_moves(ring(9, 3), plan(ring(9, 3), sites))
-    assert all(set(each.brokers) == {0, 1, 2} for each in after), "the lost one may be back"
+    assert all(set(each.brokers) == {0, 1, 2} for each in after), (
+        "the lost broker should keep its replicas, because it may return"
+    )
     assert led(after)[1] == 0
 
 
@@ -234,7 +240,9 @@ def test_two_hundred_nodes_and_twenty_thousand_partitions() -> None:
         begin = time.process_time()
         after = apply_moves(current, plan(current, sites))
         took.append(time.process_time() - begin)
-    assert took[1] < 10 * took[0], "four times as many take about four times as long"
+    assert took[1] < 10 * took[0], (
+        "the planning time should grow about linearly with the number of partitions"
+    )
     alive = [site.id for site in sites if site.state is ALIVE]
     assert spread(counted(after), alive) <= 2
     assert plan(after, sites) == []

@@ -94,7 +94,7 @@ def test_a_broker_that_joins_gets_its_share(controlled_cluster: Callable[..., Co
     world.settle()
     before = world.topic
     world.settle()
-    assert world.topic == before, "nothing moves for nothing"
+    assert world.topic == before, "no replica should move in a balanced cluster"
     added = world.cluster.join_broker()
     world.settle()
     assert sorted(world.held.values()) == [6, 6, 6, 6]
@@ -236,7 +236,9 @@ def test_a_new_broker_that_is_slow_to_start_is_not_replaced(
         world.cluster.loop.run_for(10 * POLICY.replace_after_ms / 1000)
         assert world.mover.forgotten() == []
     world.cluster.loop.run_for(0.8 * POLICY.replace_after_ms / 1000)
-    assert world.mover.forgotten() == [], "only now its time begins"
+    assert world.mover.forgotten() == [], (
+        "the replace_after timer should not start until the broker has finished starting"
+    )
     world.wait(lambda: world.mover.forgotten() == [added])
 
 
@@ -247,7 +249,7 @@ def test_a_broker_that_comes_back_just_too_late_is_not_replaced(
     world = controlled_cluster(3, 4)
     world.settle()
     world.cluster.join_broker()
-    world.settle()  # by now the controller has taken control
+    world.settle()  # By now the controller has taken over the cluster.
     before, observe, started = world.holders, world.mover.observe, []
     world.cluster.kill_broker(2)
     world.cluster.loop.run_for(2.5)

@@ -148,7 +148,9 @@ def test_a_node_that_comes_back_before_its_old_self_is_known_to_be_dead_gets_no_
     both = {**twice, "new": Node("new")}
     assert decide(state, dataclasses.replace(observed, nodes=both), 500, POLICY) == [JoinBroker("new")]
     late = decide(state, dataclasses.replace(observed, nodes=twice), 2000, POLICY)
-    assert not any(isinstance(action, JoinBroker) for action in late), "its own will be started"
+    assert not any(isinstance(action, JoinBroker) for action in late), (
+        "no new broker should join, because the node's own broker will be started"
+    )
     late = decide(state, dataclasses.replace(observed, nodes=both), 2000, POLICY)
     assert JoinBroker("new") in late
 
@@ -167,13 +169,15 @@ def test_a_broker_missing_from_shared_directories_is_replaced() -> None:
     state.initial_members = ((0, 1), (1, 2), (2, 3))
     both = frozenset({0, 2})
     alone = seen(state, {0, 2}, nodes={"n0": Node("n0", disks=both)})
-    assert broker_states(state, alone, 0, POLICY)[1] is BrokerState.AWAY, "its node may be seen next"
+    assert broker_states(state, alone, 0, POLICY)[1] is BrokerState.AWAY, (
+        "the broker should not count as lost before its own node is probed"
+    )
     nodes = {"n0": Node("n0", disks=both), "n1": Node("n1", disks=both)}
     observed = seen(state, {0, 2}, nodes=nodes)
     assert (
         broker_states(state, dataclasses.replace(observed, nodes={"n1": nodes["n1"]}), 0, POLICY)[1]
         is BrokerState.LOST
-    ), "that was its node"
+    ), "the broker should count as lost once its own node lacks its data"
     assert broker_states(state, observed, 0, POLICY)[1] is BrokerState.LOST
     assert JoinBroker("n1") in decide(state, observed, 0, POLICY)
     state.brokers[3] = replace(state.brokers[0], broker_id=3)  # joined, but no probe has seen its data
@@ -205,14 +209,18 @@ def test_leaders_leave_a_draining_broker_before_replicas_do() -> None:
     state = image(4, *BALANCED)
     drain(state, 1)
     actions = [each for each in decide(state, seen(state), 0, POLICY) if isinstance(each, AssignReplicas)]
-    assert all(set(brokers(each)) == {0, 1, 2} for each in actions), "no replica moves yet"
+    assert all(set(brokers(each)) == {0, 1, 2} for each in actions), (
+        "no replica should move before the leaderships have moved"
+    )
     first = next(each for each in actions if each.index == 1)
-    assert brokers(first)[0] != 1, "it leads this one"
+    assert brokers(first)[0] != 1, "the draining broker should no longer be the preferred leader"
     change(state, 1, replicas=tuple((replica, broker) for broker, replica in first.replicas))
     then = decide(state, seen(state), 0, POLICY)
     assert len(then) == 3
     assert all(set(brokers(each)) == {0, 2, 3} for each in then)
-    assert all((3, 0) in each.replicas for each in then if isinstance(each, AssignReplicas)), "a new replica"
+    assert all((3, 0) in each.replicas for each in then if isinstance(each, AssignReplicas)), (
+        "broker 3 should get a new replica of each partition"
+    )
 
 
 def test_an_unreachable_broker_is_replaced_after_the_timeout() -> None:
@@ -246,7 +254,7 @@ def test_an_only_replica_is_never_replaced_by_an_empty_one() -> None:
         action.index != 3
         for action in decide(state, observed, 5000, POLICY)
         if isinstance(action, AssignReplicas)
-    ), "of three replicas one is left"
+    ), "a partition with only one of three replicas left should not be reassigned"
 
 
 def test_a_broker_that_lost_its_data_is_replaced_at_once_and_removed() -> None:
@@ -293,7 +301,7 @@ def test_lost_replicas_are_made_anew_on_all_brokers_at_once():
     assert len(empty) == 300
     large = decide(state, seen(state, alive, gone=range(10), size=POLICY.bytes_max // 2), 0, POLICY)
     targets = Counter(each for move in large for each, replica_id in move.replicas if not replica_id)
-    assert 20 <= len(large) <= 30, "each broker sends or gets two"
+    assert 20 <= len(large) <= 30, "each broker should take part in at most two copies at a time"
     assert max(targets.values()) <= 2
 
 
@@ -307,8 +315,12 @@ def test_few_bytes_move_at_a_time() -> None:
     state = image(6, *((0, 1, 2) for _ in range(12)))
     policy = Policy(copies_per_broker_max=9, leader_changes_max=0, bytes_max=250)
     assert len(decide(state, seen(state, size=100), 0, policy)) in (1, 2)
-    assert len(decide(state, seen(state, size=10_000), 0, policy)) == 1, "one at least"
-    assert len(decide(state, seen(state, size=1), 0, policy)) == 6, "all that have to move"
+    assert len(decide(state, seen(state, size=10_000), 0, policy)) == 1, (
+        "one move should start even if it exceeds the byte limit"
+    )
+    assert len(decide(state, seen(state, size=1), 0, policy)) == 6, (
+        "all necessary moves should start if they fit within the byte limit"
+    )
 
 
 def test_few_leaders_change_at_a_time_for_balance() -> None:
@@ -327,7 +339,7 @@ def test_a_move_in_progress_changes_only_if_its_target_is_lost() -> None:
     assert brokers(move) in ((0, 1, 2), (0, 1, 4))
     if brokers(move)[2] == 2:
         assert isinstance(move, AssignReplicas)
-        assert move.replicas[2] == (2, 13), "the one that was leaving stays"
+        assert move.replicas[2] == (2, 13), "the replica that was leaving should be kept"
 
 
 def test_replication_is_raised_as_brokers_come_and_never_lowered_by_itself() -> None:
@@ -355,9 +367,9 @@ def test_internal_topics_survive_what_users_topics_survive() -> None:
         return wanted
 
     assert [internal(7, replicas, replicas) for replicas in (1, 3, 4, 5, 7)] == [3, 3, 3, 5, 5]
-    assert internal(5, 5) == 5, "its replicas were chosen one by one"
-    assert internal(5, 3, 5) == 5, "they are to come"
-    assert internal(5, 5, 3) == 3, "they are to go"
+    assert internal(5, 5) == 5, "a topic with five explicitly assigned replicas should count as five"
+    assert internal(5, 3, 5) == 5, "a topic that is growing to five replicas should count as five"
+    assert internal(5, 5, 3) == 3, "a topic that is shrinking to three replicas should count as three"
 
 
 def test_no_rebalancing_while_a_broker_is_away() -> None:

@@ -102,13 +102,15 @@ def test_moves_and_observation_age() -> None:
 def test_nothing_is_logged_without_a_change(caplog: pytest.LogCaptureFixture) -> None:
     assert logged_events(caplog, None, view(image(3), 0)) == []
     assert logged_events(caplog, view(image(3), 0, 1, 2), view(image(3), 0, 1, 2)) == []
-    assert logged_events(caplog, view(image(3), 0, 1), view(image(3), 0, 1)) == [], "lost is said once"
+    assert logged_events(caplog, view(image(3), 0, 1), view(image(3), 0, 1)) == [], (
+        "a lost broker should be logged only once"
+    )
 
 
 def test_brokers_that_come_and_go(caplog: pytest.LogCaptureFixture) -> None:
     three, two = view(image(3), 0, 1, 2), view(image(3), 0, 2)
     assert logged_events(caplog, three, two) == [("broker_lost", 1)]
-    assert caplog.records[0].levelno == logging.WARNING, "somebody should look"
+    assert caplog.records[0].levelno == logging.WARNING, "a lost broker should be logged as a warning"
     assert logged_events(caplog, two, three) == [("broker_back", 1)]
     assert logged_events(caplog, three, view(image(4), 0, 1, 2, 3)) == [("broker_new", 3)]
     assert logged_events(caplog, view(image(4), 0, 1, 2, 3), three) == [("broker_forgotten", 3)]

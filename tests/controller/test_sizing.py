@@ -84,7 +84,7 @@ def joins(load, brokers=30, policy=None, **changes):
 
 def test_brokers_that_have_little_to_do_get_no_help_however_many_nodes_there_are():
     assert joins(Load(50 * GB, 50 * GB, 0.5)) == []
-    assert joins(Load(50 * GB, None, 0.0)) == [], "it does not know its disk yet"
+    assert joins(Load(50 * GB, None, 0.0)) == [], "an unknown amount of disk space should not add brokers"
 
 
 @pytest.mark.parametrize("load", [Load(GB, 99 * GB, 0.7), Load(70 * GB, 30 * GB, 0.0)])
@@ -119,5 +119,7 @@ def test_the_need_stays_the_same_while_new_brokers_get_their_share():
 
 def test_the_broker_count_for_load_is_capped():
     assert broker_count_for_load([], 90_000) == 45
-    assert broker_count_for_load([Load(GB, 0, 1.0)] * 30, 12) == 12, "nobody could take a share of a replica"
+    assert broker_count_for_load([Load(GB, 0, 1.0)] * 30, 12) == 12, (
+        "there should be no more brokers than replicas"
+    )
     assert broker_count_for_load([Load(GB, 0, 1.0)] * 90, 3000) == BROKERS_MAX

@@ -120,7 +120,7 @@ def test_a_plan_is_made_at_once_when_a_broker_goes_and_is_worked_off():
             altered = state._apply_command(AlterPartition(0, TOPIC_ID, action.index, list(action.replicas)))
             state._apply_command(CompletePartition(TOPIC_ID, action.index, altered.version))
     assert not list(state.replicas_on(3))
-    assert 2 <= plans <= 3, "when it began to drain, and when that plan was carried out"
+    assert 2 <= plans <= 3, "plans should be computed only when the drain begins and when a plan is finished"
 
 
 def test_a_plan_ends_when_the_user_takes_a_lower_replication_factor_back():
