@@ -166,7 +166,7 @@ def test_tables_own_metadata_retention_setting_is_respected(catalog: HookedCatal
 
 
 def test_table_of_an_earlier_release_is_resumed(catalog: HookedCatalog) -> None:
-    """That release stored all offsets in each snapshot summary, and no row count in the table property."""
+    """The old format has all offsets in each snapshot summary, and no row count in the table property."""
     table = catalog.load_table(NAME)
     for end in (10, 20):
         positions = {TOPIC_ID: {"topic": "orders", "offsets": dict.fromkeys(map(str, range(100)), end)}}
