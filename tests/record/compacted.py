@@ -1,4 +1,4 @@
-"""Makes batches as compaction leaves them: some records are gone, the others keep their offsets."""
+"""Creates batches as compaction leaves them: some records are removed, and the others keep their offsets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftlog.record.layout import read_varint
 
 
 def without_records(batch: Buffer, gone: Collection[int]) -> bytes:
-    """The batch without the records that have these offsets, uncompressed."""
+    """Return an uncompressed copy of the batch without the records at the offsets in ``gone``."""
     header = BatchHeader.parse(batch)
     records: Buffer = memoryview(batch)[BATCH_HEADER_BYTES:]
     if header.compression:
@@ -24,7 +24,7 @@ def without_records(batch: Buffer, gone: Collection[int]) -> bytes:
     at = 0
     while at < len(view):
         length, body = read_varint(view, at)
-        _, place = read_varint(view, body + 1)  # after the attributes: the timestamp delta
+        _, place = read_varint(view, body + 1)  # Skip the attributes and the timestamp delta.
         delta, _ = read_varint(view, place)
         if header.base_offset + delta not in gone:
             kept.append(view[at : body + length])

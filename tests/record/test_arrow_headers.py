@@ -29,7 +29,9 @@ Pairs = list[tuple[str, bytes | None]]
 
 
 def column(rows: list[Pairs | None], kind: Any, cut: int = 0) -> pa.ChunkedArray:
-    """In two pieces, the second of which begins within its buffers."""
+    """Return the rows as a column of two chunks, split at ``cut``. The second chunk starts in the middle of
+    its buffers.
+    """
     if not pa.types.is_map(kind):
         given: Any = [
             None if row is None else [{"key": key, "value": value} for key, value in row] for row in rows
@@ -135,7 +137,9 @@ def test_timestamps_of_any_unit_and_null() -> None:
 
 
 def test_timestamps_before_1970_are_rounded_like_all_others() -> None:
-    """Towards zero, the last microseconds of 1969 would become -1, which means that there is no time."""
+    """Rounding towards zero would turn some of the last milliseconds of 1969 into -1, which means "no
+    timestamp".
+    """
     for unit, factor in (("us", 1000), ("ns", 1_000_000)):
         given_ = pa.array([-factor - 1, -86_400_000 * factor, None], pa.timestamp(unit, "UTC"))
         assert timestamps_of(pa.chunked_array([given_]), "t", -1).tolist() == [-2, -86_400_000, -1]

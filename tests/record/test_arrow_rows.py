@@ -24,7 +24,9 @@ payloads = st.none() | st.binary(max_size=80)
 
 
 def packed(values: Any, keys: Any = None, bytes_max: int = 1 << 20) -> list[tuple[Bytes, Bytes]]:
-    """(key, value) of all records; each batch is the one that the codec makes of them."""
+    """Pack the rows and return each record's (key, value). Assert that each batch equals the codec's
+    encoding.
+    """
     rows = ArrowRows(values, keys, 17)
     found: list[tuple[Bytes, Bytes]] = []
     start = 0

@@ -33,7 +33,7 @@ def good(**fields: Any) -> bytes:
 
 
 def forged(batch: bytes, position: int, layout: str, value: int) -> bytes:
-    """The batch with one header field overwritten and a crc that matches."""
+    """Return the batch with one header field overwritten and the CRC recomputed."""
     changed = bytearray(batch)
     struct.pack_into(layout, changed, position, value)
     struct.pack_into(">I", changed, 17, crc32c(bytes(changed[ATTRIBUTES_AT:])))
@@ -80,7 +80,8 @@ def test_last_sequence_wraps_after_the_largest_int32() -> None:
 def test_every_single_bit_flip_is_refused_or_lies_in_the_stamped_fields() -> None:
     batch = good(compression=Compression.LZ4)
     check_batch(batch)
-    unprotected = {*range(8), *range(12, 16)}  # base offset and leader epoch: the leader overwrites them
+    # The CRC does not cover the base offset and the leader epoch, which the leader overwrites.
+    unprotected = {*range(8), *range(12, 16)}
     for position in range(len(batch)):
         for bit in range(8):
             flipped = bytearray(batch)
@@ -140,7 +141,7 @@ def test_every_compression_of_kafka_is_accepted(compression: Compression) -> Non
 
 
 def test_epoch_and_sequence_mean_nothing_without_a_producer_id() -> None:
-    """KafkaJS and Sarama write 0 there."""
+    """KafkaJS and Sarama set both fields to 0 in such batches."""
     header = check_batch(forged(forged(good(), 51, ">h", 0), 53, ">i", 0))
     assert (header.producer_id, header.producer_epoch, header.base_sequence) == (-1, 0, 0)
 
@@ -164,7 +165,7 @@ def test_stamping_copies_and_leaves_the_crc_valid() -> None:
     result = stamped(memoryview(batch), 2**40, 2**31 - 1)
     header = check_batch(result)
     assert (header.base_offset, header.leader_epoch) == (2**40, 2**31 - 1)
-    assert batch == good(), "the received buffer is not ours to change"
+    assert batch == good(), "stamping should not modify the received buffer"
     assert result[16:] == batch[16:]
     assert [each.offset for each in decode_batch(result, "t", 0)] == [2**40, 2**40 + 1, 2**40 + 2]
 
@@ -178,7 +179,7 @@ def test_a_batch_may_be_sealed_under_one_identity_after_another() -> None:
     moved = b"".join(unsealed.seal(9, 0, 44, transactional=True))
     assert moved == good(producer_id=9, producer_epoch=0, base_sequence=44, transactional=True)
     assert check_batch(moved).base_sequence == 44
-    assert b"".join(first) == batch, "what was sent stays as it was"
+    assert b"".join(first) == batch, "sealing again should not modify the earlier result"
     assert b"".join(unsealed.seal()) == good()
 
 

@@ -38,13 +38,13 @@ Row = tuple[int, bytes | None, bytes | None, tuple[tuple[str, bytes | None], ...
 KINDS = [Compression.NONE, Compression.LZ4, Compression.ZSTD]
 timestamps = st.just(NO_TIMESTAMP) | st.integers(TIMESTAMP_MS_MIN, TIMESTAMP_MS_MAX)
 near_timestamps = st.just(NO_TIMESTAMP) | st.integers(-(2**62), 2**62)
-"""Other libraries do not let differences of 64 bits wrap."""
+"""Timestamps whose differences fit in 64 bits, because other libraries do not handle the overflow."""
 payloads = st.none() | st.binary(max_size=300)
 headers = st.lists(st.tuples(st.text(max_size=12), st.none() | st.binary(max_size=20)), max_size=4).map(tuple)
 
 
 def rows_of_a_batch(times: st.SearchStrategy[int]) -> st.SearchStrategy[list[Row]]:
-    """Either the first record has a time or none has."""
+    """Generate the rows of a batch. If the first record has no timestamp, none of them has one."""
     return st.lists(st.tuples(times, payloads, payloads, headers), min_size=1, max_size=30).map(
         lambda drawn: drawn if drawn[0][0] != NO_TIMESTAMP else [(NO_TIMESTAMP, *row[1:]) for row in drawn]
     )
@@ -69,7 +69,7 @@ def their_rows(batch: bytes) -> list[Row]:
 
 
 def batch_of(records: bytes, count: int, *, attributes: int = 0, last_delta: int | None = None) -> bytes:
-    """A batch around any bytes, crc valid: what a hostile producer could send."""
+    """Wrap arbitrary bytes in a batch with a valid CRC, as a malicious producer could."""
     last = count - 1 if last_delta is None else last_delta
     after = struct.pack(">hiqqqhii", attributes, last, 0, 0, -1, -1, -1, count)
     crc = crc32c(records, crc32c(after))
@@ -211,10 +211,10 @@ def test_a_bad_value_in_a_list_is_named_and_earlier_values_are_kept() -> None:
 
 @pytest.mark.parametrize("large", [0, 100_000])
 def test_records_without_a_time_have_batches_of_their_own(large: int) -> None:
-    """The codec would take the time of the first record that has one for theirs, too."""
+    """In a mixed batch, the codec would give those records the timestamp of the first record that has one."""
     builder = BatchBuilder(1 << 20)
     assert builder.append(NO_TIMESTAMP, None, b"v" * large) == 0
-    assert builder.direct is None, "nobody appends past the check"
+    assert builder.direct is None, "the direct append path should be disabled, because it bypasses this check"
     assert builder.append(5, None, b"") is None
     assert builder.extend([b""], None, 5) == 0
     assert builder.append(NO_TIMESTAMP, None, b"") == 1
@@ -280,7 +280,7 @@ PLAIN_ROWS: list[Row] = [
 def test_malformed_records_with_a_valid_crc_are_never_misread(
     records: list[Row], cuts: list[tuple[int, int]], keep: int, count: int
 ) -> None:
-    """Either CorruptBatch, or what a second implementation reads too: never a read past the end."""
+    """Decoding either raises CorruptBatch or agrees with kafka-python. It never reads past the end."""
     section = bytearray(build(records)[BATCH_HEADER_BYTES:])[: keep if keep < 400 else None]
     for position, value in cuts:
         if section:
@@ -314,7 +314,7 @@ def test_records_keep_their_offsets_when_others_are_removed(
 
 
 def test_offsets_that_do_not_ascend_are_refused() -> None:
-    records = (b"\x10\0\0\x04\x01\x04ab\0", b"\x10\0\0\x02\x01\x04cd\0")  # offset deltas 2 and 1
+    records = (b"\x10\0\0\x04\x01\x04ab\0", b"\x10\0\0\x02\x01\x04cd\0")  # The offset deltas are 2 and 1.
     assert len(decode_batch(batch_of(b"".join(records[::-1]), 2, last_delta=3), "t", 0)) == 2
     for last_delta in (3, 2):
         with pytest.raises(CorruptBatch, match="do not ascend"):
@@ -325,7 +325,7 @@ def test_offsets_that_do_not_ascend_are_refused() -> None:
 
 @pytest.mark.parametrize("compression", KINDS)
 def test_log_append_time_gives_every_record_the_largest_timestamp(compression: Compression) -> None:
-    """Brokers of Kafka can write such batches; ours never do, but a log may be copied from there."""
+    """Kafka's brokers can write such batches, and a log may have been copied from Kafka."""
     batch = bytearray(build([(5, None, b"a" * 50, ()), (9, None, b"b" * 50, ())], compression))
     batch[22] |= 0x08
     batch[17:21] = crc32c(bytes(batch[21:])).to_bytes(4, "big")
@@ -377,19 +377,22 @@ def test_a_decompression_bomb_is_refused(kind: Compression, stored: bool) -> Non
 
 def test_an_lz4_frame_that_lies_about_its_size_costs_no_memory() -> None:
     honest = lz4.frame.compress(bytes(3_000_000), store_size=True)
-    # frame descriptor: magic 4, flags, block size, content size 8, header checksum over the descriptor
+    # The frame starts with a magic number (4 bytes), flags (1), the block size (1), the content size (8) and
+    # a header checksum (1).
     for claim in (100, 2**62):
         lying = bytearray(honest)
         lying[6:14] = claim.to_bytes(8, "little")
         xxhash = _xxh32(bytes(lying[4:14]))
         lying[14] = (xxhash >> 8) & 0xFF
-        assert lz4.frame.get_frame_info(bytes(lying))["content_size"] == claim, "the forgery is well made"
+        assert lz4.frame.get_frame_info(bytes(lying))["content_size"] == claim, (
+            "the forged header should be valid"
+        )
         with pytest.raises(CorruptBatch):
             decompress(Compression.LZ4, bytes(lying), 1_000_000)
 
 
 def _xxh32(data: bytes) -> int:
-    """XXH32 with seed 0 of fewer than 16 bytes (the LZ4 frame specification's header checksum)."""
+    """Compute XXH32 with seed 0 for fewer than 16 bytes. LZ4 frames use it as their header checksum."""
     mask = 0xFFFFFFFF
     prime1, prime2, prime3, prime4, prime5 = 0x9E3779B1, 0x85EBCA77, 0xC2B2AE3D, 0x27D4EB2F, 0x165667B1
     h = (prime5 + len(data)) & mask
@@ -418,7 +421,9 @@ def test_truncated_compressed_data_or_trailing_bytes_are_rejected(kind: Compress
 
 @pytest.mark.parametrize("kind", [Compression.GZIP, Compression.LZ4, Compression.ZSTD])
 def test_the_number_of_compression_frames_is_limited(kind: Compression) -> None:
-    """The formats allow that. Each takes time, however small it is."""
+    """The formats allow several concatenated frames, but each one takes time to decode, however small it
+    is.
+    """
     frames = [compress(kind, plain) for plain in (b"first", b"second " * 50_000, b"third")]
     assert decompress(kind, b"".join(frames)) == b"first" + b"second " * 50_000 + b"third"
     for wrong in (b"".join(frames)[:-1], b"".join(frames) + b"x", frames[0] * 100_000):
@@ -430,7 +435,7 @@ def test_the_number_of_compression_frames_is_limited(kind: Compression) -> None:
 
 @pytest.mark.parametrize("kind", [Compression.LZ4, Compression.ZSTD])
 def test_streamed_frames_without_a_stored_size_are_read(kind: Compression) -> None:
-    """Other clients compress as they go and do not know the size when they write the frame's header."""
+    """Other clients compress as a stream, so they do not know the size when they write the frame's header."""
     plain = b"some text that repeats, " * 100_000
     if kind is Compression.LZ4:
         context = lz4.frame.LZ4FrameCompressor()

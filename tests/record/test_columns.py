@@ -32,7 +32,7 @@ KINDS = [Compression.NONE, Compression.LZ4, Compression.ZSTD]
 
 
 def same(batch: bytes) -> pa.RecordBatch:
-    """The batch as columns, which are those of its records."""
+    """Decode the batch to columns and return them. Assert that they equal the records from the codec."""
     stamp = stamped(batch, 2**40, 3)
     found = decode_columns(stamp, "topic", 7)
     found.validate(full=True)
@@ -42,7 +42,7 @@ def same(batch: bytes) -> pa.RecordBatch:
 
 
 def batch_of(records: bytes, count: int, attributes: int = 0, first_timestamp: int = 0) -> bytes:
-    """A batch around any bytes, crc valid."""
+    """Wrap arbitrary bytes in a batch with a valid CRC."""
     after = struct.pack(">hiqqqhii", attributes, count - 1, first_timestamp, 99, -1, -1, -1, count)
     crc = crc32c(records, crc32c(after))
     return struct.pack(">qiibI", 0, 49 + len(records), -1, 2, crc) + after + records
@@ -113,7 +113,7 @@ def test_records_keep_their_offsets_when_others_are_removed(
 
 def test_offsets_that_do_not_ascend_are_refused() -> None:
     left = bytearray(without_records(encode_batch([b"v"] * 20, None, 5), {3}))
-    left[61 + 4 * 8 + 3] = 0  # the offset delta of the fifth record
+    left[61 + 4 * 8 + 3] = 0  # This is the offset delta of the fifth record.
     with pytest.raises(CorruptBatch, match="do not ascend"):
         decode_columns(bytes(left), "topic", 7, check=False)
 
@@ -128,8 +128,8 @@ def test_a_record_that_only_looks_alike_is_told_apart() -> None:
     builder = BatchBuilder(1 << 20)
     for _ in range(20):
         builder.append(0, b"k" * 20, b"v" * 6)
-    # as long; where their key's length is it has its offset delta, which says the same, and so on: but its
-    # timestamp takes a byte more
+    # This record has the same length as the others, and the same bytes where they have the lengths of their
+    # keys and values. Its layout differs, because its timestamp takes one more byte.
     builder.append(100, None, b"w" * 18 + varint(6) + b"w" * 6)
     for _ in range(20):
         builder.append(0, b"k" * 20, b"v" * 6)
@@ -188,7 +188,8 @@ def test_damaged_batches_are_rejected_or_decode_like_the_codec(
     found.validate(full=True)
     try:
         expected = columns_of(decode_batch(batch, "t", 0))
-    except CorruptBatch:  # a key or a header that is no text, a time that is none: what columns can hold
+    # Columns can hold values that the codec rejects, such as invalid text or timestamps.
+    except CorruptBatch:
         return
     assert found.equals(expected)
 

@@ -29,7 +29,7 @@ from tests.record.test_codec import batch_of
 
 ROWS = [(5, b"key", b"value", (("h", b"x"), ("é", None))), (9, None, b"v" * 70, ()), (2, b"", None, ())]
 CONTROL = 0x30
-"""Attributes of a marker."""
+"""The attributes of a transaction marker."""
 EVERYTHING = template("%p %o %k %v %h %T")
 
 

@@ -28,7 +28,7 @@ def test_offsets_of_a_batch_with_gaps(compression: Compression) -> None:
 
 
 def test_times_that_are_far_apart() -> None:
-    """Their difference wraps at 64 bits."""
+    """The difference between the timestamps overflows 64 bits."""
     builder = BatchBuilder(1000)
     for time_ms in (-(2**62), 2**63 - 1):
         builder.append(time_ms, None, b"")

@@ -18,7 +18,7 @@ from raftlog.record.record_count import check_records
 from tests.broker.broker_kit import World
 
 VALUES = [b"value %d" % number * 20 for number in range(3_000)]
-"""In xerial's framing these are several blocks."""
+"""The values are large enough to need several blocks in xerial's snappy framing."""
 FOREIGN = {
     "gzip": (Compression.GZIP, gzip_encode),
     "gzip with a file name": (Compression.GZIP, lambda plain: gzip.compress(plain, mtime=5)),
@@ -28,7 +28,7 @@ FOREIGN = {
 
 
 def foreign(name: str, values: list[bytes] = VALUES) -> bytes:
-    """A batch as another client would encode it."""
+    """Return a batch that is compressed as another client would compress it."""
     kind, encode = FOREIGN[name]
     plain = encode_batch(values, None, 1_000)
     return b"".join(

@@ -26,7 +26,7 @@ from raftlog.record.frame import (
 
 
 def chain(payloads: list[bytes], term: int = 3) -> list[bytes]:
-    """Frames of a log that begins at index 1."""
+    """Return the frames of a log that begins at index 1."""
     frames: list[bytes] = []
     prev_crc = FIRST_PREV_CRC
     for index, payload in enumerate(payloads, 1):

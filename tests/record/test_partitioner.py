@@ -21,7 +21,7 @@ def make(seed: int = 0) -> DefaultPartitioner:
 
 @pytest.mark.parametrize(
     ("key", "signed"),
-    # from Kafka's own UtilsTest.testMurmur2
+    # These cases come from Kafka's UtilsTest.testMurmur2.
     [
         (b"21", -973932308),
         (b"foobar", -790332482),
@@ -45,7 +45,7 @@ def test_a_key_goes_to_its_positive_hash_modulo_the_partitions(key: bytes, parti
     mine = make()
     expected = (their_murmur2(key) & 0x7FFFFFFF) % partitions
     assert mine.partition(key, partitions) == expected
-    assert mine.partition(key, partitions) == expected, "also from the cache"
+    assert mine.partition(key, partitions) == expected, "the cached result should be the same"
 
 
 def test_the_number_of_partitions_may_change_under_a_cached_key() -> None:
@@ -69,7 +69,9 @@ def test_without_a_key_it_sticks_until_the_batch_is_complete() -> None:
     sticky = mine.partition(None, 6)
     assert {mine.partition(None, 6) for _ in range(100)} == {sticky}
     mine.on_new_batch((sticky + 1) % 6, 6)
-    assert mine.partition(None, 6) == sticky, "a batch of another partition, filled by keyed records"
+    assert mine.partition(None, 6) == sticky, (
+        "a new batch in another partition should not change the sticky partition"
+    )
     mine.on_new_batch(sticky, 6)
     assert mine.partition(None, 6) != sticky
 
@@ -93,7 +95,7 @@ def test_a_single_partition_is_always_chosen() -> None:
 
 
 def test_a_sticky_partition_that_no_longer_exists_is_left() -> None:
-    """A topic deleted and made again may have fewer partitions."""
+    """A topic that was deleted and recreated may have fewer partitions."""
     mine = make()
     while mine.partition(None, 100) < 5:
         mine.on_new_batch(mine.partition(None, 100), 100)

@@ -26,7 +26,7 @@ AFTER_CRC = 21
 
 
 def announcing(encoded: bytes, count: int) -> bytes:
-    """The batch with another number of records in its header, as a producer would have sealed it."""
+    """Return the batch with a different record count in its header, and a matching CRC."""
     changed = bytearray(encoded)
     struct.pack_into(">i", changed, 23, count - 1)
     struct.pack_into(">i", changed, 57, count)
@@ -87,7 +87,9 @@ def test_damaged_records_are_refused_or_counted(
     cut: int,
     more: int,
 ) -> None:
-    """With a checksum that fits, as a producer could send them. ``is_first``: damaged before compression."""
+    """The damaged batches have a valid checksum, as a producer could send them. If ``is_first`` is set, the
+    records are damaged before compression instead of after it.
+    """
 
     def damaged(section: bytes) -> bytes:
         changed = bytearray(section[: len(section) - cut])
@@ -129,7 +131,7 @@ def test_bytes_that_are_not_a_sequence_of_records_are_rejected(kind: Compression
 
 
 def test_records_that_no_reader_would_decompress_are_refused() -> None:
-    """It takes a few KB, and 128 MiB and more wherever it is read."""
+    """The batch has only a few KB, but would expand to more than 128 MiB in every reader."""
     large = compress(Compression.ZSTD, bytes(129 << 20))
     encoded = b"".join(UnsealedBatch((large,), Compression.ZSTD, 1, 0, 0).seal())
     with pytest.raises(CorruptBatch, match="more than the limit"):
@@ -149,7 +151,8 @@ def test_the_producer_learns_which_partition_rejected_a_batch_and_continues(coun
         assert (caught.value.topic, caught.value.partition) == ("orders", 1)
         assert not caught.value.retriable
         assert not caught.value.indeterminate
-        assert world.written(connection, good, 1) == 0  # the sequence was not used up
+        # The rejected batch did not use up its sequence numbers.
+        assert world.written(connection, good, 1) == 0
         others = [ProducePartition(world.topic_id, each) for each in (1, 0)]
         next_bad = announcing(batch(b"x", b"y", producer=7, sequence=2), count)
         fine = batch(b"fine")
@@ -160,7 +163,9 @@ def test_the_producer_learns_which_partition_rejected_a_batch_and_continues(coun
 
 
 def test_a_batch_counted_by_its_encoder_is_not_counted_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who does not say so, such as a producer of an older release, is not taken at its word."""
+    """The broker still counts the records of requests without the ``counted`` flag, such as those of older
+    producers.
+    """
     seen: list[int] = []
     monkeypatch.setattr(
         partition_replica, "check_records", lambda _, header: seen.append(header.record_count)

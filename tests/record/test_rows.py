@@ -22,7 +22,9 @@ Bytes = bytes | None
 
 
 def packed(values: list[Bytes], keys: list[Bytes] | None, bytes_max: int) -> list[bytes]:
-    """The batches, each as the codec makes it of the same records."""
+    """Pack the rows and return the batches. Assert that each equals the codec's encoding of the same
+    records.
+    """
     rows = ListRows(values, keys, 17)
     batches, start = [], 0
     while start < len(rows):
@@ -67,7 +69,8 @@ def test_offset_deltas_grow_by_a_byte(count: int, keys: bool) -> None:
 def test_large_values_are_not_copied_and_encode_like_the_codec(
     keys: list[bytes] | None, compression: Compression
 ) -> None:
-    values = [random.Random(seed).randbytes(LARGE_BYTES) for seed in range(3)]  # incompressible
+    # Random bytes do not compress.
+    values = [random.Random(seed).randbytes(LARGE_BYTES) for seed in range(3)]
     batch, end = ListRows(values, keys, 7).pack(0, 1 << 20, compression)
     assert end == 3
     assert b"".join(batch.seal()) == encode_batch(values, keys, 7)
@@ -122,7 +125,7 @@ def test_keys_choose_partitions_and_keep_their_order() -> None:
 
 
 def test_any_iterable_is_read_in_its_order() -> None:
-    """A sorted or filtered column of pandas has its rows' old numbers as labels."""
+    """A sorted or filtered pandas column keeps its old row labels, so it cannot be indexed by position."""
     values, keys = [b"one", b"two!", b"three"], [b"11", b"2", b"3"]
     series = pd.Series(values[::-1], index=[2, 1, 0]).sort_index()
     filtered = pd.Series([b"", *values])[1:]

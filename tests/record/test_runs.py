@@ -18,7 +18,7 @@ CHANGES = st.lists(st.tuples(st.sampled_from(["add", "remove"]), LOW, LOW), max_
 
 
 def build(changes: list[tuple[str, int, int]]) -> tuple[Runs, set[int]]:
-    """The same changes to both."""
+    """Apply the same changes to a Runs object and to a Python set, and return both."""
     runs, model = Runs(), set[int]()
     for what, start, end in changes:
         if what == "add":
@@ -43,7 +43,9 @@ def test_a_set_of_offsets_behaves_like_a_python_set(
     ranges = list(runs)
     assert len(runs) == len(ranges)
     assert all(first < following for first, following in ranges)
-    assert all(before[1] < after[0] for before, after in itertools.pairwise(ranges)), "merged"
+    assert all(before[1] < after[0] for before, after in itertools.pairwise(ranges)), (
+        "adjacent ranges should be merged"
+    )
     assert [each in runs for each in range(45)] == [each in model for each in range(45)]
     wanted = set(range(start, end))
     assert set(Runs(runs.within(start, end)).offsets()) == model & wanted
@@ -63,7 +65,8 @@ def test_two_sets_are_joined_and_subtracted(
 ) -> None:
     (runs, model), (other, other_model) = build(some), build(others)
     joined, rest = runs.copy(), runs.copy()
-    with patch.object(raftlog.record.runs, "_BULK_RANGES_MIN", many):  # as a whole, and range after range
+    # The threshold selects either the bulk algorithm or the one that handles a range at a time.
+    with patch.object(raftlog.record.runs, "_BULK_RANGES_MIN", many):
         joined.update(other)
         rest.subtract(other)
     assert (joined.size, rest.size) == (len(model | other_model), len(model - other_model))
@@ -71,7 +74,7 @@ def test_two_sets_are_joined_and_subtracted(
     assert set(rest.offsets()) == model - other_model
     assert set(runs.without(other).offsets()) == model - other_model
     assert set(runs.common(other).offsets()) == model & other_model
-    assert set(runs.offsets()) == model, "copies are independent"
+    assert set(runs.offsets()) == model, "changing a copy should not change the original"
     assert Runs.of(model) == runs
 
 

@@ -22,7 +22,7 @@ from tests.record.kafka_oracle import TheirBatch
 
 
 def some_batch(rng: random.Random, compression: Compression) -> bytes:
-    """A batch of some producer, at offset 500."""
+    """Return a random transactional batch at offset 500."""
     builder = BatchBuilder(1 << 20)
     for _ in range(rng.choice([1, 2, 9, 200])):
         headers = [("a", b"b"), ("c", None)] if rng.random() < 0.3 else []
