@@ -73,6 +73,7 @@ nav:
       - docs/FROM_KAFKA.md
   - Run a cluster:
       - docs/DEPLOY.md
+      - docs/KUBERNETES.md
       - docs/SIZING.md
       - docs/CHANGE.md
       - docs/TROUBLESHOOTING.md

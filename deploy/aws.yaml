@@ -7,18 +7,19 @@
 #         --query KeyMaterial --output text > ~/.ssh/raftlog-key.pem)
 #     ray up deploy/aws.yaml
 #     ray exec deploy/aws.yaml 'ray status'     # repeat until it shows three nodes
-#     ray exec deploy/aws.yaml 'raftlog start --data-dir /data/raftlog'
+#     ray exec deploy/aws.yaml 'raftlog start --new'    # only once, to create the cluster
 #     ray exec deploy/aws.yaml 'raftlog status'
+#
+# From then on, raftlog starts itself whenever `ray up` starts Ray. Its options are in deploy/aws-options.yaml.
 #
 # To stop the instances, which keep their disks:
 #
 #     ray exec deploy/aws.yaml 'raftlog shutdown'
 #     ray down deploy/aws.yaml
 #
-# To start them again, run `ray up`, wait for the three nodes, and then run this. The `ls` keeps you from bootstrapping
-# an empty cluster if Ray has created new instances:
+# After a shutdown, raftlog stays down. To start it again, run `ray up`, wait for the three nodes, and run this:
 #
-#     ray exec deploy/aws.yaml 'ls -d /data/raftlog/broker-* && raftlog start --data-dir /data/raftlog'
+#     ray exec deploy/aws.yaml 'raftlog start --recover-only'
 #
 # WARNING: After the first `ray up`, keep this file and the key, and do not change `auth` or any `node_config`. Ray reuses
 # an instance only while these are exactly the same. After a change of ImageId, InstanceType, VolumeSize or the key, it
@@ -27,15 +28,8 @@
 #
 # This file has never run on AWS; docs/DEPLOY.md says what has been tested.
 #
-# To let in Kafka clients, require logins first, and only then open the port. docs/SECURITY.md has TLS and permissions.
-#
-#     ray exec deploy/aws.yaml 'raftlog users add ann'
-#     ray exec deploy/aws.yaml 'raftlog security --login required --yes'
-#     ray exec deploy/aws.yaml 'raftlog shutdown'
-#     ray exec deploy/aws.yaml 'raftlog start --data-dir /data/raftlog --kafka-port 9092 --kafka-host 0.0.0.0'
-#
 # Ray's security group opens all ports among its own instances, and only ssh to others: for clients elsewhere in the VPC,
-# add a rule for port 9092.
+# add a rule for port 9092 (Kafka clients) or 9090 (raftlog's own client).
 #
 # Run it from the top of the repository. Other instance types are fine, except those with disks of their own ("d"): the
 # setup takes the one disk that has no partitions.
@@ -105,6 +99,7 @@ setup_commands:
   # `ray down` runs a plain `ray stop`, so the virtual environment has to be on the PATH.
   - grep -q raftlog-venv/bin ~/.bashrc || echo 'export PATH=~/raftlog-venv/bin:$PATH' >> ~/.bashrc
   - grep -q RAY_AUTH_MODE ~/.bashrc || echo 'export RAY_AUTH_MODE=token' >> ~/.bashrc
+  - grep -q RAFTLOG_OPTIONS ~/.bashrc || echo 'export RAFTLOG_OPTIONS=~/raftlog/deploy/aws-options.yaml' >> ~/.bashrc
   # With an archive, topics outlive these instances, which need its region and a role that may use it (above). See
   # docs/ARCHIVE.md.
   # - grep -q RAFTLOG_ARCHIVE ~/.bashrc || echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2' >> ~/.bashrc
@@ -117,6 +112,7 @@ head_setup_commands: []
 head_start_ray_commands:
   - ray stop
   - ulimit -n 65536; ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
+  - raftlog autostart # recovers the cluster when the workers have joined, and never creates an empty one
 
 worker_start_ray_commands:
   - ray stop

@@ -64,24 +64,11 @@ def test_every_raftlog_command_is_one(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["cluster.yaml", "deploy/aws.yaml"])
-def test_a_deployment_says_how_to_start_raftlog_on_its_disk(path: str) -> None:
-    text = (ROOT / path).read_text()
-    starts = [parse(arguments) for arguments in commands(text) if arguments[0] == "start" and arguments[1:]]
-    assert starts, "no `raftlog start`"
-    for options in starts:
-        assert str(options["data_dir"]) in {"~/raftlog-data", "/data/raftlog"}
-        assert text.count(str(options["data_dir"]).removesuffix("/raftlog")) > 1, (
-            "nothing makes that directory"
-        )
-
-
-@pytest.mark.parametrize("path", ["cluster.yaml", "deploy/aws.yaml"])
-def test_the_port_for_kafka_clients_opens_to_others_and_only_after_logins_are_required(path: str) -> None:
-    typed = re.findall(r"^#     .*", (ROOT / path).read_text(), re.MULTILINE)
-    steps = [parse(arguments) for arguments in commands("\n".join(typed))]
-    (opening,) = [number for number, options in enumerate(steps) if options.get("kafka_port")]
-    assert steps[opening]["kafka_host"] == "0.0.0.0"
-    assert any(options.get("login") == "required" for options in steps[:opening])
+def test_the_instructions_create_a_cluster_once_and_afterwards_only_recover_it(path):
+    first, *later = [parse(each) for each in commands((ROOT / path).read_text()) if each[0] == "start"]
+    assert first["new"]
+    assert later
+    assert all(options["recover_only"] for options in later)
 
 
 def test_the_job_is_the_pipeline_with_options_it_has() -> None:

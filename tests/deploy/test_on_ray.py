@@ -40,7 +40,7 @@ def ray_start(kind: str, port: int) -> list[str]:
     """What cluster.yaml starts Ray with on a head or worker, on other ports; no autoscaler, for there is one
     machine."""
     config = yaml.safe_load((ROOT / "cluster.yaml").read_text())
-    command = config[f"{kind}_start_ray_commands"][-1].split("; ")[-1]
+    command = config[f"{kind}_start_ray_commands"][1].split("; ")[-1]
     command = command.replace("$RAY_HEAD_IP", "127.0.0.1").replace("6379", str(port))
     program, *arguments = shlex.split(command)
     assert program == "ray"
@@ -72,12 +72,17 @@ def test_the_pipeline_runs_on_a_cluster_started_so(environment: dict[str, str], 
     def run(*command: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(command, capture_output=True, text=True, env=environment)
 
-    data_dir = str(tmp_path / "data")
+    options = yaml.safe_load((ROOT / "deploy/options.yaml").read_text())
+    options |= {"data_dir": str(tmp_path / "data"), "config": {"native_port": free_port()}}
+    (tmp_path / "options.yaml").write_text(yaml.safe_dump(options))
+    environment["RAFTLOG_OPTIONS"] = str(tmp_path / "options.yaml")
+    waiting = run(str(BIN / "raftlog"), "autostart")
+    assert waiting.returncode == 0, waiting.stderr
     until("Ray's nodes are up", lambda: "2.0 CPU" in run(str(BIN / "ray"), "status").stdout)
-    started = run(str(BIN / "raftlog"), "start", "--data-dir", data_dir)
+    started = run(str(BIN / "raftlog"), "start", "--new")
     assert started.returncode == 0, started.stderr
     assert started.stdout.count("alive") == 1, "a broker on the worker, and none on the head"
-    pipeline = [sys.executable, str(ROOT / "deploy/pipeline.py"), "--data-dir", data_dir, "--orders", "100"]
+    pipeline = [sys.executable, str(ROOT / "deploy/pipeline.py"), "--connect", "--orders", "100"]
     submit = [str(BIN / "ray"), "job", "submit", "--"] if HAS_JOBS else []
     done = run(*submit, *pipeline)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -13,6 +13,8 @@ import jsonschema
 import pytest
 import yaml
 
+from raftlog.client.cluster.options_file import configured_data_dir
+
 ROOT = Path(__file__).parents[2]
 PATHS = [ROOT / "cluster.yaml", ROOT / "deploy/aws.yaml"]
 KUBERAY = ROOT / "deploy/kuberay"
@@ -116,11 +118,23 @@ def test_it_installs_what_it_starts(path: Path) -> None:
         r"~/raftlog-venv/bin/pip install .*~/raftlog'\[data,kafka,archive\]'$", setup, re.MULTILINE
     )
     for kind in ("head", "worker"):
-        stop, start = config[f"{kind}_start_ray_commands"]
+        stop, start, *then = config[f"{kind}_start_ray_commands"]
+        assert then == (["raftlog autostart"] if kind == "head" else [])
         assert stop == "ray stop"
         assert "; ray start" in start
     assert "RAY_AUTH_MODE=token" in setup, "whoever reaches the cluster may run what he likes on it"
     assert "~/.ray/auth_token" in config["file_mounts"]
+
+
+@pytest.mark.parametrize(("path", "data_dir"), zip(PATHS, ["~/raftlog-data", "/data/raftlog"], strict=True))
+def test_every_command_gets_an_options_file_that_keeps_the_kafka_port_closed(path, data_dir, monkeypatch):
+    (name,) = re.findall(r"export RAFTLOG_OPTIONS=~/raftlog/(\S+)' >> ~/.bashrc", path.read_text())
+    monkeypatch.delenv("RAFTLOG_DATA_DIR", raising=False)
+    monkeypatch.setenv("RAFTLOG_OPTIONS", str(ROOT / name))
+    assert configured_data_dir() == data_dir
+    assert "kafka_port" not in load(ROOT / name)["config"]
+    text = (ROOT / name).read_text()
+    assert text.index("--login required") < text.index("# kafka_port:")
 
 
 def test_all_deployments_have_the_same_ray_and_raftlog() -> None:

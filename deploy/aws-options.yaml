@@ -1,0 +1,14 @@
+# raftlog's options for deploy/aws.yaml. docs/DEPLOY.md lists all entries. To apply a change to a running cluster:
+#
+#     ray up --no-restart deploy/aws.yaml           # copies this file to the head
+#     ray exec deploy/aws.yaml 'raftlog restart'    # restarts the brokers one at a time
+data_dir: /data/raftlog
+config:
+  native_port: 9090
+  # Before you open the port for Kafka clients, require logins. docs/SECURITY.md explains TLS and permissions.
+  #
+  #     raftlog users add ann
+  #     raftlog security --login required --yes
+  #
+  # kafka_port: 9092
+  # kafka_host: 0.0.0.0

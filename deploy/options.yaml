@@ -1,0 +1,14 @@
+# raftlog's options for cluster.yaml. docs/DEPLOY.md lists all entries. To apply a change to a running cluster:
+#
+#     ray up --no-restart cluster.yaml    # copies this file to the head
+#     raftlog restart                     # on the head; restarts the brokers one at a time
+data_dir: ~/raftlog-data
+config:
+  native_port: 9090
+  # Before you open the port for Kafka clients, require logins. docs/SECURITY.md explains TLS and permissions.
+  #
+  #     raftlog users add ann
+  #     raftlog security --login required --yes
+  #
+  # kafka_port: 9092
+  # kafka_host: 0.0.0.0
