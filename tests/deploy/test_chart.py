@@ -131,6 +131,7 @@ def test_each_hook_has_its_program_and_permissions_before_it_starts():
         ({"head": {"faultTolerance": True}}, "faultTolerance"),
         ({"options": {"data_dir": "/elsewhere"}}, "options.data_dir cannot be set"),
         ({"options": {"config": {"kafka_port": 9092}}}, "use kafka.enabled"),
+        ({"options": {"kafka_port": 9092}}, "use kafka.enabled"),
         ({"workerGroups": {"broker-7": GPU}}, "reserved"),
         ({"workerGroups": {"gpu": GPU | {"labels": {"raftlog/role": "broker"}}}}, "reserved"),
         ({"workerGroups": {"gpu": GPU | {"minReplicas": 9}}}, "greater than maxReplicas"),

@@ -126,7 +126,7 @@ def test_it_installs_what_it_starts(path: Path) -> None:
     assert "~/.ray/auth_token" in config["file_mounts"]
 
 
-@pytest.mark.parametrize(("path", "data_dir"), zip(PATHS, ["~/raftlog-data", "/data/raftlog"], strict=True))
+@pytest.mark.parametrize(("path", "data_dir"), [(PATHS[0], "~/raftlog-data"), (PATHS[1], "/data/raftlog")])
 def test_every_command_gets_an_options_file_that_keeps_the_kafka_port_closed(path, data_dir, monkeypatch):
     (name,) = re.findall(r"export RAFTLOG_OPTIONS=~/raftlog/(\S+)' >> ~/.bashrc", path.read_text())
     monkeypatch.delenv("RAFTLOG_DATA_DIR", raising=False)

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import dataclasses
 import itertools
 import types
 
@@ -65,6 +66,13 @@ def test_the_kafka_port_can_be_opened_later(new_world):
     for world in interrupted_everywhere(new_world, lambda world: world.helm(release(kafka=False)), install):
         assert world.is_login_required
         assert "kafka_port" in world.options
+
+
+@pytest.mark.parametrize("options", ["kafka_port: 9092", "config: {kafka_port: 0}"])
+def test_the_kafka_port_is_noticed_wherever_an_edited_manifest_has_it(new_world, options):
+    world = new_world()
+    world.helm(dataclasses.replace(release(), options=options))
+    assert (world.is_login_required, world.options) == (True, options)
 
 
 def test_an_upgrade_without_changes_changes_nothing(world):

@@ -60,7 +60,7 @@ options:
   config: {} # Any broker setting.
 
 archive:
-  url: "" # For example, s3://bucket/folder.
+  url: "" # For example, s3://bucket/folder. Adding it to a running cluster takes a further step: see the manual.
   # A Secret whose keys become environment variables of all Ray pods, such as AWS_REGION, AWS_ACCESS_KEY_ID and
   # AWS_SECRET_ACCESS_KEY. The default is RELEASE-archive, which does not have to exist.
   existingSecret: ""

@@ -37,7 +37,7 @@ HEAD_GROUP: Final = "headgroup"
 REVISION: Final = "raftlog/revision"
 EXIT_DO_NOT_RETRY: Final = 2
 PASSWORD_FILE: Final = "/etc/raftlog/user/password"
-"""Where the head's pod mounts the first user's password. The setup Job never reads the password back."""
+"""Where the head's pod mounts the first user's password."""
 
 
 class Failed(Exception):
@@ -92,10 +92,17 @@ def is_broker_group(group: str) -> bool:
     return re.fullmatch(r"broker-\d+", group) is not None
 
 
+def has_kafka_port(options: str) -> bool:
+    """Return whether an options file opens the Kafka port, which it can do in two places."""
+    parsed = yaml.safe_load(options)
+    return any(part.get("kafka_port") is not None for part in (parsed, parsed.get("config") or {}))
+
+
 def without_kafka_port(options: str) -> str:
     """Return an options file like this one, but with the Kafka port closed."""
     parsed = yaml.safe_load(options)
-    parsed["config"] = {key: value for key, value in parsed["config"].items() if key != "kafka_port"}
+    for part in (parsed, parsed.get("config") or {}):
+        part.pop("kafka_port", None)
     return str(yaml.safe_dump(parsed))
 
 
@@ -154,8 +161,8 @@ class Setup:
         self._save(created="true")
         self._remove_surplus_pods(groups)
 
-        has_kafka_port = yaml.safe_load(release.options)["config"].get("kafka_port") is not None
-        self._run("secure", user=release.user, password_file=PASSWORD_FILE, require_login=has_kafka_port)
+        require_login = has_kafka_port(release.options)
+        self._run("secure", user=release.user, password_file=PASSWORD_FILE, require_login=require_login)
         self._run("healthy", groups=groups)
         self._run("command", arguments=["restart", "--if-changed"], options=release.options)
         # Automatic starts get the options only now, when the brokers have accepted them.

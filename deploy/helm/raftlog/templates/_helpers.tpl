@@ -11,7 +11,7 @@ raftlog/release: {{ .Release.Name | quote }}
 {{- define "raftlog.options" -}}
 {{- $options := deepCopy .Values.options }}
 {{- $config := $options.config | default dict }}
-{{- range $key, $instead := dict "brokers" "brokers.count" "archive" "archive.url" "data_dir" "brokers.storage" "label_selector" "brokers.nodeSelector" }}
+{{- range $key, $instead := dict "brokers" "brokers.count" "archive" "archive.url" "data_dir" "brokers.storage" "label_selector" "brokers.nodeSelector" "kafka_port" "kafka.enabled" "cluster" "another release name" }}
   {{- if hasKey $options $key }}{{ fail (printf "options.%s cannot be set in this chart; use %s" $key $instead) }}{{ end }}
 {{- end }}
 {{- range $key, $instead := dict "native_port" "native.port" "kafka_port" "kafka.enabled and kafka.port" "kafka_host" "kafka.enabled" }}
