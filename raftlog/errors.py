@@ -773,6 +773,12 @@ class DeploymentsUnavailable(RaftlogError):
     retriable = True
 
 
+class StaleDeclaration(RaftlogError):
+    """A deployment has changed since the supervisor read it, so the supervisor's own change was rejected."""
+
+    hint = "no action is needed: the supervisor reads the deployment again"
+
+
 class PackageUnreadable(RaftlogError):
     """The stored code of a deployment is missing, or has been altered."""
 

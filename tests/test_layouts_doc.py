@@ -58,7 +58,14 @@ MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
     "Metadata": (
         metadata_commands,
         metadata_commands.CODEC,
-        ("_Snapshot", "_SecuredSnapshot", "_ArchivedSnapshot", "_GroupedSnapshot", "_GapsSnapshot"),
+        (
+            "_Snapshot",
+            "_SecuredSnapshot",
+            "_ArchivedSnapshot",
+            "_GroupedSnapshot",
+            "_GapsSnapshot",
+            "_DeploymentsSnapshot",
+        ),
     ),
     "Partitions": (
         partition,

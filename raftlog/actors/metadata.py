@@ -50,6 +50,9 @@ class MetadataHost:
     async def plan(self, begin: bool = False) -> list[PlannedMove]:
         return await self._host.plan(begin)
 
+    async def deployment_supervisor(self, creates: bool) -> Any:
+        return await self._host.deployment_supervisor(creates)
+
     async def stop(self, force: bool, ignore: tuple[str, ...] = ()) -> None:
         await self._host.stop(force, ignore)
 

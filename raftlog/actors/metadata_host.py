@@ -52,10 +52,11 @@ from raftlog.actors.data_dirs import (
     last_archive_url,
     other_clusters_data_dirs,
 )
+from raftlog.actors.deployment_keeper import DeploymentKeeper
 from raftlog.actors.label_selectors import format_selector
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
-from raftlog.actors.options import metadata_name, probe_options
+from raftlog.actors.options import Actor, metadata_name, probe_options
 from raftlog.actors.origin import Origin
 from raftlog.actors.start_records import dropped_options_warning, read_newest
 from raftlog.archive.bucket import Bucket
@@ -119,6 +120,7 @@ class ClusterHost:
         self._archive = ClusterArchive(self._processes)
         self._origin = Origin("", spec.data_dir)
         self._controller: Controller | None = None
+        self._deployments = DeploymentKeeper(spec.name, self._processes, self._bootstrap)
         self._stopping = asyncio.Lock()
         self._is_stopped = False
         self._client: ClusterClient | None = None
@@ -234,6 +236,11 @@ class ClusterHost:
             self._controller.wake()
         return moves
 
+    async def deployment_supervisor(self, creates: bool) -> Actor | None:
+        """Return the deployment supervisor, or None if there are no deployments and ``creates`` is false."""
+        await asyncio.shield(self._started)
+        return await self._deployments.supervisor(creates)
+
     async def stop(self, force: bool, ignore: tuple[str, ...] = ()) -> None:
         """Stop every broker cleanly. The caller kills this actor afterwards.
 
@@ -246,7 +253,8 @@ class ClusterHost:
         """
         async with self._stopping:
             if not self._is_stopped:
-                await self._stop(force, ignore)
+                async with self._deployments.programs_stopped(force, ignore):
+                    await self._stop(force, ignore)
                 self._is_stopped = True
                 asyncio.get_running_loop().call_later(_SELF_KILL_DELAY_S, _kill_current_actor)
 
@@ -411,6 +419,7 @@ class ClusterHost:
         self._controller = self._make_controller(client)
         self._controller_task = asyncio.get_running_loop().create_task(self._controller.run())
         self._controller_task.add_done_callback(_exit_on_bug)
+        self._deployments.start(self._controller)
         self._export_task = asyncio.get_running_loop().create_task(self._export_metrics(self._controller))
         self._nodes_task = asyncio.get_running_loop().create_task(self._broker_nodes.run())
         self._nodes_task.add_done_callback(_exit_on_bug)

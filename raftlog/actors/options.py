@@ -65,6 +65,13 @@ def metadata_options(cluster: str) -> dict[str, Any]:
     }
 
 
+def supervisor_options(cluster: str) -> dict[str, Any]:
+    """Return the Ray options of the deployment supervisor, which is placed and restarted like the metadata
+    actor.
+    """
+    return metadata_options(cluster) | {"name": supervisor_name(cluster)}
+
+
 def broker_options(cluster: str, broker_id: int, node_id: str) -> dict[str, Any]:
     """Return the Ray options of a broker actor, which is pinned to the node with its data. The controller
     restarts it, not Ray.

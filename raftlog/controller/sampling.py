@@ -72,6 +72,7 @@ def cluster_samples(view: ClusterView | None, now: float) -> Iterator[Sample]:
     yield Sample(c.PARTITIONS, (len(partitions),))
     yield Sample(c.MOVES, (sum(bool(unfinished_move(each, led)) for each in partitions),))
     yield Sample(c.OBSERVATION_AGE, (now - view.at,))
+    yield Sample(c.DEPLOYMENTS, (len(image.deployments),))
     for state in _STATES:
         yield Sample(c.BROKERS, (states.count(state),), (state.value,))
 

@@ -97,6 +97,10 @@ class Rollout(GrowingStruct, frozen=True):
     stop_first: bool = False
     error: str | None = None
     """Why the version is being withdrawn."""
+    first_attempt: int = 0
+    """The attempt of this deploy's first job. Earlier jobs of the same version belong to earlier deploys."""
+    successor: Rollout | None = None
+    """The deploy that has replaced this one, and begins once this version has been withdrawn."""
 
 
 class Run(GrowingStruct, frozen=True):
@@ -141,6 +145,8 @@ class Declaration(GrowingStruct, frozen=True):
     next_attempt: int = 1
     restarts: int = 0
     last_failure: Failure | None = None
+    last_request: tuple[str, int] | None = None
+    """The id of the latest deploy or rollback request, and its version, so that a retry changes nothing."""
     format: int = FORMAT
 
     def version(self, number: int) -> Version:

@@ -32,6 +32,8 @@ class JobIdentity(GrowingStruct, frozen=True):
     version: int
     replica: int
     job_id: str
+    uid: str = ""
+    attempt: int = 0
 
     def encode(self) -> str:
         """Return the value of :data:`VARIABLE`."""

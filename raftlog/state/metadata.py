@@ -21,6 +21,7 @@ from raftlog.errors import (
     InvalidReplicationFactor,
     RaftlogError,
     StaleController,
+    StaleDeclaration,
     TopicExists,
     UnknownPartition,
     UnknownReplica,
@@ -61,6 +62,7 @@ from raftlog.state.metadata_commands import (
     RemoveBroker,
     ReplaceReplica,
     SetArchive,
+    SetDeployment,
     SetDraining,
     SetFeatureLevel,
     SetQuota,
@@ -80,8 +82,8 @@ FEATURE_LEVEL_MAX: Final = 9
 Level 2 adds changeable topic settings and classic groups. Level 3 adds users, ACLs and quotas. Level 4 lets a
 group switch protocols while it has members. Level 5 adds archives, and level 6 task queues. Level 7 adds
 schedules and moving the archive. Level 8 stores a queue's settings, and labels its results. Level 9 lets the
-workers of ``log.process`` write format 2 of keyed state, and exempts the offsets of processors and pipelines
-from expiry.
+workers of ``log.process`` write format 2 of keyed state, exempts the offsets of processors and pipelines
+from expiry, and adds deployments.
 """
 PRODUCER_ID_BLOCK_MAX: Final = 1_000_000
 GROUPS_WITH_SETTINGS_MAX: Final = 10_000
@@ -100,6 +102,8 @@ _OFFSET_GAPS_SNAPSHOT_VERSION: Final = 6
 """The snapshot version that adds ``MetadataState.gaps``, which keeps new partitions of a restored cluster
 from reusing offsets.
 """
+_DEPLOYMENTS_SNAPSHOT_VERSION: Final = 7
+"""The snapshot version that adds the declarations of deployments, which need feature level 9."""
 GAPS_LEVEL: Final = 7
 
 
@@ -136,6 +140,10 @@ class _GapsSnapshot(_GroupedSnapshot, frozen=True):
     gaps: dict[bytes, int]
 
 
+class _DeploymentsSnapshot(_GapsSnapshot, frozen=True):
+    deployments: dict[str, tuple[int, bytes]]
+
+
 _Check: TypeAlias = Callable[..., RaftlogError | None]
 _Apply: TypeAlias = Callable[..., object]
 
@@ -162,6 +170,7 @@ class MetadataState:
         "controller_epoch",
         "deletion_revision",
         "deletions",
+        "deployments",
         "feature_level",
         "gaps",
         "group_settings",
@@ -218,6 +227,8 @@ class MetadataState:
         """The URL of the folder in which older records are archived. Empty if there is no archive."""
         self.group_settings: dict[str, dict[str, str]] = {}
         """The settings of each group, under Kafka's setting names."""
+        self.deployments: dict[str, tuple[int, bytes]] = {}
+        """The revision and the opaque declaration of each deployment, by name."""
 
     # -- look up ---------------------------------------------------------------------------------------------
 
@@ -699,6 +710,22 @@ class MetadataState:
             self.group_settings[command.group] = left
         return self.applied_index + 1  # the entry that is being applied
 
+    def _check_deployment(self, command: SetDeployment) -> RaftlogError | None:
+        revision, _ = self.deployments.get(command.name, (0, b""))
+        if revision == command.expected_revision:
+            return None
+        return StaleDeclaration(
+            f"deployment {command.name!r} has revision {revision}, expected {command.expected_revision}"
+        )
+
+    def _set_deployment(self, command: SetDeployment) -> int:
+        revision = self.applied_index + 1  # the entry that is being applied
+        if command.value is None:
+            self.deployments.pop(command.name, None)
+        else:
+            self.deployments[command.name] = revision, command.value
+        return revision
+
     def _access_changed(self) -> None:
         self.access_revision = self.applied_index + 1  # the entry that is being applied
 
@@ -733,6 +760,7 @@ class MetadataState:
         SetArchive: (_check_archive, _set_archive),
         MoveArchive: (_check_move_archive, _set_archive),
         ChangeGroupSettings: (_check_group_settings, _change_group_settings),
+        SetDeployment: (_check_deployment, _set_deployment),
     }
 
     # -- copies ----------------------------------------------------------------------------------------------
@@ -761,9 +789,13 @@ class MetadataState:
             list(self.topics.values()),
         )
         secured = self.security, list(self.users.values()), list(self.acls), list(self.quotas.items())
-        if gaps := {
-            topic_id: count for topic_id, count in self.gaps.items() if topic_id in self._topics_by_id
-        }:
+        gaps = {topic_id: count for topic_id, count in self.gaps.items() if topic_id in self._topics_by_id}
+        if self.deployments:
+            later = self.archive, self.group_settings, gaps, self.deployments
+            return msgspec.msgpack.encode(
+                _DeploymentsSnapshot(_DEPLOYMENTS_SNAPSHOT_VERSION, *state, *secured, *later)
+            )
+        if gaps:
             return msgspec.msgpack.encode(
                 _GapsSnapshot(
                     _OFFSET_GAPS_SNAPSHOT_VERSION, *state, *secured, self.archive, self.group_settings, gaps
@@ -795,6 +827,7 @@ class MetadataState:
             _ARCHIVE_URL_SNAPSHOT_VERSION: _ArchivedSnapshot,
             _GROUP_SETTINGS_SNAPSHOT_VERSION: _GroupedSnapshot,
             _OFFSET_GAPS_SNAPSHOT_VERSION: _GapsSnapshot,
+            _DEPLOYMENTS_SNAPSHOT_VERSION: _DeploymentsSnapshot,
         }
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
         restored = cls()
@@ -822,6 +855,8 @@ class MetadataState:
             restored.group_settings = state.group_settings
         if isinstance(state, _GapsSnapshot):
             restored.gaps = state.gaps
+        if isinstance(state, _DeploymentsSnapshot):
+            restored.deployments = state.deployments
         return restored
 
     def __eq__(self, other: object) -> bool:

@@ -298,6 +298,21 @@ class MoveArchive(CommandStruct, frozen=True):
         )
 
 
+class SetDeployment(CommandStruct, frozen=True):
+    """Store the declaration of a deployment, or delete it if ``value`` is None. Brokers never read the value.
+
+    The command is rejected unless the stored declaration has the revision ``expected_revision``, where 0
+    means that there is none. The result is the new revision, which is the log index of this command.
+    """
+
+    type = 25
+    needs_level = 9
+    result = int
+    name: str
+    expected_revision: int
+    value: bytes | None
+
+
 Command: TypeAlias = (
     BootstrapCluster
     | RegisterBroker
@@ -323,6 +338,7 @@ Command: TypeAlias = (
     | SetArchive
     | ChangeGroupSettings
     | MoveArchive
+    | SetDeployment
 )
 
 COMMANDS: Final[tuple[type[Command], ...]] = (
@@ -350,6 +366,7 @@ COMMANDS: Final[tuple[type[Command], ...]] = (
     SetArchive,
     ChangeGroupSettings,
     MoveArchive,
+    SetDeployment,
 )
 
 CODEC: Final[CommandCodec[Command]] = CommandCodec("metadata", *COMMANDS)

@@ -42,8 +42,8 @@ def restored_metadata(
 ) -> MetadataState:
     """Return the initial metadata of a restored cluster.
 
-    The topics, settings, users, permissions and quotas are kept, and the replicas are placed on the new
-    cluster's brokers.
+    The topics, settings, users, permissions, quotas and deployments are kept, and the replicas are placed on
+    the new cluster's brokers.
 
     Args:
         before: The metadata of the previous cluster.

@@ -374,6 +374,46 @@ OBSERVATION_AGE = Metric(
     Kind.GAUGE,
     "Time since the controller last observed the whole cluster.",
 )
+DEPLOYMENTS = Metric("raftlog_deployments", Kind.GAUGE, "Deployments that are declared in the metadata.")
+
+# -- metrics of the deployment supervisor --------------------------------------------------------------------
+
+DEPLOYMENT_WANTED = Metric(
+    "raftlog_deployment_wanted_replicas",
+    Kind.GAUGE,
+    "Replicas that a deployment should have, or 0 while it is paused.",
+    ("deployment",),
+)
+DEPLOYMENT_RUNNING = Metric(
+    "raftlog_deployment_running_replicas",
+    Kind.GAUGE,
+    "Replicas of a deployment that are running.",
+    ("deployment",),
+)
+DEPLOYMENT_VERSION = Metric(
+    "raftlog_deployment_version",
+    Kind.GAUGE,
+    "The current version of a deployment.",
+    ("deployment",),
+    is_additive=False,
+)
+DEPLOYMENT_RESTARTS = Metric(
+    "raftlog_deployment_restarts_total",
+    Kind.COUNTER,
+    "Restarts of a deployment's programs, not counting deploys.",
+    ("deployment",),
+)
+DEPLOYMENT_LAG = Metric(
+    "raftlog_deployment_lag_records",
+    Kind.GAUGE,
+    "Records and tasks that a deployment's groups have left to process.",
+    ("deployment",),
+)
+SUPERVISOR_UP = Metric(
+    "raftlog_deployment_supervisor_up",
+    Kind.GAUGE,
+    "1 while the deployment supervisor can reach the brokers and Ray's dashboard, and otherwise 0.",
+)
 
 BROKER_METRICS: Final = (
     *(PRODUCED_RECORDS, PRODUCED_BYTES, FETCHED_BYTES, CONSUMED_RECORDS, PRODUCED_BATCHES, FETCHES),
@@ -387,7 +427,11 @@ BROKER_METRICS: Final = (
     *(OLDEST_UNREAD, GROUP_STALLED, PROCESSOR_STATE, PROCESSOR_WORKERS, PROCESSOR_ERROR, DISK_FULL),
     *(WATERMARK, RECENT_RECORDS),
 )
-CLUSTER_METRICS: Final = (OFFLINE, PARTITIONS, BROKERS, MOVES, OBSERVATION_AGE)
+CLUSTER_METRICS: Final = (OFFLINE, PARTITIONS, BROKERS, MOVES, OBSERVATION_AGE, DEPLOYMENTS)
+DEPLOYMENT_METRICS: Final = (
+    *(DEPLOYMENT_WANTED, DEPLOYMENT_RUNNING, DEPLOYMENT_VERSION, DEPLOYMENT_RESTARTS, DEPLOYMENT_LAG),
+    SUPERVISOR_UP,
+)
 
 
 def limit_series(samples: Iterable[Sample], series_max: int) -> list[Sample]:

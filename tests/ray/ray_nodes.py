@@ -193,10 +193,20 @@ class RayNodes:
         sessions: where Ray keeps its own; a short path, for there are sockets below it.
         count: how many nodes.
         cpus: of each.
+        dashboard: whether the head runs Ray's dashboard, which deployments need.
         environment: what else their processes find in theirs.
     """
 
-    def __init__(self, disks: Path, sessions: str, count: int, cpus: int = 1, **environment: str) -> None:
+    def __init__(
+        self,
+        disks: Path,
+        sessions: str,
+        count: int,
+        cpus: int = 1,
+        *,
+        dashboard: bool = False,
+        **environment: str,
+    ) -> None:
         assert " " not in sys.executable, "`ray start` ends by itself where the path of Python has a space"
         self.address = f"127.0.0.1:{free_port()}"
         self.client_address = f"ray://127.0.0.1:{free_port()}"
@@ -212,7 +222,8 @@ class RayNodes:
             "--head",
             f"--port={port}",
             f"--ray-client-server-port={client_port}",
-            "--include-dashboard=false",
+            f"--include-dashboard={str(dashboard).lower()}",
+            *([f"--dashboard-port={free_port()}"] if dashboard else []),
             f"--temp-dir={sessions}",
             *([] if count > 1 else ["--no-monitor"]),  # each process less leaves more of the 15 seconds
         ]

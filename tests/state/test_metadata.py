@@ -19,6 +19,7 @@ from raftlog.errors import (
     NeedsUpgrade,
     RaftlogError,
     StaleController,
+    StaleDeclaration,
     TopicExists,
     UnknownPartition,
     UnknownReplica,
@@ -60,6 +61,7 @@ from raftlog.state.metadata_commands import (
     RemoveBroker,
     ReplaceReplica,
     SetArchive,
+    SetDeployment,
     SetDraining,
     SetFeatureLevel,
     SetQuota,
@@ -68,6 +70,7 @@ from raftlog.state.metadata_commands import (
     SetTopicConfig,
     TakeControl,
 )
+from raftlog.state.restored import restored_metadata
 from tests.random_inputs import examples
 
 ID_A, ID_B = b"a" * 16, b"b" * 16
@@ -418,6 +421,7 @@ EXAMPLES: list[Command] = [
     SetArchive("s3://bucket/folder"),
     ChangeGroupSettings("workers", {"share.auto.offset.reset": "earliest", "share.isolation.level": None}),
     MoveArchive("s3://other/folder"),
+    SetDeployment("embed", 0, b"{}"),
 ]
 
 
@@ -455,6 +459,7 @@ def test_command_numbers_never_change() -> None:
         ("SetArchive", 22, 1),
         ("ChangeGroupSettings", 23, 1),
         ("MoveArchive", 24, 1),
+        ("SetDeployment", 25, 1),
     ]
     assert tuple(type(command) for command in EXAMPLES) == COMMANDS
 
@@ -644,3 +649,25 @@ def test_the_archive_url_is_set_once() -> None:
     assert restored == metadata.state
     assert restored.archive == "s3://bucket/folder"
     assert b"folder" not in before
+
+
+def test_a_deployment_changes_only_from_the_expected_revision(metadata: Metadata) -> None:
+    metadata.state.feature_level = 8
+    assert isinstance(metadata.do(SetDeployment("embed", 0, b"one")), NeedsUpgrade)
+    metadata.state.feature_level = 9
+    first = metadata.do(SetDeployment("embed", 0, b"one"))
+    assert isinstance(metadata.do(SetDeployment("embed", 0, b"two")), StaleDeclaration)
+    assert metadata.state.deployments == {"embed": (first, b"one")}
+    metadata.do(SetDeployment("embed", first, None))
+    assert metadata.state.deployments == {}
+    metadata.do(SetDeployment("embed", 0, b"three"))
+    assert isinstance(metadata.do(SetDeployment("embed", first, None)), StaleDeclaration), "never reused"
+
+
+def test_deployments_survive_a_snapshot_and_a_restore_from_the_archive(metadata: Metadata) -> None:
+    metadata.state.feature_level = 9
+    version_without = msgspec.msgpack.decode(metadata.state.snapshot())[0]
+    revision = metadata.do(SetDeployment("embed", 0, b"one"))
+    assert (version_without, msgspec.msgpack.decode(metadata.state.snapshot())[0]) == (2, 7)
+    assert MetadataState.restore(metadata.state.snapshot()).deployments == {"embed": (revision, b"one")}
+    assert restored_metadata(metadata.state, "new", [(0, 1)]).deployments == {"embed": (revision, b"one")}

@@ -82,7 +82,7 @@ class ControllerRequests:
         )
 
     def _get_image(self, request: ImageRequest, payload: memoryview, reply: Reply) -> None:
-        self._last_poll_at = asyncio.get_running_loop().time()
+        # This does not count as a poll by the controller, because the deployment supervisor sends it too.
         broker = self._broker
         replica, image = broker.metadata.replica, broker.image
         replica.check_leading()

@@ -1,0 +1,161 @@
+"""The metadata actor's part in deployments: it creates the supervisor, and stops programs at a shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+import ray
+from ray.exceptions import RayError
+
+from raftlog.actors.broker_processes import RayBrokerProcesses
+from raftlog.actors.deployment_supervisor import SupervisorActor
+from raftlog.actors.options import NAMESPACE, Actor, supervisor_name, supervisor_options
+from raftlog.client.cluster.cluster_client import Bootstrap
+from raftlog.controller.controller import Controller
+from raftlog.deployment.store import needs_upgrade
+from raftlog.errors import ClusterInUse, DeploymentsUnavailable, NotRunning, RaftlogError
+from raftlog.state.metadata_commands import SetDeployment
+
+logger = logging.getLogger("raftlog.actors")
+
+_CHECK_INTERVAL_S: Final = 2.0
+_CALL_TIMEOUT_S: Final = 60.0
+_STOP_TIMEOUT_S: Final = 120.0
+_DISCONNECT_POLLS: Final = 20
+_POLL_S: Final = 0.5
+
+
+class DeploymentKeeper:
+    """Keeps a deployment supervisor running while the cluster has deployments.
+
+    Args:
+        cluster: The name of the cluster.
+        processes: The cluster's brokers.
+        bootstrap: Returns how to reach the cluster, once it is running.
+    """
+
+    def __init__(
+        self, cluster: str, processes: RayBrokerProcesses, bootstrap: Callable[[], Bootstrap]
+    ) -> None:
+        self._cluster = cluster
+        self._bootstrap = bootstrap
+        self._processes = processes
+        self._controller: Controller | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._lock = asyncio.Lock()
+        self._checked: Actor | None = None
+        """The supervisor that is known to serve this cluster, and not to be in the middle of a shutdown."""
+        self._is_stopped = False
+
+    def start(self, controller: Controller) -> None:
+        """Begin to watch the metadata for deployments. Call this once the cluster is running."""
+        self._controller = controller
+        self._task = asyncio.get_running_loop().create_task(self._watch(controller))
+
+    async def supervisor(self, creates: bool) -> Actor | None:
+        """Return the supervisor, or None if the cluster has no deployments and ``creates`` is false.
+
+        Raises:
+            NeedsUpgrade: The cluster's feature level is too low for deployments.
+            RaftlogError: The metadata could not be read from any broker.
+        """
+        assert self._controller is not None, "the cluster must have started"
+        if self._checked is not None and await self._find() == self._checked:
+            return self._checked
+        image = await self._controller.newest_metadata()
+        if not creates and not image.deployments:
+            return None
+        if image.feature_level < SetDeployment.needs_level:
+            raise needs_upgrade(image.feature_level)
+        return await self._ensure()
+
+    @asynccontextmanager
+    async def programs_stopped(self, force: bool, ignore: tuple[str, ...]) -> AsyncIterator[None]:
+        """Stop the deployed programs, for a block that stops the cluster. Start them again if it raises.
+
+        Args:
+            force: Continue even if the programs cannot be stopped.
+            ignore: The ids of clients whose connections do not prevent the stop.
+        """
+        async with self._lock:
+            actor = await self._find()
+            try:
+                if actor is not None and await self._stop_programs(actor, force) and not force:
+                    await self._wait_for_disconnects(ignore)
+                yield
+            except BaseException:
+                self._checked = None  # if this call fails, the next check repeats it
+                if actor is not None:
+                    with suppress(RayError, TimeoutError):
+                        await asyncio.wait_for(actor.start_programs.remote(), _CALL_TIMEOUT_S)
+                raise
+            self._is_stopped, self._checked = True, None
+            if self._task is not None:
+                self._task.cancel()
+            if actor is not None:
+                ray.kill(actor)
+
+    async def _stop_programs(self, actor: Actor, force: bool) -> bool:
+        try:
+            return bool(await asyncio.wait_for(actor.stop_programs.remote(), _STOP_TIMEOUT_S))
+        except (RayError, TimeoutError) as error:
+            cause = getattr(error, "cause", None)
+            why = cause.message if isinstance(cause, RaftlogError) else "their supervisor does not respond"
+            view = None if self._controller is None else self._controller.view
+            if view is not None and not view.image.deployments:
+                return False
+            if not force:
+                raise DeploymentsUnavailable(
+                    f"cannot stop the deployed programs of cluster {self._cluster!r}: {why}",
+                    hint="try again; force=True (--force) stops the cluster and leaves the programs running",
+                ) from None
+            logger.warning("the deployed programs of cluster %s were not stopped: %s", self._cluster, why)
+            return False
+
+    async def _watch(self, controller: Controller) -> None:
+        while True:
+            has_deployments = controller.view is not None and bool(controller.view.image.deployments)
+            try:
+                if has_deployments:
+                    await self._ensure()
+            except Exception as error:  # noqa: BLE001 - no failure of deployments may affect the controller
+                logger.warning("the deployment supervisor of %s is not running yet: %r", self._cluster, error)
+            await asyncio.sleep(_CHECK_INTERVAL_S if controller.view is not None else _POLL_S)
+
+    async def _ensure(self) -> Actor:
+        """Return the supervisor, after creating it if there is none."""
+        async with self._lock:
+            if self._is_stopped:
+                raise NotRunning(f"cluster {self._cluster!r} has been shut down")
+            if self._checked is not None and await self._find() == self._checked:
+                return self._checked
+            bootstrap = self._bootstrap()
+            while True:
+                create = SupervisorActor.options(**supervisor_options(self._cluster)).remote
+                actor = await asyncio.to_thread(create, bootstrap, self._processes.spec.config)
+                if await asyncio.wait_for(actor.cluster_id.remote(), _CALL_TIMEOUT_S) == bootstrap.cluster_id:
+                    break
+                ray.kill(actor)  # it is left over from an earlier cluster of this name
+                await asyncio.sleep(_POLL_S)
+            # An earlier metadata actor may have died during a shutdown.
+            await asyncio.wait_for(actor.start_programs.remote(), _CALL_TIMEOUT_S)
+            self._checked = actor
+            return actor
+
+    async def _find(self) -> Actor | None:
+        try:
+            return await asyncio.to_thread(ray.get_actor, supervisor_name(self._cluster), NAMESPACE)
+        except ValueError:
+            return None
+
+    async def _wait_for_disconnects(self, ignore: tuple[str, ...]) -> None:
+        """Give Ray a few seconds to end the actors of the stopped programs, which are clients too."""
+        for _ in range(_DISCONNECT_POLLS):
+            with suppress(ClusterInUse):
+                await self._processes.check_no_clients(ignore)
+                return
+            await asyncio.sleep(_POLL_S)

@@ -1,0 +1,265 @@
+"""Runs the programs of deployments through Ray's Jobs API, which is part of Ray's dashboard.
+
+Ray's own client does the HTTP requests, and adds the token if Ray requires authentication.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shlex
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import ray
+
+from raftlog.actors.ray_internals import ray_private
+from raftlog.deployment.declaration import Package, Program
+from raftlog.deployment.observed import Job
+from raftlog.deployment.protocol import VARIABLE, JobIdentity
+from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
+
+T = TypeVar("T")
+
+_CLUSTER_KEY: Final = "raftlog_cluster"
+_NODES_KEY: Final = "raftlog_nodes"
+"""The entry of a job's metadata that lists the nodes on which it could start when it was submitted."""
+_JOB_ID: Final = re.compile(r"raftlog-(.+)-([0-9a-f]+)-v(\d+)-r(\d+)-a(\d+)")
+_NODE_ID_CHARS: Final = 12
+_HEAD_RESOURCE: Final = "node:__internal_head__"
+_HTTP_TIMEOUT_S: Final = 60.0
+_THREADS: Final = 8
+_EXCEPTION_LINE: Final = re.compile(r"(?:[\w.]+\.)?([A-Z]\w*(?:Error|Exception)\b.*)")
+_EXIT_CODE: Final = re.compile(r"Job entrypoint command failed with exit code (-?\d+)")
+
+
+class RayJobs:
+    """The Ray jobs of one cluster's deployments. See :class:`raftlog.deployment.reconciler.Jobs`.
+
+    Args:
+        cluster: The name of the raftlog cluster. Several clusters can share one Ray cluster.
+    """
+
+    def __init__(self, cluster: str) -> None:
+        self._cluster = cluster
+        self._client: Any = None
+        self._threads = ThreadPoolExecutor(_THREADS, "raftlog-jobs")
+        self._listing_thread = ThreadPoolExecutor(1, "raftlog-job-list")
+        self._load: Counter[str] = Counter()
+        """How many of the cluster's jobs each node runs or has been chosen for, by shortened node id."""
+
+    async def list(self) -> Sequence[Job]:
+        """Return all jobs of this cluster's deployments."""
+        return await self._call("list the jobs", self._list, self._listing_thread)
+
+    async def submit(self, job: Job, program: Program, package: Package) -> None:
+        """Submit a job, unless one with its id exists."""
+        await self._call("submit a job", partial(self._submit, job, program, package))
+
+    async def stop(self, job: Job) -> None:
+        """Ask Ray to stop a job."""
+        await self._call("stop a job", partial(self._stop, job))
+
+    async def delete(self, job: Job) -> None:
+        """Remove an ended job from Ray's job table. Its log file stays on its node."""
+        await self._call("delete a job", lambda: self._connected().delete_job(job.id))
+
+    async def _call(self, what: str, call: Callable[[], T], threads: ThreadPoolExecutor | None = None) -> T:
+        try:
+            return await asyncio.get_running_loop().run_in_executor(threads or self._threads, call)
+        except RaftlogError:
+            raise
+        except Exception as error:  # Ray's client raises RuntimeError, and the errors of `requests` and gRPC
+            self._client = None  # the dashboard may have a new address
+            raise DeploymentsUnavailable(
+                f"cannot {what} through Ray's dashboard: {_last_line(str(error)) or type(error).__name__}"
+            ) from error
+
+    def _connected(self) -> Any:
+        client = self._client
+        if client is None:
+            client = self._client = _connect()
+        return client
+
+    def _list(self) -> Sequence[Job]:
+        jobs: list[Job] = []
+        load: Counter[str] = Counter()
+        nodes: dict[str, Any] | None = None
+        for details in self._connected().list_jobs():
+            metadata, parts = details.metadata or {}, _JOB_ID.fullmatch(details.submission_id or "")
+            if parts is None or metadata.get(_CLUSTER_KEY) != self._cluster:
+                continue
+            job = _job_of(details, parts)
+            jobs.append(job)
+            chosen = metadata.get(_NODES_KEY, "").split()
+            if job.state == "running" and job.node_id:
+                load[job.node_id[:_NODE_ID_CHARS]] += 1
+            elif job.state == "pending" and chosen:
+                load[chosen[0]] += 1
+                nodes = _alive_nodes() if nodes is None else nodes
+                if not any(node_id[:_NODE_ID_CHARS] in chosen for node_id in nodes):
+                    _kill_job_actor(job.id)  # otherwise the job would wait for a node for 15 minutes
+        self._load = load
+        return jobs
+
+    def _submit(self, job: Job, program: Program, package: Package) -> None:
+        client = self._connected()
+        identity = JobIdentity(
+            self._cluster, job.deployment, job.version, job.replica, job.id, job.uid, job.attempt
+        )
+        runtime_env = json.loads(package.runtime_env)
+        variables = {"RAFTLOG_CLUSTER": self._cluster, VARIABLE: identity.encode()}
+        runtime_env["env_vars"] = (runtime_env.get("env_vars") or {}) | variables
+        selector, chosen = self._place(program)
+        # Ray deletes its copy of a working directory when no job uses it, so each submission offers it again.
+        with tempfile.TemporaryDirectory(prefix="raftlog-code-") as folder:
+            if package.files is not None:
+                archive = Path(folder, "code.zip")
+                archive.write_bytes(package.files)
+                runtime_env["working_dir"] = str(archive)
+            try:
+                client.submit_job(
+                    # Ray passes the entrypoint to a shell. After `exec`, even the first word is only a name.
+                    entrypoint=f"exec {shlex.join(program.command)}",
+                    submission_id=job.id,
+                    runtime_env=runtime_env,
+                    metadata={_CLUSTER_KEY: self._cluster, _NODES_KEY: " ".join(chosen)},
+                    entrypoint_num_cpus=program.num_cpus,
+                    entrypoint_num_gpus=program.num_gpus,
+                    # Ray puts a job that reserves nothing on the head, and its autoscaler considers the job's
+                    # node idle. One byte prevents both.
+                    entrypoint_memory=program.memory or (0 if _reserves_resources(program) else 1),
+                    entrypoint_resources=program.resources or None,
+                    entrypoint_label_selector=selector,
+                )
+            except (ValueError, TypeError) as error:
+                raise ConfigError(f"Ray has rejected the job: {_last_line(str(error))}") from error
+            except RuntimeError as error:
+                if f"{job.id} already exists" in str(error):
+                    return
+                if "status code 400" in str(error):
+                    raise ConfigError(f"Ray has rejected the job: {_last_line(str(error))}") from error
+                raise
+
+    def _place(self, program: Program) -> tuple[dict[str, str] | None, Sequence[str]]:
+        """Return the label selector for a program's job, and the shortened ids of the nodes that match it.
+
+        Ray places a program that reserves resources. Any other goes to the node with the fewest programs
+        among those that have CPUs, and to the head only if no other node has CPUs. Ray itself would put all
+        of them on one node.
+        """
+        if _reserves_resources(program):
+            return None, ()
+        nodes = _alive_nodes()
+        with_cpus = [node_id for node_id, resources in nodes.items() if resources.get("CPU")]
+        candidates = [each for each in with_cpus if _HEAD_RESOURCE not in nodes[each]] or with_cpus
+        chosen = sorted(candidates, key=lambda node_id: self._load[node_id[:_NODE_ID_CHARS]])[:1]
+        self._load.update(node_id[:_NODE_ID_CHARS] for node_id in chosen)
+        # The selector names the nodes to avoid, so that a node that joins later can run the job too.
+        avoided = [node_id for node_id in nodes if node_id not in chosen]
+        selector = {"ray.io/node-id": f"!in({','.join(avoided)})"} if avoided else None
+        return selector, [node_id[:_NODE_ID_CHARS] for node_id in chosen]
+
+    def _stop(self, job: Job) -> None:
+        self._connected().stop_job(job.id)
+        if job.state == "pending":
+            # Ray only queues the request until the job has started, and it might never start.
+            _kill_job_actor(job.id)
+
+
+def _connect() -> Any:
+    """Return a client of the Jobs API."""
+    try:
+        import requests  # noqa: F401 - Ray's client needs it, and `ray[default]` installs it
+        from ray.job_submission import JobSubmissionClient
+    except ImportError as error:
+        raise DeploymentsUnavailable(
+            f"deployments need Ray's Jobs API, which is not installed on Ray's head node ({error})",
+            hint='run `pip install "raftlog[deployments]"` on every node, and restart Ray',
+        ) from error
+    dashboard_url = ray_private("worker", "get_dashboard_url")
+    if dashboard_url is not None and not dashboard_url():
+        raise DeploymentsUnavailable(
+            "deployments need Ray's dashboard, but the head of this Ray cluster does not run it",
+            hint='install "raftlog[deployments]", and start Ray with `ray start --head`; the local Ray that '
+            "raftlog.start() creates has no dashboard",
+        )
+
+    class Client(JobSubmissionClient):
+        def _do_request(self, *args: Any, **kwargs: Any) -> Any:
+            # Ray's client has no timeout, so a dashboard that hangs would block the supervisor for ever.
+            return super()._do_request(*args, **{"timeout": _HTTP_TIMEOUT_S} | kwargs)
+
+    return Client(ray.get_runtime_context().gcs_address)
+
+
+def _reserves_resources(program: Program) -> bool:
+    return bool(program.num_cpus or program.num_gpus or program.memory or any(program.resources.values()))
+
+
+def _alive_nodes() -> dict[str, Any]:
+    """Return the total resources of each live node, by node id."""
+    return {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
+
+
+def _kill_job_actor(job_id: str) -> None:
+    """Kill the actor in which Ray runs a job, after which Ray marks the job as failed."""
+    from ray.dashboard.modules.job.common import JOB_ACTOR_NAME_TEMPLATE, SUPERVISOR_ACTOR_RAY_NAMESPACE
+
+    with suppress(ValueError):  # there is no such actor
+        name = JOB_ACTOR_NAME_TEMPLATE.format(job_id=job_id)
+        ray.kill(ray.get_actor(name, namespace=SUPERVISOR_ACTOR_RAY_NAMESPACE))
+
+
+def _job_of(details: Any, parts: re.Match[str]) -> Job:
+    """Convert Ray's ``JobDetails``, given the parts of its id."""
+    name, uid, version, replica, attempt = parts.groups()
+    state = details.status.value.lower()
+    agent = details.driver_agent_http_address
+    return Job(
+        *(details.submission_id, name, uid, int(version), int(replica), int(attempt)),
+        state=state,
+        error=None if state in ("pending", "running") else cause_of(state, details.message or ""),
+        started_ms=details.start_time,
+        ended_ms=details.end_time,
+        node_id=details.driver_node_id,
+        node_address=agent and agent.removeprefix("http://").rpartition(":")[0],
+    )
+
+
+def cause_of(state: str, message: str) -> str:
+    """Say in one line why a job has ended, given its final state and Ray's message."""
+    if state == "succeeded":
+        return "the program exited with code 0"
+    if state == "stopped":
+        return "its Ray job was stopped"
+    lines = [line.strip() for line in message.splitlines() if line.strip()]
+    if exited := _EXIT_CODE.match(message):
+        code = int(exited[1])
+        if code < 0:
+            return f"the program was killed by signal {-code}"
+        output = [line for line in lines[1:] if not line.startswith("Running entrypoint for job")]
+        output = [line for line in output if "Runtime env is setting up" not in line]
+        if found := next(filter(None, map(_EXCEPTION_LINE.fullmatch, reversed(output))), None):
+            return found[1]
+        return f"the program exited with code {code}" + "".join(f": {line}" for line in output[-1:])
+    if message.startswith("runtime_env setup failed"):
+        errors = [line for line in lines if line.startswith("ERROR:")] or lines
+        return f"its runtime_env could not be set up: {errors[-1]}"
+    if message.startswith("Job supervisor actor died"):
+        return f"its node or Ray's process for the job has died: {lines[-1]}"
+    if message.startswith("Job supervisor actor failed to start within"):
+        return "Ray did not start its job in time, probably because no node has the resources for it"
+    return lines[-1] if lines else "its Ray job has failed"
+
+
+def _last_line(text: str) -> str:
+    """Return the last line of an error, because Ray's dashboard sends whole tracebacks."""
+    return next((line.strip() for line in reversed(text.splitlines()) if line.strip(" .")), "")

@@ -1,0 +1,208 @@
+"""Pure functions that change a declaration: the commands of users, and the steps that they share with
+``decide.py``.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftlog.deployment.declaration import (
+    VERSIONS_KEPT,
+    Declaration,
+    Failure,
+    PackageRef,
+    Program,
+    Rollout,
+    Run,
+    Version,
+)
+from raftlog.errors import ConfigError, DeployInProgress
+
+
+def is_held(declaration: Declaration, cluster_id: str) -> bool:
+    """Return whether the deployment was declared in another cluster, from whose archive this one came."""
+    return declaration.cluster_id != cluster_id
+
+
+def is_switched_off(declaration: Declaration, cluster_id: str) -> bool:
+    """Return whether no version of the deployment may run, not even a new one."""
+    return is_held(declaration, cluster_id) or declaration.mode in ("paused", "deleting")
+
+
+def newest_rollout(declaration: Declaration) -> Rollout | None:
+    """Return the deploy that was requested last, if it is still in progress."""
+    rollout = declaration.rollout
+    return rollout and (rollout.successor or rollout)
+
+
+def unchanged_version(declaration: Declaration, program: Program, digest: str) -> Version | None:
+    """Return the version that makes a deploy of this program and package unnecessary, if there is one."""
+    rollout = newest_rollout(declaration)
+    if rollout is not None and rollout.phase == "withdrawing":
+        return None
+    number = declaration.current if rollout is None else rollout.version
+    if number is None or declaration.mode == "deleting" or (declaration.mode == "failed" and rollout is None):
+        return None
+    version = declaration.version(number)
+    is_same = (version.program, version.package.digest) == (program, digest)
+    return version if is_same and version.outcome != "failed" else None
+
+
+def redeploy(declaration: Declaration, version: Version, package: PackageRef, cluster_id: str) -> Declaration:
+    """Deploy a version that is unchanged. Its package is a new one if the stored one was unreadable."""
+    if package != version.package:
+        runs = tuple(replace(run, not_before_ms=0) for run in declaration.runs)
+        declaration = replace(with_version(declaration, version.number, package=package), runs=runs)
+    if version.outcome == "stored" and not is_switched_off(declaration, cluster_id):
+        declaration = with_version(declaration, version.number, outcome="succeeded")  # it was resumed since
+    return declaration
+
+
+def check_may_deploy(declaration: Declaration, replaces: bool) -> None:
+    """Raise DeployInProgress if a deploy of another version has to be rejected now."""
+    if declaration.mode == "deleting":
+        raise DeployInProgress(f"deployment {declaration.name!r} is being deleted", hint="try again shortly")
+    rollout = newest_rollout(declaration)
+    if rollout is not None and not replaces:
+        raise DeployInProgress(f"version {rollout.version} of {declaration.name!r} is still being deployed")
+
+
+def add_version(
+    declaration: Declaration, program: Program, package: PackageRef, now_ms: int
+) -> tuple[Declaration, int]:
+    """Store a new version, drop the oldest ones that nothing needs, and return the new version's number."""
+    number = max((each.number for each in declaration.versions), default=0) + 1
+    versions = [*declaration.versions, Version(number, program, package, now_ms)]
+    rollouts = filter(None, (declaration.rollout, newest_rollout(declaration)))
+    needed = {number, declaration.current, *(each.version for each in rollouts)}
+    while len(versions) > VERSIONS_KEPT:
+        versions.remove(next(each for each in versions if each.number not in needed))
+    return replace(declaration, versions=tuple(versions)), number
+
+
+def rollback_target(declaration: Declaration, to: int | None) -> int:
+    """Return the version that a rollback deploys, or raise ConfigError if there is none."""
+    stored = [each.number for each in declaration.versions]
+    listed = ", ".join(map(str, stored))
+    if to is not None:
+        if to not in stored:
+            raise ConfigError(f"{declaration.name!r} has no version {to!r}: its stored versions are {listed}")
+        return to
+    earlier = [
+        each.number
+        for each in declaration.versions
+        if each.number < (declaration.current or 0) and each.outcome != "failed"
+    ]
+    if not earlier:
+        raise ConfigError(
+            f"{declaration.name!r} has no earlier version that was deployed successfully",
+            hint=f"choose one of the stored versions ({listed}) with to= (--to)",
+        )
+    return earlier[-1]
+
+
+def deploy(declaration: Declaration, wanted: Rollout, cluster_id: str) -> Declaration:
+    """Deploy a stored version, in place of any deploy that is in progress.
+
+    Args:
+        wanted: The version, the options and the current time. Its phase is ignored.
+    """
+    now_ms, newest = wanted.since_ms, newest_rollout(declaration)
+    if newest is not None and newest.version == wanted.version and newest.phase != "withdrawing":
+        return declaration
+    declaration = abandon(declaration, f"version {wanted.version} was deployed in its place", now_ms)
+    if declaration.rollout is not None:  # the abandoned version has to stop first
+        declaration = with_version(declaration, wanted.version, outcome="deploying")
+        assert declaration.rollout is not None
+        return replace(declaration, rollout=replace(declaration.rollout, successor=wanted))
+    return begin(declaration, wanted, cluster_id)
+
+
+def begin(declaration: Declaration, wanted: Rollout, cluster_id: str) -> Declaration:
+    """Take the first step of a deploy. No other deploy may be in progress."""
+    number = wanted.version
+    if is_switched_off(declaration, cluster_id):
+        stored = with_version(declaration, number, outcome="stored", error=None, has_opened_gate=False)
+        return replace(stored, current=number, runs=())
+    if number == declaration.current:
+        # Nothing is handed over, but a failed deployment starts again.
+        return replace(with_version(declaration, number, outcome="succeeded", error=None), mode="active")
+    declaration = with_version(declaration, number, outcome="deploying", error=None, has_opened_gate=False)
+    rollout = replace(wanted, phase="preparing", first_attempt=declaration.next_attempt)
+    if wanted.stop_first:
+        return replace(declaration, rollout=replace(rollout, phase="handing_over"), runs=())
+    return with_runs(replace(declaration, rollout=rollout), number)
+
+
+def abandon(declaration: Declaration, error: str, now_ms: int) -> Declaration:
+    """Give up the deploy that is in progress, if there is one.
+
+    If the new version may be processing records, the deploy only moves to the phase "withdrawing".
+    """
+    rollout = declaration.rollout
+    if rollout is None:
+        return declaration
+    if rollout.phase == "withdrawing":
+        if rollout.successor is None:
+            return declaration
+        declaration = with_version(declaration, rollout.successor.version, outcome="failed", error=error)
+        return replace(declaration, rollout=replace(rollout, successor=None))
+    others = tuple(run for run in declaration.runs if run.version != rollout.version)
+    declaration = replace(declaration, runs=others)
+    # With stop_first, the new version may be a program without a gate, which works as soon as it starts.
+    if rollout.phase == "confirming" or rollout.stop_first:
+        withdrawing = replace(rollout, phase="withdrawing", since_ms=now_ms, error=error)
+        return replace(declaration, rollout=withdrawing)
+    return fail_rollout(declaration, error, now_ms)
+
+
+def fail_rollout(declaration: Declaration, error: str, now_ms: int) -> Declaration:
+    """End the deploy that is in progress, and record why it has failed."""
+    assert declaration.rollout is not None, "a deploy must be in progress"
+    number = declaration.rollout.version
+    declaration = with_version(declaration, number, outcome="failed", error=error)
+    what = "failed" if declaration.version(number).has_opened_gate else "did not start"
+    failure = Failure(now_ms, number, f"version {number} {what}: {error}")
+    return replace(declaration, rollout=None, last_failure=failure)
+
+
+def pause(declaration: Declaration) -> Declaration:
+    """Mark a deployment as paused. ``decide`` then stops its programs."""
+    return declaration if declaration.mode == "deleting" else replace(declaration, mode="paused")
+
+
+def resume(declaration: Declaration, cluster_id: str, new_uid: str) -> Declaration:
+    """Let a paused, held or failed deployment run again."""
+    check_may_deploy(declaration, replaces=True)
+    if declaration.current is None and declaration.rollout is None and declaration.mode != "paused":
+        raise ConfigError(
+            f"deployment {declaration.name!r} cannot be resumed, because none of its versions has started",
+            hint="deploy it again",
+        )
+    return replace(release(declaration, cluster_id, new_uid), mode="active")
+
+
+def release(declaration: Declaration, cluster_id: str, new_uid: str) -> Declaration:
+    """Let a held deployment run in this cluster."""
+    if not is_held(declaration, cluster_id):
+        return declaration
+    # The previous cluster may share this Ray cluster, where it has used the job ids of the old uid.
+    return replace(declaration, cluster_id=cluster_id, uid=new_uid)
+
+
+def with_version(declaration: Declaration, number: int, **fields: Any) -> Declaration:
+    """Change some fields of one version."""
+    versions = (replace(each, **fields) if each.number == number else each for each in declaration.versions)
+    return replace(declaration, versions=tuple(versions))
+
+
+def with_runs(declaration: Declaration, number: int) -> Declaration:
+    """Add a run for each replica of a version that has none."""
+    present = {run.replica for run in declaration.runs if run.version == number}
+    missing = [each for each in range(declaration.version(number).program.replicas) if each not in present]
+    added = [Run(number, each, attempt) for attempt, each in enumerate(missing, declaration.next_attempt)]
+    return replace(
+        declaration, runs=(*declaration.runs, *added), next_attempt=declaration.next_attempt + len(added)
+    )

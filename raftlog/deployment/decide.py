@@ -1,0 +1,368 @@
+"""Decides what the supervisor does next for one deployment. The functions here do no I/O and read no clock.
+
+A deploy moves through these phases, each of which is stored in the declaration before it takes effect::
+
+    usually:     preparing ----> handing_over --> confirming --> the new version is current
+    stop_first:  handing_over -> preparing -----> confirming --> the new version is current
+                                     |                |
+                                     +----------------+--> withdrawing --> the old version returns
+
+``Declaration.runs`` lists the jobs that should exist. A run without a job is submitted, and a job without a
+run is stopped. Attempts are never reused, so a job that has become unwanted is never wanted again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftlog.deployment import changes
+from raftlog.deployment.declaration import Declaration, Failure, Program, Rollout, Run
+from raftlog.deployment.observed import SILENCE_S, Job, storable
+
+READY_S: Final = 2.0
+"""How long all loops must have waited at the gate. A program may be about to create further loops."""
+STOP_S: Final = 30.0
+"""How long loops may take to stop before their job is stopped by force."""
+CONFIRM_S: Final = 30.0
+DEAD_LETTERS_MAX: Final = 10
+"""How many dead letters make a deploy fail, if no record has succeeded."""
+UNRETRIEVED_S: Final = 5.0
+"""How long a program has to retrieve the error of a failed loop before it is restarted."""
+FIRST_REPORT_S: Final = 5.0
+"""How long a supervisor waits for a first report before it assumes that a program has no loops."""
+BACKOFF_FIRST_S: Final = 1.0
+BACKOFF_MAX_S: Final = 300.0
+BACKOFF_RESET_S: Final = 120.0
+BROKEN_RUNS_MAX: Final = 3
+ENDED_JOBS_KEPT: Final = 2
+"""How many ended jobs of each replica stay in Ray's job table, so that their output can be read."""
+_LOOPS_STORED_MAX: Final = 20
+_TOPICS_STORED_MAX: Final = 10
+
+
+class Context(NamedTuple):
+    """What a decision depends on, besides the deployment and its jobs."""
+
+    now_ms: int
+    cluster_id: str
+    is_shutting_down: bool = False
+
+
+class Actions(NamedTuple):
+    """What to do with the jobs of a deployment whose declaration needs no change."""
+
+    submit: tuple[Run, ...] = ()
+    open_gate: tuple[str, ...] = ()
+    stop: tuple[str, ...] = ()
+    """The unwanted jobs that Ray should stop now."""
+    forget: tuple[str, ...] = ()
+    """The ended jobs to delete from Ray's job table."""
+
+
+def next_declaration(
+    declaration: Declaration, jobs: Mapping[str, Job], context: Context
+) -> Declaration | None:
+    """Return what the declaration should become, or None if it should be deleted.
+
+    Args:
+        jobs: The deployment's jobs by id. They must have been listed while this declaration was the stored
+            one, or a handover could overlook a job of the old version.
+    """
+    if context.is_shutting_down or changes.is_switched_off(declaration, context.cluster_id):
+        return _switch_off(declaration, jobs, context)
+    if declaration.rollout is not None:
+        advanced = _advance(declaration, declaration.rollout, jobs, context)
+        if advanced != declaration:
+            return advanced
+    if declaration.current is not None and declaration.current == working_version(declaration):
+        declaration = _keep_running(declaration, declaration.current, jobs, context.now_ms)
+    return _remember_loops(declaration, jobs)
+
+
+def actions_for(declaration: Declaration, jobs: Mapping[str, Job], now_ms: int) -> Actions:
+    """Return what to do with the jobs, given a declaration that :func:`next_declaration` leaves unchanged."""
+    runs = {declaration.job_id(run): run for run in declaration.runs}
+    unwanted = [job for job in jobs.values() if job.is_live and job.id not in runs]
+    working = working_version(declaration)
+    # A run waits for its predecessors. This matters outside a handover too, for example after a quick resume.
+    blocked = {
+        job_id
+        for job_id, run in runs.items()
+        if run.version == working
+        for job in unwanted
+        if may_be_working(job) and (job.version != working or job.replica == run.replica)
+    }
+    free = {job_id: run for job_id, run in runs.items() if job_id not in blocked}
+    return Actions(
+        submit=tuple(
+            run for job_id, run in free.items() if job_id not in jobs and run.not_before_ms <= now_ms
+        ),
+        # Only a job that Ray has listed may pass the gate, because only then is a handover sure to see it.
+        open_gate=tuple(job_id for job_id, run in free.items() if run.version == working and job_id in jobs),
+        stop=tuple(job.id for job in unwanted if may_stop(job)),
+        forget=() if declaration.rollout else _old_jobs([j for j in jobs.values() if j.id not in runs]),
+    )
+
+
+def working_version(declaration: Declaration) -> int | None:
+    """Return the only version that may pass the gate now, or None if no version may."""
+    rollout = declaration.rollout
+    if rollout is not None and rollout.phase == "confirming":
+        return rollout.version
+    if rollout is None or (rollout.phase == "preparing" and not rollout.stop_first):
+        return declaration.current if declaration.mode == "active" else None
+    return None
+
+
+def may_stop(job: Job) -> bool:
+    """Return whether an unwanted job has finished its work, or has had enough time to do so."""
+    if job.state == "pending" or job.unwanted_s >= STOP_S:
+        return True
+    if job.report_age_s is None:
+        return job.state_s >= FIRST_REPORT_S
+    # Only a program that has reported since it became unwanted has been told to stop. Until then, it may be
+    # passing the gate.
+    has_been_told = job.report_age_s <= job.unwanted_s or job.report_age_s > SILENCE_S
+    return has_been_told and not _has_work_in_flight(job)
+
+
+def is_ready(job: Job | None) -> bool:
+    """Return whether a program has loops, and all of them have waited at the gate for long enough."""
+    loops = [] if job is None else [loop for loop in job.loops if loop.state != "ended"]
+    return bool(loops) and all(loop.state == "at_gate" and loop.for_s >= READY_S for loop in loops)
+
+
+# -- deploys -------------------------------------------------------------------------------------------------
+
+
+def _advance(
+    declaration: Declaration, rollout: Rollout, jobs: Mapping[str, Job], context: Context
+) -> Declaration:
+    """Take the next step of a deploy, or return the declaration unchanged if it has to wait."""
+    if rollout.phase == "withdrawing":
+        return _finish_withdrawing(declaration, rollout, jobs, context)
+    now_ms = context.now_ms
+    runs = [run for run in declaration.runs if run.version == rollout.version]
+    found = [jobs.get(declaration.job_id(run)) for run in runs]
+    new = [job for job in found if job is not None]
+    elapsed_s = (now_ms - rollout.since_ms) / 1000
+    if rollout.phase == "confirming" and any(job.succeeded for job in new):
+        return _succeed(declaration, rollout)
+    if error := next(filter(None, map(_failure_of, new)), None):
+        return changes.abandon(declaration, error, now_ms)
+    if rollout.phase == "confirming":
+        if len(new) < len(runs):
+            return changes.abandon(declaration, "Ray has lost its job", now_ms)
+        return _confirm(declaration, rollout, new, elapsed_s, now_ms)
+    if rollout.phase == "handing_over":
+        wanted = {job.id for job in new}
+        if any(may_be_working(job) for job in jobs.values() if job.id not in wanted):
+            return declaration
+        if rollout.stop_first:
+            preparing = replace(rollout, phase="preparing", since_ms=now_ms)
+            return changes.with_runs(replace(declaration, rollout=preparing), rollout.version)
+        if all(map(is_ready, found)):
+            return _open_gate(declaration, rollout, now_ms)
+        elapsed_s -= STOP_S  # the jobs were lost with the Ray cluster, and get their time to start again
+    elif all(map(is_ready, found)):
+        if rollout.stop_first:
+            return _open_gate(declaration, rollout, now_ms)
+        handing_over = replace(rollout, phase="handing_over", since_ms=now_ms)
+        return replace(declaration, rollout=handing_over, runs=tuple(runs))
+    elif rollout.stop_first and all(map(_runs_without_gate, found)):
+        return _succeed(declaration, rollout)
+    # A supervisor that has just started must hear from the programs before it declares them late.
+    is_informed = all(job.state != "running" or job.loops or job.state_s >= FIRST_REPORT_S for job in new)
+    if elapsed_s >= rollout.timeout_s and is_informed:
+        why = f"it was not ready within {rollout.timeout_s:g} s: {why_not_ready(declaration, rollout, jobs)}"
+        return changes.abandon(declaration, why, now_ms)
+    return declaration
+
+
+def why_not_ready(declaration: Declaration, rollout: Rollout, jobs: Mapping[str, Job]) -> str:
+    """Say what a version that is preparing has yet to do."""
+    found = [jobs.get(declaration.job_id(run)) for run in declaration.runs if run.version == rollout.version]
+    if any(job is None or job.state == "pending" for job in found):
+        return why_pending(declaration.version(rollout.version).program)
+    if any(job is not None and not job.loops for job in found):
+        if rollout.stop_first:
+            return f"the program has no loops so far, and has to run for {CONFIRM_S:g} s"
+        return (
+            "the program has not reached the gate; if it never calls log.process, queue.work or "
+            "raftlog.stream, call raftlog.ready() in it or pass --stop-first"
+        )
+    loading = (loop for job in found if job is not None for loop in job.loops if loop.state == "loading")
+    return next((storable(loop.error) for loop in loading if loop.error), "its loops are still loading")
+
+
+def why_pending(program: Program) -> str:
+    """Say why Ray may not have started a program's job yet."""
+    amounts = {"CPU": program.num_cpus, "GPU": program.num_gpus, "memory": program.memory}
+    needs = ", ".join(
+        f"{name}: {amount:g}" for name, amount in (amounts | program.resources).items() if amount
+    )
+    node = f"with free resources ({needs})" if needs else "with CPUs"
+    return f"Ray has not started its job, because it is still installing packages or has no node {node}"
+
+
+def _open_gate(declaration: Declaration, rollout: Rollout, now_ms: int) -> Declaration:
+    declaration = changes.with_version(declaration, rollout.version, has_opened_gate=True)
+    return replace(declaration, rollout=replace(rollout, phase="confirming", since_ms=now_ms))
+
+
+def _confirm(
+    declaration: Declaration, rollout: Rollout, new: Sequence[Job], elapsed_s: float, now_ms: int
+) -> Declaration:
+    """Judge a version that has passed the gate, is still running, and has had no successful record."""
+    loops = [loop for job in new for loop in job.loops]
+    cause = next((f": {storable(loop.error)}" for loop in loops if loop.error), "")
+    dead_letters = sum(job.dead_letters for job in new)
+    if dead_letters >= DEAD_LETTERS_MAX:
+        error = f"it wrote {dead_letters} dead letters, and no record succeeded{cause}"
+        return changes.abandon(declaration, error, now_ms)
+    # If the supervisor was down meanwhile, the loops may have passed the gate much later, or not at all.
+    has_had_time = all(job.state_s >= FIRST_REPORT_S for job in new) and not any(
+        loop.state == "at_gate" or (loop.state == "running" and loop.for_s < CONFIRM_S - 1) for loop in loops
+    )
+    # A program that keeps creating new loops is judged once this supervisor has watched it for long enough.
+    is_overdue = elapsed_s >= 2 * CONFIRM_S and all(job.state_s >= CONFIRM_S for job in new)
+    if elapsed_s < CONFIRM_S or not (has_had_time or is_overdue):
+        return declaration
+    if dead_letters or any(loop.failed_calls for loop in loops):
+        error = f"calls failed, and none succeeded within {CONFIRM_S:g} s{cause}"
+        return changes.abandon(declaration, error, now_ms)
+    return _succeed(declaration, rollout)
+
+
+def _succeed(declaration: Declaration, rollout: Rollout) -> Declaration:
+    declaration = changes.with_version(declaration, rollout.version, outcome="succeeded", error=None)
+    mode = "active" if declaration.mode == "failed" else declaration.mode
+    return replace(declaration, current=rollout.version, rollout=None, mode=mode, last_failure=None)
+
+
+def _finish_withdrawing(
+    declaration: Declaration, rollout: Rollout, jobs: Mapping[str, Job], context: Context
+) -> Declaration:
+    """End a deploy that was given up, once its jobs have ended and their last reports are known.
+
+    The old version returns only if the new one has certainly processed no record, because the old one may be
+    unable to read the new one's state.
+    """
+    if any(map(may_be_working, jobs.values())):
+        return declaration
+    version, error = declaration.version(rollout.version), rollout.error or "it was withdrawn"
+    own = [j for j in jobs.values() if j.version == version.number and j.attempt >= rollout.first_attempt]
+    is_known = len(own) >= version.program.replicas and all(job.is_watched for job in own)
+    if any(job.succeeded for job in own):
+        declaration = _succeed(declaration, rollout)
+    elif version.has_opened_gate and not is_known and declaration.current is not None:
+        error += "; it stays the current version, because it may have processed records unobserved"
+        declaration = replace(
+            changes.fail_rollout(declaration, error, context.now_ms), current=version.number
+        )
+    else:
+        declaration = changes.fail_rollout(declaration, error, context.now_ms)
+    if rollout.successor is None:
+        return declaration
+    return changes.begin(declaration, replace(rollout.successor, since_ms=context.now_ms), context.cluster_id)
+
+
+def _runs_without_gate(job: Job | None) -> bool:
+    return job is not None and job.state == "running" and not job.loops and job.state_s >= CONFIRM_S
+
+
+def may_be_working(job: Job) -> bool:
+    """Return whether a job's program is running, or could start at any moment."""
+    # After a restart of its head, Ray can list a job as pending for 15 minutes although it will never start.
+    return job.state == "running" or (job.state == "pending" and job.unwanted_s < SILENCE_S)
+
+
+def _has_work_in_flight(job: Job) -> bool:
+    # A loop of the program's own cannot be asked to stop, so there is nothing to wait for.
+    return any(loop.state in ("running", "stopping") and loop.id.kind != "own" for loop in job.loops)
+
+
+# -- restarts ------------------------------------------------------------------------------------------------
+
+
+def _failure_of(job: Job) -> str | None:
+    """Return why a wanted job has to be replaced, or None if it is fine."""
+    if not job.is_live:
+        return job.error or "the job ended"
+    failed = next(
+        (each for each in job.loops if each.state == "failed" and each.for_s >= UNRETRIEVED_S), None
+    )
+    return None if failed is None else storable(failed.error or "a loop has failed")
+
+
+def _keep_running(declaration: Declaration, number: int, jobs: Mapping[str, Job], now_ms: int) -> Declaration:
+    """Give each replica of the current version a run, and replace the runs that have failed."""
+    declaration = changes.with_runs(declaration, number)
+    for run in declaration.runs:
+        job = jobs.get(declaration.job_id(run))
+        if run.version != number or job is None or (error := _failure_of(job)) is None:
+            continue
+        broken_runs = run.broken_runs + 1 if job.dead_letters and not job.succeeded else 0
+        if broken_runs >= BROKEN_RUNS_MAX:
+            error = f"{broken_runs} runs in a row wrote dead letters, and no record succeeded: {error}"
+            others = tuple(each for each in declaration.runs if each.version != number)
+            failure = Failure(now_ms, number, error, job.id)
+            return replace(declaration, mode="failed", runs=others, last_failure=failure)
+        ran_s = ((job.ended_ms or now_ms) - (job.started_ms or now_ms)) / 1000
+        doubled_s = min(max(2 * run.backoff_s, BACKOFF_FIRST_S), BACKOFF_MAX_S)
+        backoff_s = BACKOFF_FIRST_S if ran_s >= BACKOFF_RESET_S else doubled_s
+        not_before_ms = now_ms + round(backoff_s * 1000)
+        again = Run(number, run.replica, declaration.next_attempt, not_before_ms, backoff_s, broken_runs)
+        declaration = replace(
+            declaration,
+            runs=tuple(again if each == run else each for each in declaration.runs),
+            next_attempt=declaration.next_attempt + 1,
+            restarts=declaration.restarts + 1,
+            last_failure=Failure(now_ms, number, error, job.id),
+        )
+    return declaration
+
+
+def _switch_off(declaration: Declaration, jobs: Mapping[str, Job], context: Context) -> Declaration | None:
+    """Stop everything, because the deployment is paused, held or being deleted, or the cluster shuts down."""
+    rollout = declaration.rollout
+    if rollout is not None and rollout.phase == "withdrawing":
+        return _finish_withdrawing(declaration, rollout, jobs, context)
+    if rollout is not None:
+        reasons = {"paused": "the deployment was paused", "deleting": "the deployment was deleted"}
+        otherwise = "the cluster was " + ("shut down" if context.is_shutting_down else "restored")
+        return changes.abandon(declaration, reasons.get(declaration.mode, otherwise), context.now_ms)
+    if declaration.mode == "deleting" and not declaration.runs:
+        return declaration if any(map(may_be_working, jobs.values())) else None
+    return replace(declaration, runs=())
+
+
+def _remember_loops(declaration: Declaration, jobs: Mapping[str, Job]) -> Declaration:
+    """Store which groups the current version reads, so that its lag is known while it is not running."""
+    if declaration.current is None or declaration.rollout is not None:
+        return declaration
+    stored = declaration.version(declaration.current).loops
+    reported = [
+        replace(loop.id, topics=loop.id.topics[:_TOPICS_STORED_MAX])
+        for job in jobs.values()
+        if job.version == declaration.current
+        for loop in job.loops
+        if loop.id.group and loop.state != "loading"
+    ]
+    loops = tuple(dict.fromkeys([*stored, *reported]))[:_LOOPS_STORED_MAX]
+    return (
+        declaration
+        if loops == stored
+        else changes.with_version(declaration, declaration.current, loops=loops)
+    )
+
+
+def _old_jobs(jobs: Sequence[Job]) -> tuple[str, ...]:
+    ended: dict[int, list[Job]] = {}
+    for job in sorted(jobs, key=lambda each: -each.attempt):
+        if not job.is_live:
+            ended.setdefault(job.replica, []).append(job)
+    return tuple(job.id for each in ended.values() for job in each[ENDED_JOBS_KEPT:])

@@ -1,0 +1,142 @@
+"""What the supervisor observes: Ray's jobs, combined with the reports of the programs in them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from raftlog.deployment.protocol import LoopReport, ProgramReport
+
+SILENCE_S: Final = 10.0
+"""A process that has not reported for this long is assumed to have ended."""
+ERROR_CHARS_MAX: Final = 1000
+_PROCESSES_MAX: Final = 1000
+"""How many processes are remembered for each job."""
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """One Ray job of a deployment. Ray supplies the fields up to ``node_address``."""
+
+    id: str
+    deployment: str
+    uid: str
+    version: int
+    replica: int
+    attempt: int
+    state: str = "pending"
+    """One of "pending", "running", "stopped", "succeeded" and "failed"."""
+    error: str | None = None
+    """Why the job has ended."""
+    started_ms: int | None = None
+    ended_ms: int | None = None
+    node_id: str | None = None
+    node_address: str | None = None
+
+    state_s: float = 0.0
+    """For how many seconds this supervisor has seen the job in its current state."""
+    unwanted_s: float = 0.0
+    """For how many seconds this supervisor has wanted the job to stop."""
+    loops: tuple[LoopReport, ...] = ()
+    """The loops of all processes of the job, including those that have ended."""
+    report_age_s: float | None = None
+    is_watched: bool = False
+    """Whether this supervisor has received reports up to now, or up to the job's end. Only then do the
+    counters of the loops show everything that the program has done.
+    """
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the job has not ended."""
+        return self.state in ("pending", "running")
+
+    @property
+    def succeeded(self) -> int:
+        """How many records the program has processed successfully."""
+        return sum(loop.succeeded for loop in self.loops)
+
+    @property
+    def dead_letters(self) -> int:
+        """How many dead letters the program has written."""
+        return sum(loop.dead_letters for loop in self.loops)
+
+
+@dataclass(slots=True)
+class _Memory:
+    state: str = ""
+    state_since: float = 0.0
+    unwanted_since: float | None = None
+    reports: dict[str, tuple[float, ProgramReport]] = field(default_factory=dict)
+    """The time and the content of the latest report of each process, the most recent one last."""
+
+
+class Observations:
+    """Remembers what Ray does not know about jobs. A restarted supervisor begins with an empty memory.
+
+    All times are in seconds, from a monotonic clock.
+    """
+
+    def __init__(self) -> None:
+        self._jobs: dict[str, _Memory] = {}
+
+    def add_report(self, report: ProgramReport, now: float) -> bool:
+        """Remember a report, and return whether it shows a change that a deploy could be waiting for."""
+        reports = self._jobs.setdefault(report.job.job_id, _Memory()).reports
+        before = reports.pop(report.process, None)
+        reports[report.process] = now, report
+        if len(reports) > _PROCESSES_MAX:
+            del reports[next(iter(reports))]
+        return before is None or _progress(before[1]) != _progress(report)
+
+    def set_unwanted(self, job_ids: Iterable[str], now: float) -> None:
+        """Note that these jobs should stop, unless that was noted before."""
+        for job_id in job_ids:
+            memory = self._jobs.setdefault(job_id, _Memory())
+            if memory.unwanted_since is None:
+                memory.unwanted_since = now
+
+    def keep_only(self, job_ids: Collection[str]) -> None:
+        """Forget all other jobs."""
+        self._jobs = {job_id: memory for job_id, memory in self._jobs.items() if job_id in job_ids}
+
+    def complete(self, job: Job, now: float) -> Job:
+        """Add what is remembered about a job to what Ray has said about it."""
+        memory = self._jobs.setdefault(job.id, _Memory())
+        if memory.state != job.state:
+            memory.state, memory.state_since = job.state, now
+        loops = [loop for at, report in memory.reports.values() for loop in _aged(report, now - at)]
+        reported_at = max((at for at, _ in memory.reports.values()), default=None)
+        errors = [
+            report.error for at, report in memory.reports.values() if report.error and at == reported_at
+        ]
+        watched_until = now if job.is_live else memory.state_since
+        return replace(
+            job,
+            # The exception that the program has reported is more precise than the last lines of its output.
+            error=None if job.is_live else storable(errors[-1] if errors else job.error or "the job ended"),
+            state_s=now - memory.state_since,
+            unwanted_s=0.0 if memory.unwanted_since is None else now - memory.unwanted_since,
+            loops=tuple(loops),
+            report_age_s=None if reported_at is None else now - reported_at,
+            is_watched=reported_at is not None and (bool(errors) or watched_until - reported_at <= SILENCE_S),
+        )
+
+
+def storable(text: str) -> str:
+    """Shorten an error for a declaration, and escape characters that UTF-8 cannot encode."""
+    return text[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
+
+
+def _progress(report: ProgramReport) -> list[tuple[str, bool]]:
+    return [(loop.state, loop.succeeded > 0) for loop in report.loops]
+
+
+def _aged(report: ProgramReport, age_s: float) -> Iterable[LoopReport]:
+    """Return the loops of a report. Those of a silent process have ended, but their counters still count."""
+    if age_s <= SILENCE_S:
+        return report.loops
+    return (
+        LoopReport(loop.id, "ended", age_s, loop.succeeded, loop.failed_calls, loop.dead_letters, loop.error)
+        for loop in report.loops
+    )

@@ -1,0 +1,311 @@
+"""The supervisor's loop, which compares the declarations with Ray's jobs and carries out the decisions."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, Protocol
+
+from raftlog.deployment import decide
+from raftlog.deployment.declaration import Declaration, Package, PackageRef, Program, Run
+from raftlog.deployment.observed import SILENCE_S, Job, Observations
+from raftlog.deployment.protocol import REPORT_INTERVAL_S, Instruction, ProgramReport
+from raftlog.deployment.store import DeclarationStore, Stored
+from raftlog.errors import (
+    ConfigError,
+    DeploymentsUnavailable,
+    NeedsUpgrade,
+    PackageUnreadable,
+    RaftlogError,
+    StaleDeclaration,
+)
+from raftlog.telemetry.visible import visible
+
+logger = logging.getLogger("raftlog.actors")
+
+PASS_INTERVAL_S: Final = 1.0
+_HANDOVER_INTERVAL_S: Final = 0.2
+"""The interval between passes, and between a program's reports, while processing pauses for a handover."""
+_REST_FACTOR: Final = 2.0
+"""The pause after a pass is at least this many times as long as listing the jobs took. Ray's list also has
+every driver that ever attached, so it can grow long, and must not keep Ray's dashboard busy.
+"""
+_CONCURRENT_SUBMISSIONS: Final = 4
+"""Each submission holds one package in memory."""
+_RETRY_S: Final = 2.0
+
+
+class Jobs(Protocol):
+    """The Ray jobs of one cluster's deployments. Every method may raise DeploymentsUnavailable."""
+
+    async def list(self) -> Sequence[Job]:
+        """Return all jobs that have not been deleted."""
+
+    async def submit(self, job: Job, program: Program, package: Package) -> None:
+        """Submit a job, unless one with its id exists. Raise ConfigError if Ray rejects it as invalid."""
+
+    async def stop(self, job: Job) -> None:
+        """Ask Ray to stop a job that is pending or running."""
+
+    async def delete(self, job: Job) -> None:
+        """Remove an ended job from Ray's job table."""
+
+
+class Reconciler:
+    """Keeps Ray's jobs in line with the declarations.
+
+    Args:
+        store: The declarations.
+        ray_jobs: Ray's jobs.
+        load_package: Reads a stored package.
+        cluster_id: The id of the cluster.
+        wall_ms: Returns the time of day.
+
+    Attributes:
+        jobs: The jobs that the latest successful pass saw, by the uid of their deployment and their id.
+        trouble: Why the latest pass failed, or None if it succeeded.
+        obstacles: Why a job could not be submitted yet, by the uid of its deployment.
+        is_shutting_down: While this is true, all programs are stopped.
+    """
+
+    def __init__(
+        self,
+        store: DeclarationStore,
+        ray_jobs: Jobs,
+        load_package: Callable[[PackageRef], Awaitable[Package]],
+        cluster_id: str,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self.jobs: dict[str, dict[str, Job]] = {}
+        self.trouble: RaftlogError | None = None
+        self.obstacles: dict[str, str] = {}
+        self.is_shutting_down = False
+        self._store = store
+        self._ray_jobs = ray_jobs
+        self._load_package = load_package
+        self._cluster_id = cluster_id
+        self._wall_ms = wall_ms
+        self._loop = asyncio.get_running_loop()
+        self._observations = Observations()
+        self._open_gates: dict[str, tuple[int, tuple[str, ...]]] = {}
+        """For each deployment, the revision of its declaration and the jobs that may pass the gate."""
+        self._passed_at = self._loop.time() - SILENCE_S
+        self._unlisted: dict[str, Job] = {}
+        """The jobs that Ray does not list, because they are being submitted or could not be submitted."""
+        self._busy: set[str] = set()
+        """The ids of the jobs that Ray is being asked to stop or to delete."""
+        self._submissions = asyncio.Semaphore(_CONCURRENT_SUBMISSIONS)
+        self._tasks = asyncio.TaskGroup()
+        self._wakeup = asyncio.Event()
+        self._waiters: list[asyncio.Future[None]] = []
+
+    @property
+    def context(self) -> decide.Context:
+        """The circumstances under which decisions are made now."""
+        return decide.Context(self._wall_ms(), self._cluster_id, self.is_shutting_down)
+
+    async def run(self) -> None:
+        """Reconcile until cancelled. After a failed pass, nothing is changed until one succeeds again."""
+        async with self._tasks:
+            while True:
+                self._wakeup.clear()
+                waiters, self._waiters = self._waiters, []
+                listing_s, is_urgent = 0.0, False
+                try:
+                    listing_s, is_urgent = await self._reconcile()
+                    self.trouble = None
+                except RaftlogError as error:
+                    if str(error) != str(self.trouble):
+                        logger.warning("deployments are not being supervised: %s", error)
+                    self.trouble = error
+                for waiter in waiters:
+                    if not waiter.done():
+                        waiter.set_result(None)
+                await asyncio.sleep(min(max(_REST_FACTOR * listing_s, 0.02), decide.FIRST_REPORT_S))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_HANDOVER_INTERVAL_S if is_urgent else PASS_INTERVAL_S):
+                        await self._wakeup.wait()
+
+    async def next_pass(self, *, at_once: bool = True) -> None:
+        """Wait for a whole pass, and raise its error if it fails."""
+        waiter = self._loop.create_future()
+        self._waiters.append(waiter)
+        if at_once:
+            self._wakeup.set()
+        await waiter
+        if self.trouble is not None:
+            raise unavailable(self.trouble)
+
+    def wake(self) -> None:
+        """Begin the next pass without the usual pause."""
+        self._wakeup.set()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the latest pass has succeeded, and was recent."""
+        return self.trouble is None and self._loop.time() - self._passed_at < SILENCE_S
+
+    def instruct(self, report: ProgramReport) -> Instruction:
+        """Take a program's report, and tell the program what to do."""
+        job_id = report.job.job_id
+        if self._observations.add_report(report, self._loop.time()):
+            self._wakeup.set()
+        if self.is_shutting_down:
+            return Instruction("stop")
+        stored = self._store.known.get(report.job.deployment)
+        if stored is None:
+            return Instruction("wait")
+        declaration = stored.declaration
+        is_deploying = declaration.rollout is not None and declaration.rollout.phase != "confirming"
+        is_at_gate = any(loop.state == "at_gate" for loop in report.loops)
+        interval_s = _HANDOVER_INTERVAL_S if is_deploying and is_at_gate else REPORT_INTERVAL_S
+        if any(declaration.job_id(run) == job_id for run in declaration.runs):
+            revision, open_gates = self._open_gates.get(declaration.name, (0, ()))
+            may_run = revision == stored.revision and job_id in open_gates and self.is_current
+            return Instruction("run" if may_run else "wait", interval_s)
+        # Any other job could belong to a declaration that this supervisor has not read yet.
+        is_old = report.job.uid == declaration.uid and report.job.attempt < declaration.next_attempt
+        return Instruction("stop" if is_old else "wait")
+
+    async def stop_all(self) -> int:
+        """Stop all jobs without consulting the brokers. Return how many have not ended yet."""
+        live = [job for job in await self._ray_jobs.list() if job.is_live]
+        await asyncio.gather(*map(self._ray_jobs.stop, live))
+        return len(live)
+
+    # -- one pass --------------------------------------------------------------------------------------------
+
+    async def _reconcile(self) -> tuple[float, bool]:
+        """Make one pass. Return how long listing the jobs took, and whether a handover is in progress."""
+        before, unlisted, started_at = self._store.known, dict(self._unlisted), self._loop.time()
+        listed = await self._ray_jobs.list()
+        listing_s = self._loop.time() - started_at
+        # Reading after listing ensures that the declarations cover every listed job that is still wanted.
+        stored = await self._store.read()
+        self._observe([*unlisted.values(), *listed], stored)
+        # A declaration that has changed during the listing waits for the next pass, since the list could lack
+        # a job that was started under its previous revision.
+        settled = [each for name, each in stored.items() if before.get(name) == each]
+        if len(settled) < len(stored):
+            self._wakeup.set()
+        for each in settled:
+            await self._reconcile_one(each)
+        uids = {each.declaration.uid for each in stored.values()}
+        for uid in self.jobs.keys() - uids:  # the deployment was deleted, or resumed after a restore
+            for job in self.jobs[uid].values():
+                self._request(self._ray_jobs.stop if job.is_live else self._delete, job)
+        self._open_gates = {name: each for name, each in self._open_gates.items() if name in stored}
+        self._passed_at = self._loop.time()
+        rollouts = (each.declaration.rollout for each in self._store.known.values())
+        return listing_s, any(each is not None and each.phase == "handing_over" for each in rollouts)
+
+    def _observe(self, jobs: Sequence[Job], stored: dict[str, Stored]) -> None:
+        now, by_id = self._loop.time(), {job.id: job for job in jobs}
+        wanted = {each.job_id(run) for _, each in stored.values() for run in each.runs}
+        self._observations.keep_only(wanted | by_id.keys())
+        self._observations.set_unwanted(by_id.keys() - wanted, now)
+        self.jobs = {}
+        for job in by_id.values():
+            self.jobs.setdefault(job.uid, {})[job.id] = self._observations.complete(job, now)
+
+    async def _reconcile_one(self, stored: Stored) -> None:
+        revision, declaration = stored
+        name, jobs, context = declaration.name, self.jobs.get(declaration.uid, {}), self.context
+        changed = decide.next_declaration(declaration, jobs, context)
+        if changed != declaration:
+            self._wakeup.set()
+            with suppress(StaleDeclaration):  # a command has changed it, and the next pass decides again
+                await self._store.write(name, revision, changed)
+                _log_change(declaration, changed)
+            return
+        actions = decide.actions_for(declaration, jobs, context.now_ms)
+        self._open_gates[name] = revision, actions.open_gate
+        for number in {run.version for run in actions.submit}:
+            self._submit(declaration, [run for run in actions.submit if run.version == number])
+        for job_id in actions.stop:
+            self._request(self._ray_jobs.stop, jobs[job_id])
+        for job_id in actions.forget:
+            self._request(self._delete, jobs[job_id])
+
+    # -- calls to Ray, which run in the background so that a slow one delays nothing else --------------------
+
+    def _submit(self, declaration: Declaration, runs: Sequence[Run]) -> None:
+        """Submit the jobs of some runs of one version."""
+        name, uid, version = declaration.name, declaration.uid, declaration.version(runs[0].version)
+        jobs = [Job(declaration.job_id(r), name, uid, r.version, r.replica, r.attempt) for r in runs]
+        jobs = [job for job in jobs if job.id not in self._unlisted]
+        self._unlisted |= {job.id: job for job in jobs}
+
+        async def submit() -> None:
+            try:
+                async with self._submissions:
+                    package = await self._load_package(version.package)
+                    while jobs:
+                        if self._is_wanted(jobs[0]):
+                            await self._ray_jobs.submit(jobs[0], version.program, package)
+                        self._unlisted.pop(jobs.pop(0).id, None)
+                self.obstacles.pop(uid, None)
+            except (PackageUnreadable, ConfigError) as error:  # this counts as a failed run
+                self.obstacles.pop(uid, None)
+                self._unlisted |= {job.id: replace(job, state="failed", error=str(error)) for job in jobs}
+            except RaftlogError as error:
+                self.obstacles[uid] = f"its job cannot be submitted yet: {error}"
+                logger.warning("deployment %s: %s", name, self.obstacles[uid])
+                await asyncio.sleep(_RETRY_S)
+                for job in jobs:
+                    self._unlisted.pop(job.id, None)
+            self._wakeup.set()
+
+        if jobs:
+            self._spawn(submit())
+
+    def _is_wanted(self, job: Job) -> bool:
+        stored = self._store.known.get(job.deployment)
+        if stored is None or self.is_shutting_down:
+            return False
+        return job.id in map(stored.declaration.job_id, stored.declaration.runs)
+
+    async def _delete(self, job: Job) -> None:
+        if self._unlisted.pop(job.id, None) is None:
+            await self._ray_jobs.delete(job)
+
+    def _request(self, call: Callable[[Job], Awaitable[None]], job: Job) -> None:
+        async def request() -> None:
+            try:
+                await call(job)
+            except RaftlogError as error:  # a later pass tries again
+                logger.warning("deployment %s: job %s: %s", job.deployment, job.id, error)
+            self._wakeup.set()
+            await asyncio.sleep(_RETRY_S)
+            self._busy.discard(job.id)
+
+        is_being_submitted = job.is_live and job.id in self._unlisted
+        if job.id not in self._busy and not is_being_submitted:
+            self._busy.add(job.id)
+            self._spawn(request())
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.create_task(work)
+
+
+def unavailable(error: RaftlogError) -> RaftlogError:
+    """Return the error that a command raises when the supervisor has run into ``error``."""
+    if isinstance(error, DeploymentsUnavailable | NeedsUpgrade):
+        return type(error)(error.message, **error.details)
+    return DeploymentsUnavailable(f"the deployment supervisor cannot use the cluster's metadata: {error}")
+
+
+def _log_change(before: Declaration, after: Declaration | None) -> None:
+    name = before.name
+    if after is None:
+        logger.info("deployment %s was deleted", name)
+    elif after.last_failure not in (None, before.last_failure):
+        assert after.last_failure is not None
+        logger.warning("deployment %s: %s", name, visible(after.last_failure.error))
+    elif after.rollout is not None and after.rollout != before.rollout:
+        logger.info("deployment %s: version %d is %s", name, after.rollout.version, after.rollout.phase)
+    elif after.current != before.current:
+        logger.info("deployment %s: version %s is current", name, after.current)

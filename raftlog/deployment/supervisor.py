@@ -1,0 +1,371 @@
+"""The deployment supervisor: it takes users' commands, runs the reconciler, and deletes unused packages.
+
+Everything that matters is in the declarations and in Ray's job table, so the supervisor can be killed at any
+moment. Programs keep running while it is down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from raftlog.client.extension import cluster_of
+from raftlog.deployment import changes, decide, describe, packages
+from raftlog.deployment.declaration import (
+    DEPLOYMENTS_MAX,
+    Declaration,
+    Package,
+    PackageRef,
+    Program,
+    Rollout,
+    check_name,
+    check_program,
+)
+from raftlog.deployment.protocol import Instruction, LoopId, ProgramReport
+from raftlog.deployment.reconciler import Jobs, Reconciler, unavailable
+from raftlog.deployment.status import DeploymentStatus, DeployTicket
+from raftlog.deployment.store import DeclarationStore
+from raftlog.errors import (
+    ConfigError,
+    DeploymentsUnavailable,
+    PackageUnreadable,
+    RaftlogError,
+    StaleDeclaration,
+    UnknownDeployment,
+)
+from raftlog.telemetry import catalogue
+from raftlog.telemetry.catalogue import Sample
+
+if TYPE_CHECKING:
+    from raftlog import aio
+
+logger = logging.getLogger("raftlog.actors")
+
+_PROGRESS_INTERVAL_S: Final = 5.0
+_SWEEP_INTERVAL_S: Final = 3600.0
+"""How often to look for packages that a supervisor stored or dropped just before it died. Only packages of
+at least this age are deleted, because a deploy stores its package before it declares the version.
+"""
+_SHUTDOWN_S: Final = decide.STOP_S + 15.0
+_KILL_S: Final = 10.0
+
+
+class Supervisor:
+    """Supervises the deployments of one cluster. ``SupervisorClient`` documents the commands.
+
+    Args:
+        log: A Log whose client has the controller role.
+        ray_jobs: Ray's jobs.
+    """
+
+    def __init__(self, log: aio.Log, ray_jobs: Jobs) -> None:
+        self._log = log
+        self._client = cluster_of(log)
+        self._wall_ms = self._client.runtime.wall_ms
+        self._store = DeclarationStore(self._client)
+        load = partial(packages.load_package, log)
+        self._reconciler = Reconciler(self._store, ray_jobs, load, log.cluster_id, self._wall_ms)
+        self._changing = asyncio.Lock()
+        self._progress: dict[LoopId, describe.Progress] = {}
+        self._restarts_before: dict[str, int] = {}
+        """The restarts of each deployment, by uid, when this supervisor first exported its metrics."""
+        self._own_packages: set[str] = set()
+        """The packages that this supervisor has seen in use, and deletes as soon as they no longer are."""
+        self._deleting_packages = asyncio.Lock()
+
+    async def run(self) -> None:
+        """Supervise until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._reconciler.run())
+            tasks.create_task(self._measure_progress())
+            tasks.create_task(self._sweep_packages())
+
+    def report(self, report: ProgramReport) -> Instruction:
+        """Take a program's report, and tell the program what to do."""
+        return self._reconciler.instruct(report)
+
+    # -- commands --------------------------------------------------------------------------------------------
+
+    async def check_deploy(self, name: str, program: Program, replaces: bool) -> None:
+        """Raise the error with which a deploy would certainly be rejected."""
+        check_name(name)
+        check_program(program)
+        await self._reconciler.next_pass()
+        declaration = self._declaration_or_new(name)
+        rollout = changes.newest_rollout(declaration)
+        # Whether a deploy merely repeats the one in progress also depends on its code, which comes later.
+        may_repeat = rollout is not None and declaration.version(rollout.version).program == program
+        changes.check_may_deploy(declaration, replaces or may_repeat)
+
+    async def deploy(
+        self,
+        name: str,
+        program: Program,
+        package: Package,
+        timeout_s: float,
+        stop_first: bool,
+        replaces: bool,
+        request: str,
+    ) -> DeployTicket:
+        """Store a version, and begin to deploy it."""
+        _check_timeout(timeout_s)
+        await self.check_deploy(name, program, replaces)
+        digest, declaration = packages.digest_of(package), self._declaration_or_new(name)
+        same = changes.unchanged_version(declaration, program, digest)
+        if same is None and not _is_repeated(declaration, request):
+            changes.check_may_deploy(declaration, replaces)
+        is_stored = same is not None and await self._is_readable(same.package)
+        ref = (
+            same.package
+            if same is not None and is_stored
+            else await packages.store_package(self._log, package)
+        )
+        ticket = DeployTicket(0, False)
+
+        def change(declaration: Declaration) -> Declaration:
+            nonlocal ticket
+            if declaration.last_request is not None and _is_repeated(declaration, request):
+                ticket = DeployTicket(declaration.last_request[1], True)
+                return declaration
+            if (same := changes.unchanged_version(declaration, program, digest)) is not None:
+                ticket = DeployTicket(same.number, False)
+                return changes.redeploy(declaration, same, ref, self._log.cluster_id)
+            changes.check_may_deploy(declaration, replaces)
+            declaration, number = changes.add_version(declaration, program, ref, self._wall_ms())
+            ticket = DeployTicket(number, True)
+            return self._begin(declaration, number, timeout_s, stop_first, request)
+
+        await self._change(name, change, creates=True)
+        return ticket
+
+    async def rollback(
+        self, name: str, to: int | None, timeout_s: float, stop_first: bool, replaces: bool, request: str
+    ) -> DeployTicket:
+        """Begin to deploy a stored version again."""
+        _check_timeout(timeout_s)
+        await self._reconciler.next_pass()
+        ticket = DeployTicket(0, False)
+
+        def change(declaration: Declaration) -> Declaration:
+            nonlocal ticket
+            if declaration.last_request is not None and _is_repeated(declaration, request):
+                ticket = DeployTicket(declaration.last_request[1], True)
+                return declaration
+            changes.check_may_deploy(declaration, replaces)
+            number = changes.rollback_target(declaration, to)
+            ticket = DeployTicket(number, number != declaration.current)
+            return self._begin(declaration, number, timeout_s, stop_first, request)
+
+        await self._change(name, change)
+        return ticket
+
+    async def pause(self, name: str) -> None:
+        """Pause a deployment, and wait until its programs have stopped."""
+        await self._reconciler.next_pass()
+        await self._change(name, changes.pause)
+        while True:
+            await self._reconciler.next_pass(at_once=False)
+            declaration = self._declaration(name)
+            jobs = self._reconciler.jobs.get(declaration.uid, {}).values()
+            is_busy = declaration.runs or declaration.rollout or any(map(decide.may_be_working, jobs))
+            if declaration.mode != "paused" or not is_busy:
+                return
+
+    async def resume(self, name: str) -> None:
+        """Start a deployment that is paused, held or failed."""
+        await self._reconciler.next_pass()
+        await self._change(name, lambda each: changes.resume(each, self._log.cluster_id, self._new_uid()))
+
+    async def resume_held(self) -> list[str]:
+        """Release all held deployments, and return their names."""
+        await self._reconciler.next_pass()
+        cluster_id, known = self._log.cluster_id, self._store.known
+        names = sorted(name for name, each in known.items() if changes.is_held(each.declaration, cluster_id))
+        for name in names:
+            await self._change(name, lambda each: changes.release(each, cluster_id, self._new_uid()))
+        return names
+
+    async def delete(self, name: str) -> None:
+        """Stop a deployment's programs, and delete its declaration and its code."""
+        await self._reconciler.next_pass()
+        uid = self._declaration(name).uid
+        await self._change(name, lambda each: replace(each, mode="deleting"))
+        while (stored := self._store.known.get(name)) is not None and stored.declaration.uid == uid:
+            await self._reconciler.next_pass(at_once=False)
+        await self._delete_unused_packages()
+
+    async def status(self, name: str) -> DeploymentStatus:
+        """Return the status of one deployment."""
+        if not self._reconciler.is_current:
+            await self._reconciler.next_pass()
+        return self._status_of(self._declaration(name))
+
+    async def statuses(self) -> list[DeploymentStatus]:
+        """Return the status of every deployment, sorted by name."""
+        if not self._reconciler.is_current:
+            await self._reconciler.next_pass()
+        return [self._status_of(each.declaration) for _, each in sorted(self._store.known.items())]
+
+    # -- for the metadata actor ------------------------------------------------------------------------------
+
+    async def stop_programs(self) -> bool:
+        """Stop all programs because the cluster is shutting down. Return whether any were running.
+
+        The declarations stay, and the programs start again after :meth:`start_programs` or in the next
+        supervisor.
+
+        Raises:
+            DeploymentsUnavailable: Ray's dashboard does not respond.
+        """
+        reconciler = self._reconciler
+        reconciler.is_shutting_down = True
+        were_running = False
+        # If the brokers are down, the programs cannot finish their work anyway, and are stopped by force.
+        with suppress(TimeoutError, RaftlogError):
+            async with asyncio.timeout(_SHUTDOWN_S):
+                await reconciler.next_pass()
+                while True:
+                    jobs = [job for each in reconciler.jobs.values() for job in each.values()]
+                    is_working = any(map(decide.may_be_working, jobs))
+                    were_running |= is_working
+                    declarations = [each.declaration for each in self._store.known.values()]
+                    if not is_working and not any(each.runs or each.rollout for each in declarations):
+                        return were_running
+                    await reconciler.next_pass(at_once=False)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_KILL_S):
+                while await reconciler.stop_all():  # noqa: ASYNC110 - Ray has to be polled
+                    await asyncio.sleep(0.5)
+        return True
+
+    def start_programs(self) -> None:
+        """Undo :meth:`stop_programs`, because the shutdown was rejected or interrupted."""
+        self._reconciler.is_shutting_down = False
+        self._reconciler.wake()
+
+    def samples(self) -> Iterator[Sample]:
+        """Yield the current metrics."""
+        yield Sample(catalogue.SUPERVISOR_UP, (int(self._reconciler.is_current),))
+        declarations = [each.declaration for each in self._store.known.values()]
+        self._restarts_before = {d.uid: self._restarts_before.get(d.uid, d.restarts) for d in declarations}
+        for each in declarations:
+            yield from describe.samples_of(self._status_of(each), self._restarts_before[each.uid])
+
+    # -- changing declarations -------------------------------------------------------------------------------
+
+    async def _change(
+        self, name: str, change: Callable[[Declaration], Declaration], *, creates: bool = False
+    ) -> None:
+        """Apply a change to a declaration, and repeat that if the declaration has changed meanwhile."""
+        async with self._changing:
+            while True:
+                if self._reconciler.is_shutting_down:
+                    raise DeploymentsUnavailable("the cluster is shutting down")
+                stored = self._store.known.get(name)
+                before = self._declaration_or_new(name) if creates else self._declaration(name)
+                after = change(before)
+                self._own_packages |= {each.package.id for each in before.versions}
+                if after == before:
+                    break
+                try:
+                    with suppress(StaleDeclaration):
+                        await self._store.write(name, 0 if stored is None else stored.revision, after)
+                        break
+                    await self._store.read()
+                except RaftlogError as error:
+                    raise unavailable(error) from error
+        self._reconciler.wake()
+
+    def _begin(
+        self, declaration: Declaration, number: int, timeout_s: float, stop_first: bool, request: str
+    ) -> Declaration:
+        wanted = Rollout(number, "preparing", self._wall_ms(), float(timeout_s), bool(stop_first))
+        declaration = replace(declaration, last_request=(request, number))
+        return changes.deploy(declaration, wanted, self._log.cluster_id)
+
+    def _declaration(self, name: str) -> Declaration:
+        if (stored := self._store.known.get(name)) is None:
+            raise UnknownDeployment(f"there is no deployment {name!r}")
+        return stored.declaration
+
+    def _declaration_or_new(self, name: str) -> Declaration:
+        if name in self._store.known:
+            return self._declaration(name)
+        if len(self._store.known) >= DEPLOYMENTS_MAX:
+            raise ConfigError(
+                f"cannot add deployment {name!r}: a cluster can have at most {DEPLOYMENTS_MAX} deployments",
+                hint="delete one first, or run several loops in one program",
+            )
+        return Declaration(name, self._new_uid(), self._log.cluster_id)
+
+    def _new_uid(self) -> str:
+        return f"{self._client.runtime.random.getrandbits(32):08x}"
+
+    def _status_of(self, declaration: Declaration) -> DeploymentStatus:
+        reconciler, uid = self._reconciler, declaration.uid
+        jobs, obstacle = reconciler.jobs.get(uid, {}), reconciler.obstacles.get(uid, "")
+        return describe.status_of(
+            declaration, jobs, self._progress, reconciler.context, obstacle if declaration.runs else ""
+        )
+
+    # -- background work -------------------------------------------------------------------------------------
+
+    async def _measure_progress(self) -> None:
+        while True:
+            loops = {
+                loop for each in self._store.known.values() for loop in describe.loops_of(each.declaration)
+            }
+            try:
+                self._progress = await describe.measure_progress(self._client, loops)
+            except RaftlogError as error:
+                self._progress = {}
+                logger.info("cannot measure the lag of deployments: %s", error)
+            await asyncio.sleep(_PROGRESS_INTERVAL_S)
+
+    async def _is_readable(self, ref: PackageRef) -> bool:
+        try:
+            await packages.load_package(self._log, ref)
+        except PackageUnreadable:
+            return False
+        return True
+
+    def _packages_in_use(self) -> set[str]:
+        return {v.package.id for each in self._store.known.values() for v in each.declaration.versions}
+
+    async def _delete_unused_packages(self) -> None:
+        async with self._deleting_packages:
+            if unused := self._own_packages - self._packages_in_use():
+                await packages.delete_packages(self._log, unused)
+                self._own_packages -= unused
+
+    async def _sweep_packages(self) -> None:
+        loop = asyncio.get_running_loop()
+        due = loop.time()
+        while True:
+            await asyncio.sleep(_PROGRESS_INTERVAL_S)
+            try:
+                if loop.time() >= due and self._reconciler.is_current:
+                    before_ms = self._wall_ms() - _SWEEP_INTERVAL_S * 1000
+                    stored = await packages.list_packages(self._log)
+                    await self._store.read()
+                    self._own_packages |= {each for each, at_ms in stored.items() if at_ms < before_ms}
+                    due = loop.time() + _SWEEP_INTERVAL_S
+                await self._delete_unused_packages()
+            except RaftlogError as error:
+                logger.info("cannot delete unused packages yet: %s", error)
+
+
+def _is_repeated(declaration: Declaration, request: str) -> bool:
+    return declaration.last_request is not None and declaration.last_request[0] == request
+
+
+def _check_timeout(timeout_s: float) -> None:
+    if not 0 < timeout_s < math.inf:
+        raise ConfigError(f"the timeout must be a positive number of seconds, got {timeout_s!r}")
