@@ -261,3 +261,39 @@ groups:
           description: >-
             Somebody guesses passwords, or a program has an old one. `login_failed` in the brokers' logs says
             from which address and as whom.
+      - alert: RaftlogDeploymentDown
+        # The median ignores the moments for which a program runs between its crashes.
+        expr: >-
+          max by (cluster, deployment) (ray_raftlog_deployment_wanted_replicas)
+          > max by (cluster, deployment) (quantile_over_time(0.5, ray_raftlog_deployment_running_replicas[2m]))
+        for: 4m
+        labels: {severity: critical}
+        annotations:
+          summary: "Deployment {{ $labels.deployment }} has had too few replicas for five minutes"
+          runbook: docs/MONITORING.md#is-a-deployment-running
+          description: >-
+            Its program keeps failing, has no node to run on, or is held after a restore.
+            `raftlog deployments describe NAME` shows the cause.
+      - alert: RaftlogDeploymentRestarting
+        # increase() extrapolates, so that three restarts can yield slightly more than 3.
+        expr: sum by (cluster, deployment) (increase(ray_raftlog_deployment_restarts_total[15m])) > 3.5
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "Deployment {{ $labels.deployment }} was restarted more than three times in 15 minutes"
+          runbook: docs/MONITORING.md#is-a-deployment-running
+          description: >-
+            `raftlog deployments describe NAME` shows the last failure, and
+            `raftlog deployments logs NAME --previous` shows the output of the run before the current one.
+      - alert: RaftlogDeploymentSupervisorDown
+        expr: >-
+          max by (cluster) (ray_raftlog_deployments) > 0
+          unless max by (cluster) (ray_raftlog_deployment_supervisor_up) > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "The deployments of cluster {{ $labels.cluster }} are not being supervised"
+          runbook: docs/MONITORING.md#is-a-deployment-running
+          description: >-
+            Running programs continue, but none is restarted. The supervisor is down, or cannot reach the brokers or
+            Ray's dashboard. `raftlog deployments list` reports the cause.

@@ -1,4 +1,4 @@
-"""Calls a cluster's deployment supervisor, for the Python API, the commands and deployed programs."""
+"""Calls a cluster's deployment supervisor, for the Python API and the commands."""
 
 from __future__ import annotations
 
@@ -10,22 +10,20 @@ import ray
 from ray.exceptions import GetTimeoutError, RayActorError, RayTaskError
 
 from raftlog.actors import launch
-from raftlog.actors.options import NAMESPACE, Actor, supervisor_name
+from raftlog.actors.options import Actor
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program
-from raftlog.deployment.protocol import Instruction, ProgramReport
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
 from raftlog.errors import IncompatibleVersion, NotRunning, RaftlogError, UnknownDeployment
 
 _TIMEOUT_S: Final = 120.0
 _UPLOAD_TIMEOUT_S: Final = 600.0
-_REPORT_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.2
 
 
 class SupervisorClient:
     """The blocking methods of one cluster's deployment supervisor.
 
-    Every method except ``report`` attaches to Ray if necessary, and waits while Ray restarts the supervisor.
+    Every method attaches to Ray if necessary, and waits while Ray restarts the supervisor.
     They raise NotRunning if the cluster is not running or the supervisor does not respond, and
     DeploymentsUnavailable if the supervisor cannot reach the brokers or Ray's dashboard.
 
@@ -43,7 +41,7 @@ class SupervisorClient:
         Raises:
             ConfigError: The name or the program is invalid, or the cluster has too many deployments.
             DeployInProgress: Another version is being deployed, and ``replace`` is false.
-            IncompatibleVersion: The cluster's feature level is too low.
+            NeedsUpgrade: The cluster's feature level is too low.
         """
         self._call("check_deploy", name, program, replace, creates=True)
 
@@ -109,20 +107,6 @@ class SupervisorClient:
         """Return the status of every deployment, sorted by name."""
         statuses: list[DeploymentStatus] = self._call("statuses", timeout=timeout) or []
         return statuses
-
-    def report(self, report: ProgramReport, timeout: float = _REPORT_TIMEOUT_S) -> Instruction | None:
-        """Send a program's report. Return None if the supervisor is down, or this process is not attached to
-        Ray.
-        """
-        if not ray.is_initialized():
-            return None
-        try:
-            self._actor = self._actor or ray.get_actor(supervisor_name(self._cluster), namespace=NAMESPACE)
-            instruction: Instruction = ray.get(self._actor.report.remote(report), timeout=timeout)
-        except (ValueError, ray.exceptions.RayError):  # ValueError means that no actor has this name
-            self._actor = None
-            return None
-        return instruction
 
     def _call(
         self,

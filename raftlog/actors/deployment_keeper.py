@@ -16,7 +16,7 @@ from raftlog.actors.deployment_supervisor import SupervisorActor
 from raftlog.actors.options import NAMESPACE, Actor, supervisor_name, supervisor_options
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.controller.controller import Controller
-from raftlog.deployment.store import needs_upgrade
+from raftlog.deployment.declaration import needs_upgrade
 from raftlog.errors import ClusterInUse, DeploymentsUnavailable, NotRunning, RaftlogError
 from raftlog.state.metadata_commands import SetDeployment
 
@@ -70,7 +70,7 @@ class DeploymentKeeper:
         if not creates and not image.deployments:
             return None
         if image.feature_level < SetDeployment.needs_level:
-            raise needs_upgrade(image.feature_level)
+            raise needs_upgrade(image.feature_level, SetDeployment.needs_level)
         return await self._ensure()
 
     @asynccontextmanager

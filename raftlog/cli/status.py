@@ -42,7 +42,7 @@ if TYPE_CHECKING:
         PartitionDescription,
         TopicDescription,
     )
-    from raftlog.client.admin.health import Health, Readers
+    from raftlog.client.admin.health import Health, Problem, Readers
     from raftlog.client.admin.queues import QueueDescription
     from raftlog.client.admin.rates import Rates
     from raftlog.client.admin.replicas import ReplicaDescription
@@ -80,7 +80,7 @@ def status(
     with connected(ctx, cluster, explain=False) as log:
         if watch:
             silence_library_stderr(ctx)
-        from raftlog.client.admin.health import look_at, readers_of
+        from raftlog.client.admin.health import check_deployments, look_at, readers_of
 
         def look() -> tuple[ClusterDescription, list[TopicDescription]]:
             with waiting_for(WAITING_FOR_BROKERS):
@@ -90,6 +90,7 @@ def status(
             partial(look_at, log, DESCRIBE_TIMEOUT_S) if watch else look,
             partial(time.sleep, seconds or INTERVAL_S),
             readers=lambda seen: readers_of(log, seen, DESCRIBE_TIMEOUT_S),
+            deployments=lambda seen, topics: check_deployments(log, seen, topics, DESCRIBE_TIMEOUT_S),
         )
         if as_json:
             for seen in watcher.snapshots(forever=watch):
@@ -121,6 +122,7 @@ class StatusSnapshot:
         groups: The consumer groups.
         queues: The task queues.
         dead_letters: The dead letters of all groups.
+        deployments: The problems of deployments.
     """
 
     at: float
@@ -132,6 +134,7 @@ class StatusSnapshot:
     groups: list[GroupDescription] = field(default_factory=list)
     queues: list[QueueDescription] = field(default_factory=list)
     dead_letters: list[DeadLetterCount] = field(default_factory=list)
+    deployments: list[Problem] = field(default_factory=list)
 
     @property
     def health(self) -> Health:
@@ -139,7 +142,12 @@ class StatusSnapshot:
         from raftlog.client.admin.health import judge
 
         return judge(
-            self.cluster, self.topics, self.groups, queues=self.queues, dead_letters=self.dead_letters
+            self.cluster,
+            self.topics,
+            self.groups,
+            queues=self.queues,
+            dead_letters=self.dead_letters,
+            deployments=self.deployments,
         )
 
     def since(self, before: StatusSnapshot) -> StatusSnapshot:
@@ -217,6 +225,7 @@ class Watcher:
         sleep: Waits until the next poll.
         clock: Returns the time in seconds.
         readers: Returns the groups, queues and dead letters of the described cluster.
+        deployments: Returns the problems of the described cluster's deployments.
     """
 
     def __init__(
@@ -225,16 +234,21 @@ class Watcher:
         sleep: Callable[[], None],
         clock: Callable[[], float] = time.monotonic,
         readers: Callable[[ClusterDescription], Readers] | None = None,
+        deployments: Callable[[ClusterDescription, list[TopicDescription]], list[Problem]] | None = None,
     ) -> None:
         self._describe_cluster = look
         self._sleep = sleep
         self._clock = clock
         self._readers = readers
+        self._deployments = deployments
 
     def _take_snapshot(self) -> StatusSnapshot:
         at, (cluster, topics) = self._clock(), self._describe_cluster()
         groups, queues, letters = ([], [], []) if self._readers is None else self._readers(cluster)
-        return StatusSnapshot(at, cluster, topics, groups=groups, queues=queues, dead_letters=letters)
+        problems = [] if self._deployments is None else self._deployments(cluster, topics)
+        return StatusSnapshot(
+            at, cluster, topics, groups=groups, queues=queues, dead_letters=letters, deployments=problems
+        )
 
     def snapshots(self, *, forever: bool) -> Iterator[StatusSnapshot]:
         """Yield a status snapshot. With ``forever``, keep yielding snapshots, each with the rates since the

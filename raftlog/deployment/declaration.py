@@ -16,7 +16,7 @@ import msgspec
 
 from raftlog.compat.growing_struct import GrowingStruct
 from raftlog.deployment.protocol import LoopId
-from raftlog.errors import ConfigError, IncompatibleVersion
+from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
 
 FORMAT: Final = 1
 DEPLOYMENTS_MAX: Final = 100
@@ -176,6 +176,12 @@ def decode(name: str, value: bytes) -> Declaration:
             hint="upgrade raftlog on Ray's head node",
         )
     return msgspec.json.decode(value, type=Declaration)
+
+
+def needs_upgrade(level: int, needed: int) -> NeedsUpgrade:
+    """Return the error for a cluster whose feature level is too low for deployments."""
+    message = f"deployments need feature level {needed}, but the cluster runs at {level}"
+    return NeedsUpgrade(message, level=level, needed=needed)
 
 
 def check_name(name: str) -> None:

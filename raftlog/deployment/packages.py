@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from raftlog.client.admin.deployment_problems import CODE_TOPIC
 from raftlog.deployment.declaration import Package, PackageRef
 from raftlog.errors import ConfigError, PackageUnreadable, RequestTimeout, UnknownPartition, UnknownTopic
 from raftlog.record.types import Record, TopicPartition
@@ -33,7 +34,7 @@ from raftlog.telemetry.visible import shell_command
 if TYPE_CHECKING:
     from raftlog.aio import Log
 
-TOPIC: Final = "raftlog.code"
+TOPIC: Final = CODE_TOPIC
 ZIP_BYTES_MAX: Final = 50 << 20
 """The maximum size of a deployment's zip file."""
 UNPACKED_BYTES_MAX: Final = 250 << 20

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.controller.observer import Observer
-from raftlog.deployment.declaration import Declaration, decode, encode
-from raftlog.errors import Busy, NeedsUpgrade, RaftlogError
+from raftlog.deployment.declaration import Declaration, decode, encode, needs_upgrade
+from raftlog.errors import Busy, NeedsUpgrade
 from raftlog.net.rpc import MetadataCommandRequest
 from raftlog.state.metadata_commands import CODEC, SetDeployment
 
@@ -87,15 +87,5 @@ class DeclarationStore:
                 client.metadata_view, MetadataCommandRequest(), (CODEC.encode(command),), timeout=_TIMEOUT_S
             )
         except NeedsUpgrade as error:
-            raise needs_upgrade(error.details["level"]) from None
+            raise needs_upgrade(error.details["level"], command.needs_level) from None
         return int(response.result)
-
-
-def needs_upgrade(level: int) -> RaftlogError:
-    """Return the error for a cluster whose feature level is too low for deployments."""
-    needed = SetDeployment.needs_level
-    return NeedsUpgrade(
-        f"deployments need feature level {needed}, but the cluster runs at {level}",
-        level=level,
-        needed=needed,
-    )

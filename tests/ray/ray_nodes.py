@@ -279,6 +279,10 @@ class RayNodes:
 
         until(f"{nodes} nodes", are_there)
 
+    def processes(self, number: int) -> list[int]:
+        """Return the ids of a node's processes, or none if the node was killed."""
+        return descendants(self._nodes[number].pid) if number in self._nodes else []
+
     def kill(self, *numbers: int) -> None:
         """SIGKILL every process of these nodes (of all, if none is named), by its id."""
         kill_tree(*(self._nodes.pop(number) for number in numbers or list(self._nodes)))

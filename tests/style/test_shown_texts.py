@@ -78,7 +78,8 @@ def open_secrets(tree: ast.AST) -> Iterator[ast.AST]:
 
 
 RULES = {
-    own_quoting: (r"shlex|`(raftlog|ray|pip) [^`\n]*[{%\"]|f\"raftlog ", (VISIBLE,)),
+    # Ray runs a job's command in /bin/sh, which lacks the $'…' quoting of commands that users copy.
+    own_quoting: (r"shlex|`(raftlog|ray|pip) [^`\n]*[{%\"]|f\"raftlog ", (VISIBLE, "actors/ray_jobs.py")),
     bare_addresses: (r"(url|uri|endpoint|servers|oauth_keys)(!r)?[},)]", OWN_URLS),
     open_secrets: (rf"(?m)^ +({'|'.join(SECRETS)}):.*[^,]$", ()),
 }

@@ -9,6 +9,7 @@ from raftlog.telemetry.catalogue import (
     AGGREGATED_TAG,
     BROKER_METRICS,
     CLUSTER_METRICS,
+    DEPLOYMENT_METRICS,
     Kind,
     Metric,
     Sample,
@@ -88,7 +89,7 @@ def test_excess_series_are_aggregated_starting_with_the_last_tag() -> None:
 
 
 def test_the_catalogue_names_every_metric_once_by_the_conventions() -> None:
-    listed = BROKER_METRICS + CLUSTER_METRICS
+    listed = BROKER_METRICS + CLUSTER_METRICS + DEPLOYMENT_METRICS
     defined = [each for each in vars(catalogue).values() if isinstance(each, Metric)]
     assert sorted(listed) == sorted(defined, key=lambda each: each.name)
     assert len({each.name for each in listed}) == len(listed)

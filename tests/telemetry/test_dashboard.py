@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import yaml
 
-from raftlog.telemetry.catalogue import BROKER_METRICS, CLUSTER_METRICS, Kind, Metric
+from raftlog.telemetry.catalogue import BROKER_METRICS, CLUSTER_METRICS, DEPLOYMENT_METRICS, Kind, Metric
 
 ROOT = Path(__file__).parents[2]
 DASHBOARD = ROOT / "deploy" / "grafana" / "raftlog.json"
 ALERTS = ROOT / "deploy" / "grafana" / "alerts.yaml"
 MONITORING = ROOT / "docs" / "MONITORING.md"
-METRICS = {f"ray_{each.name}": each for each in BROKER_METRICS + CLUSTER_METRICS}
+METRICS = {f"ray_{each.name}": each for each in BROKER_METRICS + CLUSTER_METRICS + DEPLOYMENT_METRICS}
 USE = re.compile(r"\b(ray_raftlog_\w+)(\{([^}]*)\})?")
 ALWAYS = {"cluster"}
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from raftlog.telemetry.catalogue import AGGREGATED_TAG, BROKER_METRICS, CLUSTER_METRICS, Metric
+from raftlog.telemetry.catalogue import (
+    AGGREGATED_TAG,
+    BROKER_METRICS,
+    CLUSTER_METRICS,
+    DEPLOYMENT_METRICS,
+    Metric,
+)
 from tools.reference.markdown import inline, joined, table
 
 _INTRODUCTION: Final = f"""\
@@ -27,6 +33,9 @@ def page() -> str:
             "## Metrics of the cluster",
             "The controller, which manages the brokers, reports these metrics. Each has the label `cluster`.",
             _table(CLUSTER_METRICS),
+            "## Metrics of deployments",
+            "The deployment supervisor reports these metrics. Each has the label `cluster`.",
+            _table(DEPLOYMENT_METRICS),
             "## Metrics of brokers",
             "Every broker reports these metrics. Each has the labels `cluster` and `broker`.",
             _table(BROKER_METRICS),

@@ -17,6 +17,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftlog.client.admin.client_mistakes import mixed_partitioners, unprotected_queues
 from raftlog.client.admin.dead_letter_counts import count_dead_letters
+from raftlog.client.admin.deployment_problems import find_deployment_problems
 from raftlog.client.admin.descriptions import (
     QUEUE_PROTOCOL,
     ClusterDescription,
@@ -98,8 +99,8 @@ class Problem(Description, frozen=True):
     kind: str
     """The category of the problem: "metadata", "power", "damaged", "unwritable", "disk", "missing", "room",
     "filling", "lost", "drain", "behind", "placement", "controller", "certificate", "archive", "skipped",
-    "table", "tombstones", "ids", "processor", "stalled", "watermark", "late", "lag", "queue", "partitioner"
-    or "dead".
+    "table", "tombstones", "ids", "deployment", "processor", "stalled", "watermark", "late", "lag", "queue",
+    "partitioner" or "dead".
     """
     severity: Severity
     """The severity is "failing" if something cannot be written or changed. It is "attention" if everything
@@ -137,6 +138,7 @@ def judge(
     lag_max: int = LAG_MAX,
     queues: Iterable[QueueDescription] = (),
     dead_letters: Iterable[DeadLetterCount] | None = None,
+    deployments: Iterable[Problem] = (),
 ) -> Health:
     """Evaluate the health of a cluster from its descriptions.
 
@@ -147,6 +149,7 @@ def judge(
         lag_max: The largest lag of a group, in records, that is not reported as a problem.
         queues: The result of ``log.describe_queues()``.
         dead_letters: The dead letters of all groups. The default is those that ``groups`` list.
+        deployments: The result of :func:`check_deployments`.
     """
     all_topics, groups, queues = [*topics, *cluster.internal], list(groups), list(queues)
     if dead_letters is None:
@@ -169,6 +172,7 @@ def judge(
             Problem(kind, "attention", what, do)
             for kind, what, do in find_wrong_results(topics, groups, queues)
         ),
+        *deployments,
         *_processors(groups, cluster.name),
         *_stalled_watermarks(groups, cluster.name),
         *_late_records(groups, cluster.name),
@@ -919,7 +923,18 @@ def check(log: HasProcessClient, lag_max: int = LAG_MAX, timeout: float = 10.0) 
     """Fetch the descriptions of a cluster and evaluate its health. See :func:`raftlog.health`."""
     cluster, topics = look_at(log, timeout)
     groups, queues, dead_letters = readers_of(log, cluster, timeout)
-    return judge(cluster, topics, groups, lag_max, queues, dead_letters)
+    deployments = check_deployments(log, cluster, topics, timeout)
+    return judge(cluster, topics, groups, lag_max, queues, dead_letters, deployments)
+
+
+def check_deployments(
+    log: HasProcessClient, cluster: ClusterDescription, topics: Sequence[TopicDescription], timeout: float
+) -> list[Problem]:
+    """Return the problems of the cluster's deployments, given its current description."""
+    if cluster.metadata is not None and cluster.metadata.leader is None:
+        return []  # the supervisor would only wait for the metadata, which is reported as the cause
+    found = find_deployment_problems(log._connected().cluster.bootstrap, topics, timeout)
+    return [Problem("deployment", "attention", what, do) for what, do in found]
 
 
 def look_at(log: HasProcessClient, timeout: float) -> tuple[ClusterDescription, list[TopicDescription]]:

@@ -1,0 +1,47 @@
+"""Runs the deployment supervisor inside the process of its actor."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from typing import Any
+
+from raftlog import aio
+from raftlog.actors.logs import log_to_file
+from raftlog.actors.metrics import RayMetrics, export
+from raftlog.actors.options import supervisor_name
+from raftlog.actors.ray_jobs import RayJobs
+from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
+from raftlog.client.cluster.process_client import refresh_through_ray
+from raftlog.config import BrokerConfig
+from raftlog.deployment.supervisor import Supervisor
+from raftlog.net.network import real_runtime
+
+logger = logging.getLogger("raftlog.actors")
+
+
+def start_supervisor(
+    bootstrap: Bootstrap, settings: dict[str, Any]
+) -> tuple[Supervisor, list[asyncio.Task[None]]]:
+    """Start a supervisor on the running loop. Return it and its tasks, which the caller has to keep."""
+    name, config = supervisor_name(bootstrap.name), BrokerConfig.model_validate(settings)
+    log_to_file(name, config)
+    # With the controller's role, the client may change the metadata, and does not prevent a shutdown.
+    client = ClusterClient(real_runtime(), bootstrap, name, refresh_through_ray(bootstrap), role="controller")
+    supervisor = Supervisor(aio.Log(bootstrap, lambda _: client), RayJobs(bootstrap.name))
+    loop = asyncio.get_running_loop()
+    tasks = [loop.create_task(supervisor.run())]
+    if config.metrics_interval_ms:
+        metrics, interval_s = RayMetrics(cluster=bootstrap.name), config.metrics_interval_ms / 1000
+        tasks.append(loop.create_task(export(metrics, interval_s, lambda _: list(supervisor.samples()))))
+    for task in tasks:
+        task.add_done_callback(_exit_on_bug)
+    return supervisor, tasks
+
+
+def _exit_on_bug(task: asyncio.Task[None]) -> None:
+    """Exit the process after an unexpected error, so that Ray restarts the actor."""
+    if not task.cancelled():
+        logger.critical("the deployment supervisor has failed", exc_info=task.exception())
+        os._exit(1)
