@@ -32,7 +32,7 @@ from simulator.environment.sim_cluster import PORT, SimCluster, broker_name
 
 TOPIC = "orders"
 RAW = "raw"
-"""The simulated process of the test."""
+"""The name of the simulated process that sends the test's requests."""
 TIMEOUT_S = 30.0
 
 
@@ -44,7 +44,7 @@ def batch(
     timestamp_ms: int = 1_000,
     transactional: bool = False,
 ) -> bytes:
-    """A record batch as a producer would send it."""
+    """Return a record batch as a producer would send it."""
     return encode_batch(
         values,
         None,
@@ -57,7 +57,7 @@ def batch(
 
 
 def values_of(payload: Any) -> list[bytes]:
-    """The record values in what a fetch returned."""
+    """Return the record values in the payload of a fetch response."""
     found: list[bytes] = []
     for header, position in iter_frames(payload):
         if header.kind == FrameKind.BATCH:
@@ -67,11 +67,10 @@ def values_of(payload: Any) -> list[bytes]:
 
 
 class World:
-    """A simulated cluster with a topic, and a process "raw" that says what the test likes.
+    """A simulated cluster with one topic, and a process "raw" from which the test sends arbitrary requests.
 
-    Args:
-        brokers: how many; ``replication`` and ``partitions``: of the topic.
-        topic_config: of the topic.
+    ``brokers`` is the number of brokers. ``replication``, ``partitions`` and ``topic_config`` describe the
+    topic.
     """
 
     def __init__(
@@ -111,32 +110,35 @@ class World:
 
         self.cluster.run(create(), node="admin")
 
-    # -- looking inside --------------------------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------------------------
 
     def broker(self, broker_id: int) -> Broker:
-        """A running broker."""
+        """Return the running broker with this id."""
         return self.cluster.brokers[broker_id]
 
     @property
     def topic_id(self) -> bytes:
-        """Of the topic, as the broker that knows most has it."""
+        """The topic's id, according to the broker with the newest metadata."""
         images = [broker.metadata.image for broker in self.cluster.brokers.values()]
         return max(images, key=lambda image: image.applied_index).topics[TOPIC].topic_id
 
     @property
     def assignment(self) -> Partition:
-        """Where the topic's partition 0 is wanted, and where it is still."""
+        """The assignment of the topic's partition 0, including the replicas that are leaving."""
         images = [broker.metadata.image for broker in self.cluster.brokers.values()]
         return max(images, key=lambda image: image.applied_index).topics[TOPIC].partitions[0]
 
     def move(self, *holders: int) -> None:
-        """Want the topic's partition 0 on these brokers, as a controller that has just taken over."""
+        """Assign the topic's partition 0 to these brokers, acting as a controller that has just taken
+        over.
+        """
         broker_id = self.metadata_leader()
         metadata = self.broker(broker_id).metadata
 
         async def move() -> None:
             epoch = await metadata.call(TakeControl())
-            # as the leader stages it: a replica that leaves may be gone by what is not applied yet
+            # Use the leader's staged state, because an entry that is not applied yet may have removed a
+            # leaving replica.
             staged = metadata.replica.check_serving()
             members = staged.topics[TOPIC].partitions[0].members
             here = {broker_id: replica_id for replica_id, broker_id in members}
@@ -146,16 +148,16 @@ class World:
         self.cluster.run(move(), node=broker_name(broker_id))
 
     def committed(self, broker_id: int) -> int:
-        """Where a broker's replica of the topic's partition 0 ends; -1 while it has not opened it."""
+        """Return the committed offset of partition 0 on a broker, or -1 if it has not opened that replica."""
         found = self.broker(broker_id).replicas.by_partition.get((self.topic_id, 0))
         return -1 if found is None else found.committed_offset
 
     def replica(self, broker_id: int, partition: int = 0) -> PartitionReplica:
-        """A broker's replica of the topic's partition."""
+        """Return a broker's replica of one of the topic's partitions."""
         return self.broker(broker_id).replicas.partition(self.topic_id, partition)
 
     def leader(self, partition: int = 0, *, but: int | None = None) -> int:
-        """Wait until a broker (other than ``but``) serves the partition; returns its id."""
+        """Wait until a broker other than ``but`` serves the partition, and return its id."""
 
         def serving() -> list[int]:
             found = []
@@ -170,7 +172,7 @@ class World:
         return serving()[0]
 
     def metadata_leader(self) -> int:
-        """Wait until a broker serves the metadata group; returns its id."""
+        """Wait until a broker serves the metadata group, and return its id."""
 
         def serving() -> list[int]:
             brokers = self.cluster.brokers.items()
@@ -180,29 +182,29 @@ class World:
         return serving()[0]
 
     def until(self, condition: Callable[[], bool], seconds: float = TIMEOUT_S) -> None:
-        """Run until it holds, in virtual time."""
+        """Run the simulation until the condition holds."""
         self.loop.run_until(condition, seconds)
 
     def isolate(self, broker_id: int) -> None:
-        """Cut a broker off from all others; the test still reaches it."""
+        """Disconnect a broker from all other brokers. The test can still reach it."""
         for other in self.cluster.disks:
             if other != broker_id:
                 self.cluster.network.cut(broker_name(broker_id), broker_name(other))
 
     def flush_all(self) -> None:
-        """Let all brokers write to segments what their journals hold."""
+        """Make all brokers flush their journals (WALs) to segments."""
         for broker_id, broker in self.cluster.brokers.items():
             self.cluster.run(broker.store.flush(), node=broker_name(broker_id))
 
     def restart_all(self) -> None:
-        """Start every broker that does not run anew, on what its disk kept."""
+        """Restart every stopped broker from its disk."""
         for broker_id in self.cluster.disks:
             if broker_id not in self.cluster.brokers:
                 self.cluster.start_broker(broker_id)
         self.cluster.exchange_addresses()
 
     def hand_over(self, wanted: int) -> None:
-        """Let this broker lead the topic's partition."""
+        """Transfer the leadership of the topic's partition 0 to this broker."""
         old = self.leader()
         if old != wanted:
             replica, now_ms = self.replica(old), self.broker(old).now_ms()
@@ -211,15 +213,18 @@ class World:
             assert self.leader(but=old) == wanted
 
     def replace(self, broker_id: int) -> int:
-        """The same, and its connections break: another broker leads the topic's partition at once, which
-        this one does not know for up to an election timeout. Returns the new leader's id."""
+        """Isolate a broker and close its connections, so that another broker takes over the partition
+        immediately.
+
+        The old leader does not notice for up to an election timeout. Return the new leader's id.
+        """
         for other in self.cluster.disks:
             if other != broker_id:
                 self.cluster.network.break_connections(broker_name(broker_id), broker_name(other))
         self.isolate(broker_id)
         return self.leader(but=broker_id)
 
-    # -- speaking --------------------------------------------------------------------------------------------
+    # -- sending requests ------------------------------------------------------------------------------------
 
     def dial(
         self,
@@ -230,7 +235,7 @@ class World:
         incarnation: int = 0,
         purpose: str = "client",
     ) -> RpcConnection:
-        """A connection to a broker."""
+        """Open a connection to a broker."""
         local = LocalIdentity(self.cluster.plan.cluster_id, role, as_broker, RAW, incarnation)
         return self.cluster.run(
             RpcConnection.open(
@@ -247,17 +252,17 @@ class World:
     def ask(
         self, connection: RpcConnection, request: Request[Any], payload: Sequence[bytes] = ()
     ) -> asyncio.Task[tuple[Any, memoryview]]:
-        """Send a request; the task has its answer."""
+        """Send a request, and return a task that completes with the response."""
         return self.loop.run_as(RAW, connection.call(request, payload, timeout=TIMEOUT_S))
 
     def call(
         self, connection: RpcConnection, request: Request[Any], payload: Sequence[bytes] = ()
     ) -> tuple[Any, memoryview]:
-        """Send a request and wait for its answer."""
+        """Send a request, and wait for its response."""
         return self.answer(self.ask(connection, request, payload))
 
     def answer(self, task: asyncio.Task[tuple[Any, memoryview]]) -> tuple[Any, memoryview]:
-        """Wait for an answer."""
+        """Wait for the response to a request that ``ask`` has sent."""
         self.until(task.done, 2 * TIMEOUT_S)
         return task.result()
 
@@ -272,11 +277,11 @@ class World:
     def produce(
         self, connection: RpcConnection, encoded: bytes, partition: int = 0
     ) -> asyncio.Task[tuple[ProduceResponse, memoryview]]:
-        """Send a batch."""
+        """Send a batch, and return a task that completes with the response."""
         return self.ask(connection, ProduceRequest([ProducePartition(self.topic_id, partition)]), (encoded,))
 
     def written(self, connection: RpcConnection, encoded: bytes, partition: int = 0) -> int:
-        """Send a batch and wait; returns its base offset."""
+        """Send a batch, wait for the response, and return the batch's base offset."""
         response: ProduceResponse = self.answer(self.produce(connection, encoded, partition))[0]
         return response.batches[0].base_offset
 
@@ -289,12 +294,12 @@ class World:
         bytes_max: int = 1 << 20,
         partition_bytes_max: int = 1 << 20,
     ) -> FetchRequest:
-        """A fetch of one partition."""
+        """Build a fetch request for one partition."""
         wanted = FetchPartition(self.topic_id, partition, offset, bytes_max=partition_bytes_max)
         return FetchRequest(wait_ms, bytes_max, [wanted])
 
     def fetched(self, connection: RpcConnection, offset: int = 0, **options: Any) -> list[bytes]:
-        """The values from an offset on, of one answer."""
+        """Send one fetch request, and return the values in its response."""
         response: FetchResponse
         response, payload = self.call(connection, self.fetch_request(offset, **options))
         assert response.partitions[0].error is None, response
@@ -304,12 +309,11 @@ class World:
 def create_request(
     name: str, partitions: int = 1, replication: int = 1, config: dict[str, Any] | None = None
 ) -> CreateTopicRequest:
-    """A request to create a topic."""
     return CreateTopicRequest(name, partitions, replication, config or {})
 
 
 def outcome(task: asyncio.Task[tuple[Any, Any]]) -> Struct | RaftlogError:
-    """What a finished request came to."""
+    """Return the response or the error of a finished request."""
     error = task.exception()
     assert error is None or isinstance(error, RaftlogError), error
     return error if error is not None else task.result()[0]

@@ -22,7 +22,7 @@ VALUE_BYTES = 4000
 
 
 class Host:
-    """A cluster with one topic of one partition whose segments are small."""
+    """A cluster with one topic, which has one partition and small segments."""
 
     def __init__(
         self, seed: int = 1, brokers: int = 3, *, topic: Mapping[str, Any] | None = None, **broker: Any
@@ -45,16 +45,16 @@ class Host:
         await client.close()
 
     async def replace_topic(self) -> None:
-        """Delete the topic and create it anew, empty."""
+        """Delete the topic and recreate it."""
         client = self.client("admin")
         await Admin(client).delete_topic(TOPIC, 60.0)
         await client.close()
         await self._create()
 
-    # -- looking ---------------------------------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------------------------
 
     def replica(self, broker_id: int) -> PartitionReplica:
-        """The topic's replica on a broker that runs."""
+        """Return the topic's replica on a running broker."""
         found = self.find(broker_id)
         assert found is not None
         return found
@@ -68,7 +68,7 @@ class Host:
 
     @property
     def leader_id(self) -> int | None:
-        """The broker whose replica serves."""
+        """The id of the broker that serves the partition, or None if there is none."""
         for broker_id in self.cluster.brokers:
             replica = self.find(broker_id)
             if replica is not None and replica.staged is not None and replica.node.serving:
@@ -81,14 +81,14 @@ class Host:
         return self.replica(self.leader_id)
 
     def followers(self) -> list[int]:
-        """Brokers that run and do not lead."""
+        """Return the ids of the running brokers that do not lead the partition."""
         return [broker_id for broker_id in self.cluster.brokers if broker_id != self.leader_id]
 
     def wait(self, condition: Any, seconds: float = 60.0) -> None:
         self.loop.run_until(condition, seconds)
 
     def is_equal(self) -> bool:
-        """All replicas run, and hold and have applied the same."""
+        """Return whether all replicas are running, have the same log and have applied all of it."""
         found = [self.find(broker_id) for broker_id in self.cluster.disks]
         replicas = [replica for replica in found if replica is not None and replica.fault is None]
         if len(replicas) < len(self.cluster.disks):
@@ -101,10 +101,13 @@ class Host:
             for replica in replicas
         )
 
-    # -- doing -----------------------------------------------------------------------------------------------
+    # -- actions ---------------------------------------------------------------------------------------------
 
     def produce(self, count: int, *, size: int = VALUE_BYTES) -> None:
-        """Acknowledged records, a batch each; the value begins with its number, counted from 0."""
+        """Write records one batch at a time, and wait for each acknowledgement.
+
+        Each value begins with the record's number, counted from 0.
+        """
         self.count += self.cluster.run(
             self._produce(count, size), node=f"producer-{self.count}", seconds=300.0
         )
@@ -124,7 +127,7 @@ class Host:
         return count
 
     def consume(self, reset: str = "earliest", *, start: int | None = None) -> list[Record]:
-        """All that a fresh consumer gets until the end of the log, from the offset ``start`` if given."""
+        """Read to the end of the log with a new consumer, beginning at ``start`` if it is given."""
         return self.cluster.run(self._consume(reset, start), node="consumer")
 
     async def _consume(self, reset: str, start: int | None) -> list[Record]:
@@ -149,7 +152,7 @@ class Host:
         broker = self.cluster.brokers[broker_id]
         node = broker_name(broker_id)
         spec = replica.log.spec
-        # Retention says nothing of this: the watch need not object.
+        # Retention did not request this, so tell the simulator's invariant checks to allow it.
         self.cluster.invariants.groups[spec.topic_id, spec.partition].starts.append(1 << 62)
         self.cluster.run(broker.store.flush(), node=node)
         before = replica.log.first_index

@@ -22,12 +22,12 @@ FAST = BrokerConfig(election_timeout_ms=100, heartbeat_ms=20)
 
 
 def local(folder: Path, brokers: int = 1) -> LocalCluster:
-    """A cluster that does not take long to elect leaders after a restart."""
+    """Return a cluster that elects its leaders quickly after a restart."""
     return LocalCluster(brokers, data_dir=folder, config=FAST)
 
 
 def begin(folder: Path, brokers: int = 1, value: bytes = b"kept") -> None:
-    """A cluster that has written one record, stopped."""
+    """Create a cluster, write one record, and stop the cluster."""
     with local(folder, brokers) as cluster:
         cluster.log.create_topic(TOPIC)
         write(cluster, value)
@@ -44,7 +44,7 @@ def read(cluster: LocalCluster) -> list[bytes | None]:
 
 
 def starts(folder: Path, brokers: int = 1) -> None:
-    """The directory is usable: what was written is there, and more can be written."""
+    """Check that the cluster starts, still has its record, and accepts another."""
     with local(folder, brokers) as cluster:
         assert read(cluster) == [b"kept"]
         write(cluster, b"more")
@@ -52,7 +52,7 @@ def starts(folder: Path, brokers: int = 1) -> None:
 
 
 def refuses(folder: Path, expected: type[RaftlogError], brokers: int = 1) -> str:
-    """Starting fails; returns what is said."""
+    """Check that starting fails with exactly this error, and return its message."""
     cluster = local(folder, brokers)
     with pytest.raises(expected) as caught:
         cluster.start()
@@ -62,12 +62,12 @@ def refuses(folder: Path, expected: type[RaftlogError], brokers: int = 1) -> str
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Of a cluster of one broker."""
+    """Return the data directory of a stopped cluster with one broker."""
     begin(tmp_path / "data")
     return tmp_path / "data"
 
 
-# -- of another cluster --------------------------------------------------------------------------------------
+# -- another cluster's directory -----------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -102,7 +102,9 @@ def test_data_directory_of_another_broker(tmp_path: Path) -> None:
 
 
 def test_data_directory_whose_identity_was_lost(folder: Path) -> None:
-    """A new identity on old data is the identity of another disk: the journal knows."""
+    """The broker must not start with a new identity, because the journal (WAL) records the id of the original
+    disk.
+    """
     identity = folder / "broker-0" / "IDENTITY"
     kept = identity.read_bytes()
     identity.unlink()
@@ -121,7 +123,7 @@ def test_data_directory_locked(folder: Path) -> None:
         assert str(folder / "broker-0") in said
         assert str(os.getpid()) in said
         assert "stop it or choose another directory" in said
-        assert read(cluster) == [b"kept"], "whoever has it is not disturbed"
+        assert read(cluster) == [b"kept"], "the cluster that holds the lock should keep working"
         cluster.log.create_topic("more")
         assert set(cluster.log.topics()) == {TOPIC, "more"}
     starts(folder)
@@ -132,7 +134,8 @@ def test_data_directory_locked(folder: Path) -> None:
 
 def test_data_directory_unwritable(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(real_disk.os, "access", lambda path, mode: False)  # also when root runs the tests
+        # Patch the check, because file permissions do not restrict root.
+        patch.setattr(real_disk.os, "access", lambda path, mode: False)
         said = refuses(folder, DataDirError)
     assert str(folder / "broker-0") in said
     assert "not writable" in said
@@ -155,7 +158,7 @@ def test_data_directory_that_is_a_file(tmp_path: Path) -> None:
 
 
 def journal(folder: Path) -> Path:
-    """The oldest file of the journal."""
+    """Return the path of the oldest journal file."""
     return min(path for path in (folder / "broker-0").rglob("*") if "journal" in str(path) and path.is_file())
 
 
@@ -184,7 +187,7 @@ def test_data_directory_damaged(folder: Path, case: str) -> None:
     assert path.name in said
     before = path.read_bytes()
     refuses(folder, DamagedData)
-    assert path.read_bytes() == before, "what is damaged is evidence: nobody touches it"
+    assert path.read_bytes() == before, "a failed start should not modify the damaged file"
     flip(path, position)
     starts(folder)
 

@@ -54,7 +54,7 @@ LIMIT = 4_096
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    """One broker with a topic of two partitions."""
+    """Return one broker with a topic of two partitions."""
     with LocalCluster(brokers=1) as cluster:
         cluster.log.create_topic(TOPIC, partitions=2, config={"max_message_bytes": LIMIT})
         yield cluster
@@ -66,7 +66,7 @@ def log(cluster: LocalCluster) -> Log:
 
 
 def works(log: Log, topic: str = TOPIC) -> None:
-    """The next valid request succeeds: what is written now is read back."""
+    """Check that valid requests still succeed, by writing a record and reading it back."""
     with log.producer(linger_ms=0) as producer:
         written = producer.send(topic, b"valid", partition=0).result(PATIENCE_S)
     with log.consumer(assign=[(topic, 0)]) as consumer:
@@ -75,7 +75,7 @@ def works(log: Log, topic: str = TOPIC) -> None:
 
 
 def end_offset(log: Log, partition: int = 0) -> int:
-    """Where the log ends, committed or not."""
+    """Return the partition's end offset, including uncommitted records."""
     return log.describe_topic(TOPIC).partitions[partition].end_offset
 
 
@@ -118,7 +118,7 @@ WRONG_NAMES: dict[str, tuple[type[RaftlogError], str, Callable[[Log], object]]] 
 
 @pytest.mark.parametrize("case", WRONG_NAMES)
 def test_unknown_topic_partition_out_of_range_invalid_name_or_config(log: Log, case: str) -> None:
-    """Its typed error at once, naming it."""
+    """Each case fails immediately with a specific error that names the invalid value."""
     expected, named, wrong = WRONG_NAMES[case]
     start = time.monotonic()
     with pytest.raises(expected) as caught:
@@ -138,7 +138,7 @@ def test_unknown_topic_partition_out_of_range_invalid_name_or_config(log: Log, c
 def test_unknown_topic_or_partition_out_of_range_of_a_producer(
     log: Log, topic: str, partition: int | None, expected: type[RaftlogError]
 ) -> None:
-    """From ``send`` itself, and the same producer goes on."""
+    """``send`` itself raises the error, and the producer stays usable."""
     with log.producer(linger_ms=0) as producer:
         start = time.monotonic()
         with pytest.raises(expected):
@@ -194,7 +194,7 @@ BAD_RECORDS: dict[str, tuple[type[RaftlogError], dict[str, Any]]] = {
 
 @pytest.mark.parametrize("case", BAD_RECORDS)
 def test_record_too_large_or_value_not_bytes(log: Log, case: str) -> None:
-    """The error comes from ``send``; nothing is buffered, then or later."""
+    """``send`` itself raises the error, and the record is never buffered."""
     expected, record = BAD_RECORDS[case]
     before = end_offset(log)
     with log.producer(linger_ms=60_000) as producer:
@@ -215,7 +215,7 @@ def test_record_too_large_or_value_not_bytes(log: Log, case: str) -> None:
     [([b"ok", b"x" * LIMIT], RecordTooLarge), ([b"ok", "text"], InvalidRecord), ([b"ok", 7], InvalidRecord)],
 )
 def test_batch_with_a_bad_record(log: Log, values: list[Any], expected: type[RaftlogError]) -> None:
-    """Not even the good records of it are written."""
+    """The valid records of the batch are not written either."""
     before = end_offset(log)
     with log.producer() as producer:
         with pytest.raises(expected):
@@ -236,7 +236,7 @@ async def dialed(
     secret: bytes | None = None,
     purpose: str = "client",
 ) -> AsyncIterator[RpcConnection]:
-    """A connection of bare rpcs."""
+    """Open a raw RPC connection to the broker."""
     closed = asyncio.Event()
     bootstrap = cluster.bootstrap
     connection = await RpcConnection.open(
@@ -256,7 +256,7 @@ async def dialed(
 
 
 async def lost(connection: RpcConnection) -> None:
-    """Wait until the broker has closed it."""
+    """Wait until the broker has closed the connection."""
     with contextlib.suppress(ConnectionLost):
         while True:
             await connection.call(MetadataRequest([]), timeout=PATIENCE_S)
@@ -271,7 +271,7 @@ CRC_AT: Final = ATTRIBUTES_AT - 4
 
 
 def changed(at: int, value: bytes, *, crc: bool = False) -> bytes:
-    """A good batch with some bytes replaced; ``crc``: and its checksum made to fit."""
+    """Return a valid batch with some bytes replaced. With ``crc``, its checksum is recomputed."""
     data = bytearray(batch(b"one", b"two", producer=70_000, sequence=0))
     data[at : at + len(value)] = value
     if crc:
@@ -302,7 +302,7 @@ CORRUPT: dict[str, bytes] = {
 
 @pytest.mark.parametrize("case", CORRUPT)
 def test_corrupt_batch(cluster: LocalCluster, case: str) -> None:
-    """That request fails; the next one on the same connection succeeds, the log holds nothing of it."""
+    """The request fails and writes nothing. The next request on the same connection succeeds."""
     before = end_offset(cluster.log, 1)
     request = ProduceRequest([ProducePartition(topic_id(cluster), 1)])
 
@@ -331,16 +331,16 @@ def frame(
     header: bytes = b"\x90",
     length: int | None = None,
 ) -> bytes:
-    """A frame made by hand."""
+    """Build a network frame from its fields."""
     size = PREFIX.size - 4 + len(header) if length is None else length
     return PREFIX.pack(size, kind, api, version, 0, 1, len(header)) + header
 
 
 HELLO = msgspec.msgpack.encode(Handshake(LocalIdentity("", "client"), b"", "client", Random(1)).hello)
 DEEP = b"\x91" * 3_000
-"""Arrays in arrays: more than any decoder follows."""
+"""Nested arrays, deeper than any decoder accepts."""
 NESTED = b"\x95\x90\x90\0\xc2" + DEEP
-"""A ProduceRequest with a field more, as of a later release."""
+"""A ProduceRequest with a deeply nested extra field, where a later release could add one."""
 GARBAGE: dict[str, tuple[bytes, str]] = {
     "oversized": (frame(length=FRAME_BYTES_MAX), "above the limit"),
     "garbage": (b"GET / HTTP/1.1\r\nHost: broker\r\n\r\n", "received"),
@@ -359,7 +359,7 @@ GARBAGE: dict[str, tuple[bytes, str]] = {
 def test_oversized_or_garbage_frame(
     cluster: LocalCluster, case: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The connection is closed with a reason in the log; others do not notice."""
+    """The broker closes the connection and logs the reason. Other connections are not affected."""
     data, reason = GARBAGE[case]
 
     async def main() -> None:
@@ -406,7 +406,7 @@ def test_garbage_instead_of_a_handshake(
             await asyncio.gather(writer.wait_closed(), return_exceptions=True)
 
     with caplog.at_level(logging.WARNING, "raftlog.net"):
-        assert asyncio.run(main()) == b"", "a stranger is told nothing"
+        assert asyncio.run(main()) == b"", "the broker should send nothing to a peer that fails the handshake"
     assert "closed" in caplog.text
     assert "Traceback" not in caplog.text
     works(cluster.log)
@@ -426,7 +426,7 @@ def refused(
 def test_wrong_secret(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
     async def dial() -> None:
         async with dialed(cluster, secret=b"x" * 32):
-            raise AssertionError("a stranger came in")
+            raise AssertionError("the broker accepted a connection that it should have rejected")
 
     with caplog.at_level(logging.WARNING, "raftlog.net"):
         assert not refused(cluster, AuthenticationFailed, dial).retriable
@@ -439,7 +439,7 @@ def test_wrong_secret(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -
 def test_a_peer_of_another_cluster(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
     async def dial() -> None:
         async with dialed(cluster, LocalIdentity("another", "client", client_id="raw")):
-            raise AssertionError("a stranger came in")
+            raise AssertionError("the broker accepted a connection that it should have rejected")
 
     with caplog.at_level(logging.WARNING, "raftlog.net"):
         refused(cluster, AuthenticationFailed, dial)
@@ -453,7 +453,7 @@ def test_unknown_rpc_version(cluster: LocalCluster, caplog: pytest.LogCaptureFix
         async with dialed(
             cluster, LocalIdentity(cluster_id, "client", -1, "raw", version_min=90, version_max=99)
         ):
-            raise AssertionError("there is no common version")
+            raise AssertionError("the broker accepted a connection without a common protocol version")
 
     with caplog.at_level(logging.WARNING, "raftlog.net"):
         error = refused(cluster, IncompatibleVersion, dial)
@@ -465,7 +465,9 @@ def test_unknown_rpc_version(cluster: LocalCluster, caplog: pytest.LogCaptureFix
 def test_an_old_broker_incarnation_is_disconnected_and_rejected(
     cluster: LocalCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The newer one closes what the older one has open, and the older one does not come in again."""
+    """When a newer incarnation connects, the broker closes the older one's connections and rejects further
+    ones.
+    """
 
     def local(incarnation: int) -> LocalIdentity:
         return LocalIdentity(cluster.bootstrap.cluster_id, "broker", 9, "broker-9", incarnation)
@@ -477,7 +479,7 @@ def test_an_old_broker_incarnation_is_disconnected_and_rejected(
                 await lost(older)
                 with pytest.raises(StaleIncarnation) as caught:
                     async with dialed(cluster, local(5), purpose="control"):
-                        raise AssertionError("the older one came in")
+                        raise AssertionError("the broker accepted an older incarnation")
                 await newer.call(MetadataRequest([]), timeout=PATIENCE_S)
         return caught.value
 

@@ -25,7 +25,7 @@ def test_a_killed_broker_sends_nothing_and_can_be_restarted(caplog: pytest.LogCa
             producer.send("t", b"last").result(PATIENCE_S)
         with cluster.log.consumer("t") as consumer:
             assert len(list(consumer.records(until="end"))) == 101
-    # Not of "raftlog.client": a producer of another test says when it is collected that it was never closed.
+    # Ignore "raftlog.client", where unclosed producers of other tests log when they are garbage-collected.
     brokers = ("raftlog.broker", "asyncio")
     errors = [each for each in caplog.records if each.levelno >= logging.ERROR and each.name in brokers]
     assert not errors, [record.getMessage() for record in errors]

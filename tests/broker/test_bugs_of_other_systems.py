@@ -42,7 +42,7 @@ def numbered(sequence: int, value: bytes = b"") -> bytes:
 
 
 def serving(world: World) -> list[int]:
-    """Brokers that take themselves for the partition's leader."""
+    """Return the brokers that believe that they lead the partition."""
     place = world.topic_id, 0
     found = {each: broker.replicas.by_partition.get(place) for each, broker in world.cluster.brokers.items()}
     return [each for each, replica in found.items() if replica is not None and replica.staged is not None]
@@ -50,9 +50,9 @@ def serving(world: World) -> list[int]:
 
 @pytest.mark.parametrize("kept", [CrashMode.NONE, CrashMode.RANDOM])
 def test_1_acknowledged_before_it_was_synced(world: World, kept: CrashMode) -> None:
-    """nats-io/nats-server#7564: after a power cut of all servers, acknowledged messages were gone.
+    """nats-io/nats-server#7564: acknowledged messages were lost when all servers lost power.
 
-    Here the power goes in the very event in which the client hears "yes", many times over.
+    This test repeatedly cuts the power at the moment when the client receives an acknowledgement.
     """
     acknowledged: list[bytes] = []
     for number in range(12):
@@ -70,12 +70,12 @@ def test_1_acknowledged_before_it_was_synced(world: World, kept: CrashMode) -> N
 
 
 def test_2_a_late_sync_confirms_other_entries_in_a_higher_term(world: World) -> None:
-    """rabbitmq/ra#516: the disk finished writing entry 5 of term 1 after entry 5 of term 2 had taken its
-    place, and the follower took that for a sync of the new one.
+    """rabbitmq/ra#516: the disk finished writing entry 5 of term 1 after entry 5 of term 2 had replaced it,
+    and the follower mistook that for a sync of the new entry.
 
-    The watch of the simulated cluster compares every acknowledgement with what the disk has synced. Two
-    things prevent it, what a sync proves being cut with the log, and a term that is not durable acknowledging
-    nothing; each has its tests in ``tests/raft/test_durability.py``.
+    The simulator's invariant checks compare every acknowledgement with what the disk has synced. Two rules
+    prevent the bug: a truncation limits what pending syncs confirm, and nothing is acknowledged in a term
+    that is not durable. ``tests/raft/test_durability.py`` tests each of them.
     """
     old = world.leader()
     connection = world.dial(old)
@@ -90,7 +90,9 @@ def test_2_a_late_sync_confirms_other_entries_in_a_higher_term(world: World) -> 
     assert world.written(world.dial(new), batch(b"in its place")) == 1
     world.cluster.network.heal()
     world.until(lambda: replica.node.last_index_of(term=1) == common < replica.node.last_index)
-    assert world.loop.time() - stalls < 6.0, "the first write was still under way when it was replaced"
+    assert world.loop.time() - stalls < 6.0, (
+        "the first write should still be in flight when its entry is replaced"
+    )
     assert replica.node.durable_index < replica.node.last_index
     world.until(lambda: replica.node.durable_index == replica.node.last_index)
     assert isinstance(outcome(in_doubt), LeadershipLost)
@@ -98,7 +100,7 @@ def test_2_a_late_sync_confirms_other_entries_in_a_higher_term(world: World) -> 
 
 
 def written(world: World, value: bytes) -> int:
-    """Write a record to whoever leads, again while that one is just handing over; returns its offset."""
+    """Write a record to the current leader, retrying during leader changes. Return its offset."""
     while True:
         try:
             return world.written(world.dial(world.leader()), batch(value))
@@ -107,7 +109,7 @@ def written(world: World, value: bytes) -> int:
 
 
 def value_at(world: World, connection: RpcConnection, offset: int) -> bytes:
-    """Read a record; again while it is being repaired."""
+    """Read a record, retrying while it is being repaired."""
     while True:
         response, payload = world.call(connection, world.fetch_request(offset))
         error = response.partitions[0].error
@@ -119,10 +121,10 @@ def value_at(world: World, connection: RpcConnection, offset: int) -> bytes:
 
 @pytest.mark.parametrize("what", [".seg", ".snap"])
 def test_3_damage_on_a_minority_loses_nothing(what: str) -> None:
-    """nats-io/nats-server#7549 and #7556: one damaged file on one of three servers, and acknowledged
-    messages, or the whole stream, were deleted on all of them.
+    """nats-io/nats-server#7549 and #7556: one damaged file on one of three servers caused acknowledged
+    messages, or the whole stream, to be deleted on all of them.
 
-    Here the damaged one must serve, and with the right state.
+    This test makes the damaged replica the leader, and checks that it has the correct state.
     """
     with World(3, topic_config={"segment_bytes": 64 << 10}) as world:
         connection = world.dial(world.leader())
@@ -140,7 +142,8 @@ def test_3_damage_on_a_minority_loses_nothing(what: str) -> None:
         paths = [path for path in disk.paths() if f"/{replica_id}/" in path and path.endswith(what)]
         assert paths, disk.paths()
         for path in paths:
-            disk.flip(path, len(disk.content(path)) * 3 // 4)  # a value; a batch that the producer may repeat
+            # Damage a record's value in a segment, or the producer's recent batches in a snapshot.
+            disk.flip(path, len(disk.content(path)) * 3 // 4)
         world.restart_all()
         world.until(lambda: all(world.committed(broker_id) == 30 for broker_id in brokers))
         world.hand_over(victim)
@@ -153,9 +156,10 @@ def test_3_damage_on_a_minority_loses_nothing(what: str) -> None:
 
 
 def test_3_a_damaged_snapshot_of_the_metadata_deletes_no_topic() -> None:
-    """nats-io/nats-server#7556, in full: a server whose metadata's snapshot was damaged came to lead, knew no
-    streams any more, and had all servers delete what they held of them."""
-    storage = StorageConfig(snapshot_bytes=1)  # one after each entry
+    """nats-io/nats-server#7556: a server with a damaged metadata snapshot became the leader. It knew no
+    streams, and made all servers delete theirs.
+    """
+    storage = StorageConfig(snapshot_bytes=1)  # Take a snapshot after each entry.
     with World(3, storage=storage) as world:
         brokers = world.cluster.brokers
         for number in range(10):
@@ -184,8 +188,7 @@ def test_3_a_damaged_snapshot_of_the_metadata_deletes_no_topic() -> None:
 
 
 def written_at_last(world: World, encoded: bytes) -> int:
-    """Write through whoever leads; a leader that is handing over, as a move has it do, takes nothing for a
-    moment."""
+    """Write a batch to the current leader, retrying while a move transfers the leadership."""
     while True:
         try:
             return world.written(world.dial(world.leader()), encoded)
@@ -196,8 +199,11 @@ def written_at_last(world: World, encoded: bytes) -> int:
 @pytest.mark.slow_cases("1")
 @pytest.mark.parametrize("seed", range(6))
 def test_5_membership_changes_during_a_network_partition(seed: int) -> None:
-    """nats-io/nats-server#7545: with members changing while the network was partitioned, acknowledged
-    messages were lost. Replicas move between brokers here while cuts come and go."""
+    """nats-io/nats-server#7545: acknowledged messages were lost when the membership changed during a network
+    partition.
+
+    This test moves replicas between brokers while the network is repeatedly partitioned and healed.
+    """
     with World(5, replication=3, seed=seed, config=BrokerConfig(election_timeout_ms=500)) as world:
         random = Random(seed)
         acknowledged: dict[int, bytes] = {}
@@ -232,10 +238,10 @@ def test_5_membership_changes_during_a_network_partition(seed: int) -> None:
 
 
 def test_7_the_last_stable_offset_ahead_of_applied_state() -> None:
-    """redpanda-data/redpanda#10671: readers were told of an end up to which a replica had not applied, and
-    saw what an aborted transaction had written.
+    """redpanda-data/redpanda#10671: readers got a last stable offset beyond the replica's applied state, and
+    saw the records of an aborted transaction.
 
-    Here the leader has the abort in its log, and nobody else has.
+    In this test, only the leader has the abort marker in its log.
     """
     with CoordinatedWorld() as world:
         world.written(world.connection(world.leader()), batch(b"before"))
@@ -257,10 +263,10 @@ def test_7_the_last_stable_offset_ahead_of_applied_state() -> None:
 
 
 def test_9_dedup_advanced_before_persisting(world: World) -> None:
-    """apache/pulsar#5218: the sequence counted as seen although storing it had failed; the retry was dropped
-    as a duplicate, and acknowledged.
+    """apache/pulsar#5218: a sequence number was recorded although its write had failed, so the retry was
+    acknowledged and dropped as a duplicate.
 
-    Twice here: an append that was refused, and one that was undone by the next leader.
+    This test covers both a rejected append and an append that the next leader truncates.
     """
     with World(3, config=BrokerConfig(uncommitted_bytes_max=1 << 20)) as small:
         leader = small.leader()
@@ -287,7 +293,7 @@ def test_9_dedup_advanced_before_persisting(world: World) -> None:
     world.written(world.dial(new), batch(b"of another"))
     world.cluster.network.heal()
     world.until(lambda: world.committed(old) == 1)
-    # the one that saw it leads again: all that it knew of the sequence is gone with the entry
+    # Make the old leader lead again. It must have forgotten the sequence together with the truncated entry.
     world.hand_over(old)
     connection = world.dial(old)
     assert world.written(connection, numbered(0)) == 1
@@ -295,17 +301,18 @@ def test_9_dedup_advanced_before_persisting(world: World) -> None:
 
 
 def test_10_state_changed_before_append_poisons_a_snapshot() -> None:
-    """apache/kafka PR 4755: a producer's sequence went into the state before the append, which failed; a
-    snapshot in between kept it for ever.
+    """apache/kafka PR 4755: a producer's sequence was added to the state before its append, which then
+    failed. A snapshot that was taken in between kept the sequence for ever.
 
-    Here segments end while later batches are in flight: the leader's snapshots are those of its followers.
+    In this test, segments end while later batches are in flight. The leader's snapshots must equal those of
+    its followers.
     """
     with World(3, topic_config={"segment_bytes": 64 << 10}) as world:
         connection = world.dial(world.leader())
         tasks = [world.produce(connection, numbered(n, b"x" * 10_000)) for n in range(30)]
         world.until(lambda: all(task.done() for task in tasks))
         world.until(lambda: all(world.committed(each) == 30 for each in world.cluster.brokers))
-        world.loop.run_for(2.0)  # snapshots are written
+        world.loop.run_for(2.0)  # Wait for the snapshots to be written.
         kept = []
         for broker_id, disk in world.cluster.disks.items():
             own = f"/{world.replica(broker_id).replica_id}/"
@@ -316,10 +323,11 @@ def test_10_state_changed_before_append_poisons_a_snapshot() -> None:
 
 
 def test_19_duplicates_when_a_partition_moves() -> None:
-    """AutoMQ/automq#437: the state of producers did not move with the partition; what was sent again was
-    appended again.
+    """AutoMQ/automq#437: the producers' state did not move with a partition, so resent batches were appended
+    again.
 
-    Retention has dropped what the producer wrote: those who take over know of it by a snapshot alone.
+    In this test, retention has dropped the producer's batches, so the new replicas know of them only from a
+    snapshot.
     """
     settings = {"segment_bytes": 64 << 10, "retention_bytes": 0}
     with World(6, replication=3, topic_config=settings) as world:
@@ -349,11 +357,11 @@ def test_19_duplicates_when_a_partition_moves() -> None:
 
 
 def test_20_heartbeats_that_do_not_reset_election_timers() -> None:
-    """redpanda-data/redpanda#30817: heartbeats were made cheaper and no longer restarted the timers of
-    followers, which campaigned for no reason.
+    """redpanda-data/redpanda#30817: optimized heartbeats no longer reset the followers' election timers,
+    which caused needless elections.
 
-    Groups at rest send none at all here: over minutes no term changes; yet a leader that goes without a word
-    is missed in time.
+    raftlog's quiesced groups send no heartbeats at all. This test checks that no term changes for minutes,
+    and that a silent leader is still replaced in time.
     """
     with World(3, partitions=20, config=BrokerConfig(election_timeout_ms=1000)) as world:
         world.until(lambda: all(world.leader(number) >= 0 for number in range(20)))

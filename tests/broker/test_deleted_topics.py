@@ -18,7 +18,7 @@ PARTITIONS = 20
 
 
 def start(world: World, work: str, *args: Any, seconds: float = 60.0) -> asyncio.Task[Any]:
-    """Begin to administer the cluster."""
+    """Start the Admin method named ``work``, and return its task."""
 
     async def run() -> Any:
         client = world.cluster.client("admin")
@@ -36,7 +36,7 @@ def finish(world: World, task: asyncio.Task[Any], seconds: float = 200.0) -> Any
 
 
 def acknowledged(world: World, connection: RpcConnection, topic_id: bytes, partitions: int = 1) -> list[int]:
-    """To which partitions of this topic a program writes that does not know that it is gone."""
+    """Produce to each partition under a possibly deleted topic id. Return the partitions that acknowledge."""
     found = []
     asked = [
         world.ask(connection, ProduceRequest([ProducePartition(topic_id, index)]), (batch(b"late"),))
@@ -53,7 +53,7 @@ def acknowledged(world: World, connection: RpcConnection, topic_id: bytes, parti
 
 @pytest.mark.parametrize("brokers", [1, 3])
 def test_no_partition_of_a_deleted_topic_accepts_records(brokers: int) -> None:
-    """To remove the replicas from the disk takes a while, and one after another."""
+    """Removing the replicas from disk takes time, because they are removed one after another."""
     with World(brokers, partitions=PARTITIONS, sync_seconds=(0.05, 0.1)) as world:
         topic_id = world.topic_id
         connections = [world.dial(broker_id) for broker_id in range(brokers)]
@@ -65,7 +65,7 @@ def test_no_partition_of_a_deleted_topic_accepts_records(brokers: int) -> None:
 
 
 def with_lone_replica() -> tuple[World, int]:
-    """A cluster whose topic is on one broker alone, which does not lead the metadata group."""
+    """Create a cluster whose topic has one replica, on a broker that does not lead the metadata group."""
     world = World(3, replication=1)
     holder = (world.metadata_leader() + 1) % 3
     world.move(holder)
@@ -84,7 +84,9 @@ def test_a_deletion_waits_until_all_brokers_have_been_notified(again: bool) -> N
             world.until(lambda: TOPIC not in world.broker(world.metadata_leader()).image.topics)
             change = start(world, "create_topic", TOPIC)
         world.loop.run_for(7.0)
-        assert acknowledged(world, connection, topic_id) == [0], "nothing tells it"
+        assert acknowledged(world, connection, topic_id) == [0], (
+            "the isolated broker should not know of the deletion yet"
+        )
         assert not change.done()
         world.cluster.network.heal()
         finish(world, change)

@@ -32,14 +32,14 @@ from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld
 
 
 def check_not_final(error: WireError | None) -> None:
-    """Who hears this asks the next leader."""
+    """Check that the error makes a client retry with the next leader."""
     assert error is not None
     found = from_wire(error.name, error.message, error.details)
     assert found.retriable or found.indeterminate, found
 
 
 def open_transaction(world: CoordinatedWorld) -> ProducerIdentity:
-    """One that has written ``a`` to the topic's only partition."""
+    """Begin a transaction that writes ``a`` to partition 0, and return its producer's identity."""
     me = world.init()
     world.enlist(me, (0,))
     world.write(me, b"a")
@@ -47,12 +47,18 @@ def open_transaction(world: CoordinatedWorld) -> ProducerIdentity:
 
 
 def test_a_deposed_leaders_marker_response_loses_no_committed_transaction() -> None:
-    """It still had the producer's first transaction open, and refused the end of the second, which its
-    successor had. The coordinator took that for the end; the abort of the third ended the second there."""
+    """The deposed leader still has the producer's first transaction open, so it would reject the marker of
+    the second.
+
+    If the coordinator treated that rejection as final, the abort of the third transaction would also abort
+    the second on the new leader.
+    """
     with CoordinatedWorld(brokers=5, partitions=1, replication=3) as world:
         place, target = world.transaction_place, (world.topic_id, 0)
         elsewhere = [each for each in range(5) if each != world.leader_at(place)]
-        world.move(*elsewhere[:3])  # the coordinator has no replica of the partition: it asks the first
+        # Without a local replica of the partition, the coordinator sends its markers to the first of these
+        # brokers.
+        world.move(*elsewhere[:3])
         old = elsewhere[0]
         world.until(lambda: {broker for _, broker in world.assignment.members} == set(elsewhere[:3]))
         world.until(lambda: world.leader() == old)
@@ -65,7 +71,8 @@ def test_a_deposed_leaders_marker_response_loses_no_committed_transaction() -> N
             return answer
 
         first = open_transaction(world)
-        for other in elsewhere[1:3]:  # all others still reach it
+        # Cut the leader off from its followers only. The other brokers still reach it.
+        for other in elsewhere[1:3]:
             world.cluster.network.break_connections(f"broker-{old}", f"broker-{other}")
             world.cluster.network.cut(f"broker-{old}", f"broker-{other}")
         new = world.leader(but=old)
@@ -74,7 +81,9 @@ def test_a_deposed_leaders_marker_response_loses_no_committed_transaction() -> N
         before = CommittedBefore(first.epoch, second.coordinator_epoch)
         world.call(world.connection(new), ProduceRequest([ProducePartition(*target, before)]), (encoded,))
         third = end(second, again=False)
-        assert world.replica(old).staged is not None, "it does not know yet"
+        assert world.replica(old).staged is not None, (
+            "the old leader should not have noticed yet that it was deposed"
+        )
         world.until_state("complete_commit")
         world.enlist(third, (0,))
         world.end(third, commit=False)
@@ -92,14 +101,16 @@ def test_a_deposed_group_coordinator_does_not_reject_a_marker_based_on_stale_sta
         peer = world.dial(old, "broker", as_broker=(old + 1) % 3, incarnation=1 << 40, purpose="control")
         world.replace(old)
         world.leader_at(place, but=old)
-        assert world.group_replica(old).staged is not None, "it does not know yet"
+        assert world.group_replica(old).staged is not None, (
+            "the old leader should not have noticed yet that it was deposed"
+        )
         row = MarkerRow(*place, me.producer_id, me.epoch + 1, 1, True)
         check_not_final(world.call(peer, WriteMarkersRequest([row]))[0].errors[0])
 
 
 @pytest.mark.parametrize("flush", ["commit", "interval"])
 def test_an_offset_beyond_a_deposed_leaders_end_is_not_reported_as_out_of_range_or_lost(flush: str) -> None:
-    """The consumer would begin anew, or pass over what is not processed."""
+    """Otherwise the consumer would reset its position, and either reprocess or skip records."""
     with CoordinatedWorld(topic_config={"flush": flush}) as world:
         old = world.leader()
         connection = world.connection(old)
@@ -107,7 +118,9 @@ def test_an_offset_beyond_a_deposed_leaders_end_is_not_reported_as_out_of_range_
         new = world.replace(old)
         for value in (b"b", b"c"):
             world.written(world.connection(new), batch(value))
-        assert world.replica(old).staged is not None, "it does not know yet"
+        assert world.replica(old).staged is not None, (
+            "the old leader should not have noticed yet that it was deposed"
+        )
         wanted = FetchPartition(world.topic_id, 0, 3, world.replica(new).node.term)
         check_not_final(world.call(connection, FetchRequest(0, 1 << 20, [wanted]))[0].partitions[0].error)
 
@@ -121,7 +134,9 @@ def test_a_batch_is_not_refused_for_a_transaction_that_has_ended() -> None:
         after = world.end(me)
         world.until_state("complete_commit")
         world.enlist(after, (0,))
-        assert world.replica(old).staged is not None, "it does not know yet"
+        assert world.replica(old).staged is not None, (
+            "the old leader should not have noticed yet that it was deposed"
+        )
         encoded = batch(b"b", producer=after.producer_id, epoch=after.epoch, sequence=0, transactional=True)
         request = ProduceRequest([ProducePartition(world.topic_id, 0)])
         task = world.ask(world.connection(old), request, (encoded,))
@@ -141,7 +156,9 @@ def test_a_topic_created_by_the_new_leader_is_not_reported_as_unknown(request_: 
         world.until(lambda: any(replicas[each].staged is not None for each in replicas if each != old))
         new = next(each for each in replicas if each != old and replicas[each].staged is not None)
         world.call(world.connection(new), create_request("new", 1, 1))
-        assert replicas[old].staged is not None, "it does not know yet"
+        assert replicas[old].staged is not None, (
+            "the old leader should not have noticed yet that it was deposed"
+        )
         task = world.ask(connection, request_)
         world.until(task.done)
         assert not isinstance(outcome(task), UnknownTopic)
@@ -158,8 +175,9 @@ def test_an_uncommitted_change_is_not_reported_as_done(request_: Request[Any]) -
 
 
 def test_a_group_whose_deletion_is_uncommitted_is_not_reported_as_unknown() -> None:
-    """Whoever asks again because an answer was lost takes "unknown" for the success of the first attempt, and
-    the next leader still had the group."""
+    """A client that retries after a lost response treats "unknown" as the success of its first attempt,
+    although the next leader may still have the group.
+    """
     with CoordinatedWorld() as world:
         world.commit(5)
         place = world.group_place

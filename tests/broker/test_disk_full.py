@@ -33,7 +33,7 @@ def world() -> Iterator[World]:
 
 
 def fill(world: World, *brokers: int, room: int = 0) -> None:
-    """From now on nothing more fits on these disks than the files there have room for, and ``room`` bytes."""
+    """Limit these brokers' disks to their current usage plus ``room`` bytes."""
     for broker in brokers:
         disk = world.cluster.disks[broker]
         disk.capacity = disk.used_bytes + room
@@ -45,7 +45,7 @@ def make_room(world: World) -> None:
 
 
 def write_until_full(world: World, connection: Any, leader: int, size: int = len(BIG)) -> list[Any]:
-    """Batches, one after another, until the broker has no room; their tasks."""
+    """Send batches until the broker's disk is full, and return their tasks."""
     tasks: list[Any] = []
     while world.broker(leader).store.fault is None:
         tasks.append(world.produce(connection, batch(b"%d" % len(tasks) + b"b" * size)))
@@ -55,7 +55,9 @@ def write_until_full(world: World, connection: Any, leader: int, size: int = len
 
 
 def test_disk_full(world: World) -> None:
-    """On all brokers at once: refused in a moment, readable all the time, nothing acknowledged is lost."""
+    """All disks fill up at once. Writes are rejected quickly, reads keep working, and no acknowledged record
+    is lost.
+    """
     leader = world.leader()
     writer, reader = world.dial(leader), world.dial(leader)
     assert world.written(writer, batch(b"before")) == 0
@@ -87,13 +89,13 @@ def test_disk_full(world: World) -> None:
         if isinstance(found, ProduceResponse):
             assert values[found.batches[0].base_offset] == b"%d" % number + BIG
         elif isinstance(found, StorageFull):
-            assert b"%d" % number + BIG not in values, "a refusal means that nothing happened"
+            assert b"%d" % number + BIG not in values, "a rejected batch should not be in the log"
     assert (values[0], values[-1]) == (b"before", b"after")
     assert world.call(world.dial(world.metadata_leader()), create_request("new"))[0].created
 
 
 def test_disk_full_for_longer_than_the_delivery_timeout(world: World) -> None:
-    """A producer hears of it within its delivery timeout; the same producer goes on when there is room."""
+    """The producer gets an error at its delivery timeout, and can continue once there is space."""
     leader = world.leader()
     told: list[RaftlogError] = []
     written: list[int] = []
@@ -157,7 +159,7 @@ def test_one_full_disk_of_three_does_not_block_the_other_brokers(world: World, w
 
 
 def leaders(world: World, topic: str) -> set[int]:
-    """Brokers that serve partitions of a topic."""
+    """Return the brokers that lead any partition of the topic."""
     return {
         broker_id
         for broker_id, broker in world.cluster.brokers.items()
@@ -167,7 +169,7 @@ def leaders(world: World, topic: str) -> set[int]:
 
 
 def test_a_leader_with_a_full_disk_transfers_leadership_to_a_broker_with_free_space() -> None:
-    """Also of partitions on which nothing happened; the preferred leader gets them back with its room."""
+    """Idle partitions are transferred too. The preferred leader gets them back once it has space."""
     with World(partitions=6) as world:
         world.create("quiet", 6)
         world.until(lambda: leaders(world, TOPIC) == leaders(world, "quiet") == {0, 1, 2})
@@ -188,7 +190,7 @@ def test_a_leader_with_a_full_disk_transfers_leadership_to_a_broker_with_free_sp
 
 
 def test_leaders_stay_if_no_majority_has_free_space(world: World) -> None:
-    """A vote must be written, too: who gives up leading there may leave nobody to read from."""
+    """An election needs votes to be written, so stepping down could leave no leader to read from."""
     leader = world.leader()
     other = (leader + 1) % 3
     fill(world, leader, other)
@@ -204,8 +206,9 @@ def test_leaders_stay_if_no_majority_has_free_space(world: World) -> None:
 @SIZES
 @pytest.mark.parametrize("room", [0, 1 << 20])
 def test_a_broker_that_starts_on_a_full_disk_can_delete_a_topic_to_free_space(room: int, size: int) -> None:
-    """It leads, is read from, and refuses records until a topic is gone. Others may have filled the disk to
-    the last byte."""
+    """The broker leads and serves reads, but rejects records until a topic is deleted. This works even if
+    other programs have filled the disk completely.
+    """
     with World(brokers=1) as world:
         assert world.written(world.dial(0), batch(b"kept")) == 0
         fill(world, 0, room=room)
@@ -220,7 +223,8 @@ def test_a_broker_that_starts_on_a_full_disk_can_delete_a_topic_to_free_space(ro
         with pytest.raises(StorageFull):
             world.written(connection, batch(b"no room"))
         if not room:
-            world.cluster.disks[0].capacity += 300_000  # there is little to be deleted
+            # Deleting this small topic frees too little, so add some space.
+            world.cluster.disks[0].capacity += 300_000
         world.call(connection, DeleteTopicRequest(TOPIC))
         world.until(lambda: world.broker(0).store.fault is None)
         assert world.call(connection, create_request("new"))[0].created
@@ -228,7 +232,7 @@ def test_a_broker_that_starts_on_a_full_disk_can_delete_a_topic_to_free_space(ro
 
 @SIZES
 def test_retention_makes_room_on_a_full_disk(size: int) -> None:
-    """Nobody need come: what is old goes although the device takes no records, and then it takes them."""
+    """Retention removes old records from a full disk without an operator, and writes then resume."""
     config = {"retention_ms": 60_000, "segment_bytes": 64 << 10}
     with World(brokers=1, topic_config=config) as world:
         connection = world.dial(0)
@@ -263,7 +267,9 @@ def test_a_topic_can_be_deleted_to_make_room_on_a_full_disk(size: int) -> None:
 
 
 def test_a_failed_sync_stops_the_broker_and_the_others_continue(world: World) -> None:
-    """Its files are not trusted again: it says so to whoever hosts it, and restarts on what it synced."""
+    """The broker stops trusting its files, reports the failure to its host, and later restarts from its
+    synced data.
+    """
     leader = world.leader()
     connection = world.dial(leader)
     assert world.written(connection, batch(b"kept")) == 0
@@ -286,7 +292,7 @@ def test_a_failed_sync_stops_the_broker_and_the_others_continue(world: World) ->
 def test_an_election_does_not_wait_for_the_vote_of_a_broker_with_a_full_disk(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two candidates have voted for themselves, and the third vote cannot be written."""
+    """Two candidates have voted for themselves, and the third replica cannot write its vote."""
     first, second, full = world.leader(), *(each for each in range(3) if each != world.leader())
     journal, is_full = world.broker(full).store._journal, Journal._is_full
     monkeypatch.setattr(Journal, "_is_full", lambda self, file: self is journal or is_full(self, file))

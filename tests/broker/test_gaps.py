@@ -14,7 +14,7 @@ from tests.broker.archiving.test_archive_restore import Archived
 
 SAVED, LOST, NEW = 10, 20, 30
 FIRST = SAVED + GAP_OFFSETS
-"""Offset of the first record after the loss."""
+"""The offset of the first record after the loss."""
 
 
 async def send(log: Any, topic: str, first: int, count: int, **options: Any) -> list[int]:
@@ -27,7 +27,7 @@ async def send(log: Any, topic: str, first: int, count: int, **options: Any) -> 
 
 
 async def read(log: Any, topic: str, offset: int | None = None) -> list[int]:
-    """The numbers from an offset on."""
+    """Read from ``offset`` to the end, and return the records' numbers."""
     async with log.consumer(assign=[(topic, 0)]) as consumer:
         if offset is not None:
             await consumer.seek((topic, 0), offset)
@@ -35,14 +35,14 @@ async def read(log: Any, topic: str, offset: int | None = None) -> list[int]:
 
 
 def lose(first: Archived) -> None:
-    """All processes and disks of a cluster are lost, some time after its newest cut."""
+    """Destroy all processes and disks of a cluster, without a final cut."""
     for broker_id in list(first.cluster.brokers):
         first.cluster.kill_broker(broker_id)
     first.cluster.close()
 
 
 def wait_for_cut(cluster: Archived) -> None:
-    """Wait until a cut has all that was acknowledged by now."""
+    """Wait for a cut that contains everything acknowledged so far."""
     loop = cluster.cluster.loop
     since_ms = next(iter(cluster.cluster.brokers.values())).wall_ms()
 
@@ -56,7 +56,7 @@ def wait_for_cut(cluster: Archived) -> None:
 
 @pytest.fixture
 def after_loss() -> Archived:
-    """A cluster that has gone on from another one's cut: 10 records, 20 that are lost, and no new ones."""
+    """Return a cluster that was restored from a cut with 10 records. The 20 later records are lost."""
     first = Archived(1, 1)
 
     async def write() -> None:
@@ -116,7 +116,7 @@ def test_a_queue_skips_a_gap(after_loss: Archived) -> None:
     async def check() -> None:
         log = after_loss.log()
         async with log.queue("orders") as queue:
-            await queue.size()  # it is there from now on
+            await queue.size()  # This creates the queue.
             await log.reset_queue("orders", "earliest")
             await send(log, "orders", 100, 5)
             assert (await log.describe_queue("orders")).waiting == SAVED + 5
@@ -176,7 +176,9 @@ def test_volumes_may_have_a_gap(topic: dict[str, Any]) -> None:
 
 
 def test_each_loss_leaves_a_gap_of_its_own(after_loss: Archived) -> None:
-    """Also if the second cluster is lost before it has saved anything: nobody knows what it gave out."""
+    """This holds even if the second cluster is lost before its first cut, because the offsets that it
+    assigned are unknown.
+    """
 
     async def write() -> None:
         log = after_loss.log()

@@ -29,7 +29,7 @@ KAFKA = BrokerConfig(kafka_port=9092)
 
 
 def connected(cluster):
-    """The pairs of brokers."""
+    """Return the pairs of brokers that are connected."""
     return {
         frozenset((broker_id, each.peer.broker_id))
         for broker_id, broker in cluster.brokers.items()
@@ -53,7 +53,7 @@ def voters(cluster):
 
 
 def heartbeats(world, monkeypatch, seconds):
-    """(from, to) -> how many in that time."""
+    """Run for ``seconds``, and count the broker heartbeats for each (sender, receiver)."""
     sent, tell = Counter(), peers.Peers.tell
 
     def counted(self, broker_id, message):
@@ -136,7 +136,7 @@ def test_unconnected_brokers_learn_liveness_addresses_and_leaders_from_the_hub(m
             ),
             1.0,
         )
-        cluster.kill_broker(world.metadata_leader())  # the next hub takes over
+        cluster.kill_broker(world.metadata_leader())  # The next metadata leader becomes the hub.
         cluster.kill_broker(moved)
         successor = world.leader(2)
         world.until(lambda: far.leaders.find(topic_id, 2)[1] == successor, 2.0)
@@ -240,7 +240,9 @@ def test_a_broker_that_moved_and_knows_no_current_voter_is_found(monkeypatch):
 
 
 def test_a_new_metadata_leader_does_not_assume_an_unconnected_broker_is_long_gone():
-    """Or it would answer the deletion of a topic while that broker, cut off a moment ago, acknowledges."""
+    """Otherwise it would confirm a topic's deletion while a broker that was only just cut off still
+    acknowledges records.
+    """
     with closing(SimCluster(1, 7)) as cluster:
         cluster.start()
         cluster.loop.run_for(5.0)
@@ -250,7 +252,7 @@ def test_a_new_metadata_leader_does_not_assume_an_unconnected_broker_is_long_gon
 
 
 def test_brokers_do_not_keep_polling_while_the_metadata_group_has_no_leader(caplog):
-    """A hundred of them took all the time that the voters needed for an election."""
+    """With a hundred brokers, such polling used to keep the voters too busy to hold an election."""
     with closing(SimCluster(1, 7)) as cluster, caplog.at_level(logging.DEBUG, "raftlog.broker"):
         cluster.start()
         for broker_id in range(7):
@@ -306,11 +308,13 @@ def test_a_reconcile_pass_requests_only_what_has_changed(monkeypatch):
         world.until(mover.all_moves_done)
         asked.clear()
         world.loop.run_for(12.0)
-        assert sorted(asked) == [(each, 0) for each in range(12)], "two in each look, and they have no news"
+        assert sorted(asked) == [(each, 0) for each in range(12)], (
+            "each broker should be polled once, and report no changes"
+        )
         world.create("more")
         world.until(mover.all_moves_done)
         assert "more" in mover._controllers["controller"].view.image.topics
-        assert len(restored) == 1, "later changes come as entries"
+        assert len(restored) == 1, "later changes should arrive as entries, not as a new snapshot"
         mover.kill_controllers()
 
 

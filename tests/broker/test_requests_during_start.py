@@ -28,8 +28,9 @@ from tests.broker.broker_kit import RAW, World, batch
 
 
 def test_requests_during_broker_startup_get_a_retriable_error() -> None:
-    """Clients redial a broker's old port from the moment it was killed: nothing they ask for in between may
-    fail for good, and all of it works in the end."""
+    """Clients start reconnecting to a broker's port as soon as it is killed. No request may fail permanently
+    during the restart, and all must succeed in the end.
+    """
     with World(brokers=1) as world:
         connection = world.dial(0)
         for number in range(30):
@@ -75,8 +76,8 @@ def test_requests_during_broker_startup_get_a_retriable_error() -> None:
         client.result()
         assert [error for error in refusals if not error.retriable] == []
         kinds = {type(error) for error in refusals}
-        assert ConnectionLost in kinds, "before it listens"
-        assert Busy in kinds, "while it reads its metadata"
+        assert ConnectionLost in kinds, "some requests should arrive before the broker listens"
+        assert Busy in kinds, "some requests should arrive while the broker loads its metadata"
         disk.cached = True
         assert world.fetched(world.dial(0), 30)[-1] == b"x"
 
@@ -92,8 +93,9 @@ def test_a_start_does_not_apply_the_whole_log_again(
     most: int,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What a state machine has applied is kept now and then, and when the broker stops: else a start would
-    take the longer the more there is in segments that still grow."""
+    """State machines are snapshotted periodically and at a clean stop. Otherwise the startup time would grow
+    with the size of the open segments.
+    """
     storage = StorageConfig(snapshot_bytes=snapshot_bytes)
     with World(brokers=1, storage=storage, topic_config={"segment_bytes": 64 << 20}) as world:
         connection = world.dial(0)
@@ -117,8 +119,9 @@ def test_a_start_does_not_apply_the_whole_log_again(
 
 
 def test_a_start_writes_the_snapshots_that_a_crash_prevented(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A log can begin only where a state is kept: one that lacks it holds on to segments that all others have
-    dropped, and if those are damaged, nobody can help."""
+    """A log can start only at a snapshot. A replica without it would keep segments that all its peers have
+    dropped, and could not repair them if they were damaged.
+    """
     topic = {"segment_bytes": 1 << 20, "retention_bytes": 1 << 20}
     with World(brokers=1, topic_config=topic) as world:
         connection = world.dial(0)

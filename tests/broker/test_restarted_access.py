@@ -20,14 +20,14 @@ KAFKA_PORT = 9092
 
 
 def restart_all(world: World) -> None:
-    """Kill all brokers, and start the first one alone."""
+    """Kill all brokers, and restart only the first."""
     for broker_id in range(3):
         world.cluster.kill_broker(broker_id)
     world.cluster.start_broker(0)
 
 
 def kinds(world: World, connection: RpcConnection) -> set[type[RaftlogError]]:
-    """The errors with which requests about both topics are answered. Nothing may be shown."""
+    """Send requests for both topics, check that all fail, and return the types of the errors."""
     found: set[type[RaftlogError]] = set()
     topics = world.broker(0).metadata.image.topics
     for name in (TOPIC, SECRET):
@@ -38,19 +38,22 @@ def kinds(world: World, connection: RpcConnection) -> set[type[RaftlogError]]:
             (ProduceRequest([ProducePartition(topic_id, 0)]), (batch(b"x"),)),
         ):
             answer, errors = outcome(world, connection, request, payload)
-            assert errors, f"{answer} to {request}"
+            assert errors, f"{request} should have failed, but got {answer}"
             found |= {type(error) for error in errors}
     return found
 
 
 def test_acls_are_enforced_before_any_client_is_served() -> None:
-    """The last command in the log of a broker may be committed or not. Until the broker knows, the newest
-    ACLs are not applied, and without any everybody may do everything."""
+    """A restarted broker does not know whether the last commands in its log are committed, so it has not
+    applied the newest ACLs. Without any ACL, every request would be allowed.
+    """
     with World(3) as world:
         world.create(SECRET)
         set_acls(world.cluster, acl(Operation.ALL, Resource.TOPIC, TOPIC, principal="User:bob"))
         restart_all(world)
-        assert not world.broker(0).metadata.image.acls, "the ACLs are not applied yet"
+        assert not world.broker(0).metadata.image.acls, (
+            "the restarted broker should not have applied the ACLs yet"
+        )
         connection = dial_as(world)
         assert kinds(world, connection) == {Busy}
         connection.close()
@@ -73,7 +76,7 @@ def test_an_up_to_date_broker_stays_up_to_date_when_the_others_are_down() -> Non
 
 
 class Visitor(asyncio.Protocol):
-    """A Kafka client that says nothing."""
+    """A Kafka client that connects but sends nothing."""
 
     is_gone = False
 
@@ -82,7 +85,9 @@ class Visitor(asyncio.Protocol):
 
 
 def test_kafka_clients_are_accepted_once_the_acls_are_loaded() -> None:
-    """Whoever is disconnected connects again, whatever it was about to ask."""
+    """Until then the broker closes their connections, because Kafka clients reconnect regardless of the
+    request.
+    """
     with World(3, config=BrokerConfig(kafka_port=KAFKA_PORT)) as world:
 
         def visit() -> Visitor:
@@ -91,7 +96,8 @@ def test_kafka_clients_are_accepted_once_the_acls_are_loaded() -> None:
             return world.cluster.run(work, node=RAW)[1]
 
         restart_all(world)
-        with suppress(ConnectionLost):  # it may be closed before it is open at this end
+        # The broker may close the connection before the client has finished opening it.
+        with suppress(ConnectionLost):
             early = visit()
             world.cluster.loop.run_for(1.0)
             assert early.is_gone

@@ -35,7 +35,7 @@ NEW_LEVEL = FEATURE_LEVEL_MAX + 1
 
 
 class Salute(CommandStruct, frozen=True):
-    """What the new release brings. Result: how many times it was done."""
+    """The command that the new release adds. Its result is the number of times that it has been applied."""
 
     type = 999
     needs_level = NEW_LEVEL
@@ -71,7 +71,7 @@ class BrokerHeartbeat2(BrokerHeartbeat, frozen=True):
 
 
 class Rolling(Host):
-    """A cluster whose brokers run either release, as they were started last."""
+    """A cluster in which each broker can be restarted with either release."""
 
     def __init__(self, seed: int = 1) -> None:
         super().__init__(seed, 3)
@@ -107,21 +107,21 @@ class Rolling(Host):
             self.restart(broker_id, release)
 
     def let_halt(self) -> None:
-        """From here on a replica may halt: elsewhere the watch takes that for a bug."""
+        """Disable the simulator's invariant checks, which treat a halted replica as a bug."""
         self.loop.on_step = None
 
     def metadata(self, broker_id: int) -> MetadataReplica:
         return self.cluster.brokers[broker_id].metadata.replica
 
     def salute(self, broker_id: int) -> object:
-        """Have the new command applied, asking this broker, which runs the new release."""
+        """Run the new command through this broker, which must run the new release."""
         self.wait(lambda: self.metadata(broker_id).leader_broker is not None)
         self.wait(lambda: any(self.metadata(each).staged is not None for each in self.cluster.brokers))
         call = self.cluster.brokers[broker_id].metadata.call
         return self.cluster.run(call(Salute("hello")), node=broker_name(broker_id))  # type: ignore[arg-type]
 
     def upgrade(self, level: int = 0) -> UpgradeResponse:
-        """What `raftlog upgrade` does."""
+        """Request a higher feature level, as ``raftlog upgrade`` does."""
 
         async def ask() -> UpgradeResponse:
             client = self.client("operator")
@@ -136,7 +136,7 @@ class Rolling(Host):
         return self.cluster.run(ask(), node="operator")
 
     def versions(self, broker_id: int) -> dict[int, int]:
-        """Broker id -> the rpc version of the connection to it."""
+        """Return the RPC version of this broker's connection to each other broker."""
         broker = self.cluster.brokers[broker_id]
         return {
             other: broker.peers.connection(other).rpc_version
@@ -172,9 +172,11 @@ def test_a_rolling_upgrade_succeeds_while_a_producer_writes(host: Rolling) -> No
         sent = writer.sent
         host.wait(lambda sent=sent: writer.sent > sent + 20)
     host.wait(lambda: all(host.metadata(0).machine.brokers[each].level == NEW_LEVEL for each in range(3)))
-    assert host.metadata(0).machine.feature_level == FEATURE_LEVEL_MAX, "as long as nobody says so"
+    assert host.metadata(0).machine.feature_level == FEATURE_LEVEL_MAX, (
+        "the feature level should not rise until an upgrade is requested"
+    )
     assert host.upgrade().level == NEW_LEVEL
-    assert host.upgrade().level == NEW_LEVEL, "asked twice"
+    assert host.upgrade().level == NEW_LEVEL, "a repeated upgrade should succeed"
     host.wait(lambda: all(host.metadata(each).machine.feature_level == NEW_LEVEL for each in range(3)))
     assert [host.salute(each) for each in range(3)] == [1, 2, 3]
     check_records(host, writer.stop())
@@ -196,7 +198,7 @@ def test_after_the_upgrade_an_old_release_is_refused(host: Rolling) -> None:
 
 
 def test_an_old_broker_that_meets_the_new_command_halts_its_replica_and_no_other(host: Rolling) -> None:
-    """It was down while the level was raised, and came back with the release of before."""
+    """The broker is down while the feature level is raised, and then restarts with the old release."""
     host.roll(host.two)
     host.wait(lambda: all(host.metadata(0).machine.brokers[each].level == NEW_LEVEL for each in range(3)))
     host.let_halt()
@@ -212,9 +214,9 @@ def test_an_old_broker_that_meets_the_new_command_halts_its_replica_and_no_other
     assert "feature level" in str(host.metadata(2).fault)
     host.produce(5)
     host.wait(host.is_equal)
-    assert host.replica(2).fault is None, "the topic's replica serves on"
+    assert host.replica(2).fault is None, "the topic's replica should keep running"
     assert [host.metadata(each).fault for each in (0, 1)] == [None, None]
-    # With the new release it goes on from where it was.
+    # With the new release, the halted replica resumes where it stopped.
     host.cluster.kill_broker(2)
     host.cluster._broker_class = host.two
     host.cluster.start_broker(2)
@@ -226,7 +228,9 @@ def test_an_old_broker_that_meets_the_new_command_halts_its_replica_and_no_other
 def test_a_partition_whose_log_needs_a_newer_release_waits_for_it(
     host: Rolling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The others go on, and so does the broker with all else it has, also when it is started again."""
+    """The partition's other replicas keep running, and so does the rest of the broker, even after a
+    restart.
+    """
 
     class Tidy(ExpireProducers, frozen=True):
         type = 999
@@ -293,7 +297,8 @@ def test_a_topic_with_settings_of_a_newer_release_does_not_block_other_topics(ho
     create = CreateTopic("odd", b"o" * 16, {"colour": "red"}, False, [[0, 1, 2]])
     leader = next(each for each in host.cluster.brokers.values() if each.metadata.replica.staged is not None)
 
-    async def propose() -> None:  # past the check of a request, which a newer leader would pass
+    # Bypass the request's validation, which a leader of a newer release would pass.
+    async def propose() -> None:
         leader.metadata.replica.command(create, lambda *_: None)
 
     host.cluster.run(propose(), node=broker_name(leader.broker_id))

@@ -22,7 +22,7 @@ STORAGE = StorageConfig(
 CONFIG = BrokerConfig(append_bytes_max=20_000)
 VALUE = b"v" * 10_000
 WRITE_S = 0.2
-"""How long each write to a segment takes: 20 kB, so that it takes 100 kB/s."""
+"""The duration of each write to a segment. With 20 kB in each write, that is 100 kB/s."""
 
 
 def slow_down(monkeypatch: pytest.MonkeyPatch, world: World, *brokers: int) -> None:
@@ -37,8 +37,10 @@ def slow_down(monkeypatch: pytest.MonkeyPatch, world: World, *brokers: int) -> N
 
 
 def write_all(world: World, count: int) -> tuple[int, int]:
-    """Write records as fast as the leader takes them. Returns how often it was busy, and the most memory that
-    entries have taken on any broker."""
+    """Write records as fast as the leader accepts them.
+
+    Return the number of Busy errors, and the highest memory use of entries on any broker.
+    """
     connection, busy, most = world.dial(world.leader()), 0, 0
     for number in range(count):
         while True:
@@ -56,7 +58,9 @@ def write_all(world: World, count: int) -> tuple[int, int]:
 
 @pytest.mark.parametrize("slow", [[0], [0, 1, 2]])
 def test_producers_wait_for_the_leaders_disk(monkeypatch: pytest.MonkeyPatch, slow: list[int]) -> None:
-    """With one broker, and where all are slow: then none waits for another for ever."""
+    """The test covers a single broker, and a cluster in which all brokers are slow and must not wait for each
+    other for ever.
+    """
     with World(len(slow), storage=STORAGE, config=CONFIG) as world:
         slow_down(monkeypatch, world, *slow)
         busy, most = write_all(world, 120)
@@ -66,7 +70,9 @@ def test_producers_wait_for_the_leaders_disk(monkeypatch: pytest.MonkeyPatch, sl
 
 @pytest.mark.slow
 def test_a_slow_follower_catches_up_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It takes what it has memory for, and the others go on without it."""
+    """The follower accepts only as many entries as its memory limit allows, and the others commit without
+    it.
+    """
     with World(3, storage=STORAGE, config=CONFIG) as world:
         follower = (world.leader() + 1) % 3
         slow_down(monkeypatch, world, follower)
@@ -78,7 +84,7 @@ def test_a_slow_follower_catches_up_later(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_producers_do_not_wait_for_the_flush_timer_if_the_disk_keeps_up() -> None:
-    """Large batches are synced before much of them is in memory, however long the topic's interval is."""
+    """Large batches are synced before they fill the memory, however long the topic's flush interval is."""
     storage = replace(STORAGE, direct_bytes=5000)
     lazily = {"flush": "interval", "flush_interval_ms": 60_000}
     with World(1, storage=storage, config=CONFIG, topic_config=lazily) as world:

@@ -62,7 +62,7 @@ def test_requiring_tls_fails_no_send_and_changes_no_leader(seed: int) -> None:
             return sent
 
         task = world.loop.run_as("app", produce())
-        end = world.loop.time() + 8  # the leaders are where they are preferred
+        end = world.loop.time() + 8  # Wait until the preferred leaders have taken over.
         world.until(lambda: world.loop.time() > end)
         terms = leader_terms(world)
         set_tls(world, "required")
@@ -95,13 +95,14 @@ def test_a_cluster_still_requires_tls_while_it_restarts() -> None:
     with World(3) as world:
         set_tls(world, "required")
         wait_until_closed(world)
-        end = world.loop.time() + 1  # the brokers have noted it on their disks
+        end = world.loop.time() + 1  # Wait until the brokers have stored the setting on disk.
         world.until(lambda: world.loop.time() > end)
         for broker_id in range(3):
             world.cluster.kill_broker(broker_id)
         for broker_id in range(3):
             world.cluster.start_broker(broker_id)
-            assert refuses_plaintext(world, broker_id)  # it cannot have asked any other broker
+            # The broker knows this from its own disk, before it has contacted any other.
+            assert refuses_plaintext(world, broker_id)
         world.leader()
         set_tls(world, "optional")
         world.until(lambda: not any(each.server.tls.is_required for each in world.cluster.brokers.values()))

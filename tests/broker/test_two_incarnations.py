@@ -17,7 +17,7 @@ SECOND = "second"
 
 
 def start_second(host: Host, broker_id: int) -> Broker:
-    """Another process of that broker, on another machine, on the data as they are now."""
+    """Start a second process of the broker on another machine, with a copy of its current data."""
     cluster = host.cluster
     start = start_broker(
         cluster.runtime(SECOND, SECOND),
@@ -41,11 +41,12 @@ def test_a_leader_with_writes_in_flight_is_fenced_by_its_new_incarnation(seed: i
     for other in host.followers():
         host.cluster.network.cut(broker_name(broker_id), broker_name(other), both=True)
     host.wait(lambda: older.node.last_index > older.node.commit)
-    host.loop.on_step = None  # the watch keeps one set of books per broker
+    # Disable the simulator's invariant checks, which assume one process for each broker.
+    host.loop.on_step = None
     second = start_second(host, broker_id)
     assert second.identity.incarnation == host.cluster.brokers[broker_id].identity.incarnation + 1
     sent = writer.sent
-    host.wait(lambda: writer.sent > sent + 20)  # the others and the successor go on
+    host.wait(lambda: writer.sent > sent + 20)  # Writes continue without the older process.
     host.cluster.network.heal()
     ended = host.cluster.brokers[broker_id].failed
     host.wait(ended.done)

@@ -27,16 +27,16 @@ def acl(
     permission: Permission = Permission.ALLOW,
     principal: str = ANN,
 ) -> Acl:
-    """What a user may do, or may not."""
+    """Return an ACL that allows or denies an operation for a user."""
     return Acl(resource, name, Pattern.LITERAL, principal, ANY_HOST, operation, permission)
 
 
 OTHERS = acl(Operation.ALL, Resource.TOPIC, "*", principal="User:bob")
-"""As long as there is an ACL, nobody may do what none permits."""
+"""An ACL for another user. Once any ACL exists, everything that no ACL allows is denied."""
 
 
 def set_acls(cluster: SimCluster, *acls: Acl) -> None:
-    """These are the ACLs from now on, on every broker."""
+    """Replace the ACLs with these and ``OTHERS``, and wait until every broker has applied them."""
     wanted = {OTHERS, *acls}
     broker_id, broker = next(iter(cluster.brokers.items()))
     known = set(broker.metadata.image.acls)
@@ -48,7 +48,7 @@ def set_acls(cluster: SimCluster, *acls: Acl) -> None:
 
 
 def dial_as(world: World, broker_id: int = 0, principal: str = ANN) -> RpcConnection:
-    """A connection of a user."""
+    """Open a connection that the broker attributes to ``principal``."""
     connection = world.dial(broker_id)
     for each in world.broker(broker_id).server.connections:
         if each.peer.client_id == RAW and each.client.is_trusted:
@@ -59,7 +59,7 @@ def dial_as(world: World, broker_id: int = 0, principal: str = ANN) -> RpcConnec
 def outcome(
     world: World, connection: RpcConnection, request: Request[Any], payload: Sequence[bytes] = ()
 ) -> tuple[Any, list[RaftlogError]]:
-    """What a request was answered with, and all errors in the answer."""
+    """Send a request. Return its response (None if it failed as a whole), and all errors."""
     task = world.ask(connection, request, payload)
     world.until(task.done, 60.0)
     error = task.exception()
@@ -70,7 +70,7 @@ def outcome(
 
 
 def errors_in(answer: Any) -> list[RaftlogError]:
-    """The errors of single items of an answer."""
+    """Return the errors of the individual items in a response."""
     if isinstance(answer, WireError):
         return [from_wire(answer.name, answer.message, answer.details)]
     if isinstance(answer, Struct):
@@ -83,7 +83,7 @@ def errors_in(answer: Any) -> list[RaftlogError]:
 
 
 def refusals(errors: Sequence[RaftlogError]) -> list[Need]:
-    """What is missing, according to the errors."""
+    """Return the permissions that the errors report as missing."""
     return [
         (Operation[each.operation], Resource[each.resource], each.name)
         for each in errors

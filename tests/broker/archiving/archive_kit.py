@@ -22,7 +22,7 @@ from simulator.environment.sim_cluster import SimCluster, broker_name
 
 @pytest.fixture
 def close_clusters(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Closes the last one. Each of the others was closed by the next."""
+    """Close the last cluster that a test creates. Earlier ones are closed when their successor is created."""
     last: list[SimCluster] = []
     make = SimCluster.__init__
 
@@ -36,14 +36,18 @@ def close_clusters(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class Site:
-    """A cluster whose archive is at ``url``. With a store it waits for :meth:`restore`."""
+    """A cluster whose archive is at ``url``.
+
+    If it is given an existing ``store``, the cluster does not start until :meth:`restore` is called.
+    """
 
     def __init__(
         self, seed: int, brokers: int = 1, store: SimStore | None = None, url: str = "sim://a"
     ) -> None:
         config = BrokerConfig(archive=url, archive_interval_ms=1000, internal_partitions=1)
         self.cluster, self.url = SimCluster(seed, brokers, config=config), url
-        self.cluster.loop.on_step = None  # the simulator's watch would object to what is lost here
+        # Disable the simulator's invariant checks, because these tests lose data on purpose.
+        self.cluster.loop.on_step = None
         self.cluster.store.on_remove = lambda name: None
         if store is None:
             self.cluster.start()
@@ -60,7 +64,7 @@ class Site:
         return self.cluster.run(work, node="client", seconds=600.0)
 
     def ask(self, use: Any) -> Any:
-        """What ``use`` makes of a new Log."""
+        """Call ``use`` with a new Log, and return its result."""
 
         async def work() -> Any:
             log = aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client("client"))
@@ -75,7 +79,7 @@ class Site:
         self.ask(lambda log: log.create_topic(topic, partitions=1, config=config))
 
     def write(self, topic: str, numbers: Any, size: int = 0) -> list[int]:
-        """A batch for each number, which is its key. Returns their offsets."""
+        """Write one batch for each number, with the number as its key. Return the offsets."""
 
         async def write(log: aio.Log) -> list[int]:
             async with log.producer(linger_ms=0) as producer:
@@ -85,7 +89,9 @@ class Site:
         return list(self.ask(write))
 
     def read(self, topic: str) -> tuple[list[int], list[tuple[int, int]]]:
-        """The numbers of all records, and the offsets that are reported as missing."""
+        """Read the topic. Return the numbers of all records, and the offset ranges that are reported as
+        missing.
+        """
 
         async def read(log: aio.Log) -> tuple[list[int], list[tuple[int, int]]]:
             numbers, missing = [], []
@@ -103,7 +109,7 @@ class Site:
         return found
 
     def save(self) -> Cut:
-        """Wait for a cut that has everything."""
+        """Wait for a cut that contains everything written so far, and return it."""
         loop, brokers = self.cluster.loop, self.cluster.brokers.values()
         now_s = loop.time()
         loop.run_until(lambda: any((each.cut_participant.saved_s or 0) > now_s for each in brokers), 120.0)
@@ -118,7 +124,7 @@ class Site:
         return next(iter(self.cluster.brokers.values())).image.topics[topic].topic_id
 
     def chain(self, topic_id: bytes) -> Any:
-        """(tail, piece) of a group in the newest cut."""
+        """Return the (tail, piece) pairs that hold partition 0 of the topic in the newest cut."""
         return self.run(CutIndex.read(self.bucket, self.newest())).chain((topic_id, 0))
 
     def path(self, name: str) -> str:
@@ -151,7 +157,9 @@ class Site:
             cluster.stop_broker(broker_id)
 
     def next(self, brokers: int = 1, url: str | None = None) -> Site:
-        """This one ends with its disks. The next one is not restored yet."""
+        """Destroy this cluster and its disks. Return a new cluster on the same store, which is not restored
+        yet.
+        """
         self.kill()
         seed = self.cluster.random.getrandbits(32)
         self.cluster.close()
@@ -163,7 +171,7 @@ class Site:
         return Takeover(self.bucket, cluster_id, newest, number)
 
     def restore(self, number: int | None = None) -> tuple[str, ...]:
-        """Go on from the archive. Returns what the start says."""
+        """Restore the cluster from the archive and start it. Return the messages about missing data."""
         cluster = self.cluster
         cut: Cut = self.run(self.takeover(number).take(0, take_over=True))
         for broker_id, disk in cluster.disks.items():

@@ -30,7 +30,7 @@ ALL = list(range(40)), []
 
 
 def stopped(brokers: int = 1, **config: Any) -> Site:
-    """A cluster with 40 records, most of them in volumes, whose brokers were killed."""
+    """Write 40 records, most of which end up in volumes, and kill the brokers."""
     site = Site(1, brokers)
     site.create("orders", segment_bytes=1 << 20, **config)
     site.write("orders", range(40), 60_000)
@@ -50,7 +50,7 @@ def claim(site: Site, *, take_over: bool = False, **changes: Any) -> ArchiveClai
 
 
 def start(site: Site, found: Claim, url: str) -> None:
-    """As the metadata actor does."""
+    """Start the brokers and apply the claim, as the metadata actor does."""
     cluster = site.cluster
     cluster.config = cluster.config.model_copy(update={"archive": url or None})
     cluster.start_all()
@@ -81,7 +81,9 @@ def test_existing_disks_start_without_the_object_store_on_request() -> None:
 
 
 def test_nothing_is_written_to_an_archive_that_may_be_unmounted() -> None:
-    """The cluster would go on counting from there, and a restore would take the cut with the old number."""
+    """Otherwise the cluster would restart the numbering of cuts, and a later restore would prefer an older
+    cut with a higher number.
+    """
     site = stopped()
     site.store.objects.clear()
     assert "is empty" in site.run(claim(site, take_over=True).keep("", 0)).warnings[0]
@@ -154,7 +156,7 @@ def test_a_broker_that_was_down_switches_to_the_moved_archive() -> None:
 
 
 def test_a_cluster_can_detach_from_its_archive() -> None:
-    """Readers are told of the records that only it had."""
+    """Records that were only in the archive are reported to readers as missing."""
     site = stopped(local_retention_bytes=0)
     with pytest.raises(ConfigError, match="--take-over"):
         site.run(claim(site).move("", 0))
@@ -200,7 +202,7 @@ def test_disks_start_although_the_newest_cut_is_damaged() -> None:
 def test_health_reports_since_when_another_cluster_may_have_taken_over() -> None:
     site = Site(1)
     site.save()
-    site.cluster.loop.run_for(30)  # at rest no cut is made
+    site.cluster.loop.run_for(30)  # An idle cluster makes no cuts.
     site.store.is_away = True
     site.cluster.loop.run_for(120)
     described = site.ask(lambda log: log.describe_cluster())

@@ -65,7 +65,7 @@ class Archived:
         return aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client("client"))
 
     def stop(self) -> None:
-        """The last cut, and a clean stop."""
+        """Write the final cut, and stop the cluster cleanly."""
         cluster = self.cluster
         cluster.loop.run_until(
             lambda: all(each.archive is not None for each in cluster.brokers.values()), 60.0
@@ -126,7 +126,7 @@ def test_everything_is_restored_on_a_different_number_of_brokers() -> None:
 
 
 def write_and_restore() -> list[int]:
-    """What another cluster reads of two records."""
+    """Write two records, restore a second cluster from the archive, and return the values that it reads."""
     first = Archived(1, 1)
 
     async def write() -> None:
@@ -155,14 +155,14 @@ def write_and_restore() -> list[int]:
 
 @pytest.mark.slow
 def test_restore_works_with_assertions_disabled() -> None:
-    """``python -O`` leaves out assertions, so none of them may do any work."""
+    """``python -O`` removes assertions, so the restore must not depend on their side effects."""
     program = f"from {__name__} import write_and_restore; print(write_and_restore())"
     ran = subprocess.run([sys.executable, "-O", "-c", program], capture_output=True, text=True, check=False)
     assert ran.stdout == "[0, 1]\n", ran.stderr[-2000:]
 
 
 def test_an_interrupted_restore_can_be_completed() -> None:
-    """Some brokers were told that all have their data, and others were not."""
+    """The restore is interrupted when only some of the brokers have been marked as finished."""
     first = Archived(1, 3)
     first.stop()
     cluster = SimCluster(2, 3, config=BrokerConfig(archive=ARCHIVE))
@@ -187,7 +187,7 @@ def test_an_interrupted_restore_can_be_completed() -> None:
 
 
 def test_replicas_are_equal_after_an_interrupted_restore() -> None:
-    """The second try begins from the cut with which the first one took the archive."""
+    """The second attempt starts from the takeover cut that the first attempt wrote."""
     first = Archived(1, 3)
 
     async def write() -> None:
@@ -230,7 +230,7 @@ def test_replicas_are_equal_after_an_interrupted_restore() -> None:
 
 
 def test_a_resumed_restore_does_not_copy_the_same_data_again() -> None:
-    """Compacted topics may take hours."""
+    """Copying the volumes of compacted topics can take hours."""
     first = Archived(1, 1)
 
     async def write() -> None:
@@ -267,7 +267,7 @@ def test_a_resumed_restore_does_not_copy_the_same_data_again() -> None:
 
 
 def test_restore_time_does_not_grow_with_twenty_times_the_data() -> None:
-    """With 50 ms for each request. The records stay in the archive."""
+    """Each request to the store takes 50 ms. The records stay in the archive, and are not copied."""
     seconds = []
     for count in (50, 1000):
         first = Archived(1, 1)
@@ -295,7 +295,7 @@ def test_restore_time_does_not_grow_with_twenty_times_the_data() -> None:
 
 @pytest.mark.slow
 def test_partitions_are_restored_concurrently() -> None:
-    """Each takes a request and some syncs, and there may be thousands."""
+    """Each partition needs a request and several syncs, and a cluster may have thousands."""
     count = 200
     first = Archived(1, 1)
 

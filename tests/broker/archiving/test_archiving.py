@@ -21,14 +21,14 @@ from tests.broker.host_kit import SEGMENT_BYTES, TOPIC, Host
 
 
 class Archived(Host):
-    """A cluster with an archive, and one topic of which replicas keep little."""
+    """A cluster with an archive, and one topic whose replicas keep little data locally."""
 
     def __init__(self, seed: int, brokers: int = 3, **topic: Any) -> None:
         settings = {"local_retention_bytes": 2 * SEGMENT_BYTES, **topic}
         super().__init__(seed, brokers, topic=settings, archive="sim://bucket/folder")
 
     def log(self, node: str) -> aio.Log:
-        """For a process of its own."""
+        """Return a Log for the simulated process ``node``."""
         return aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client(node))
 
     @property
@@ -36,12 +36,12 @@ class Archived(Host):
         return self.cluster.store
 
     def are_small(self, end: int) -> bool:
-        """All replicas have dropped the records below ``end``."""
+        """Return whether all replicas have dropped their local records below ``end``."""
         replicas = [self.find(broker_id) for broker_id in self.cluster.disks]
         return all(replica is not None and replica.log.start_offset >= end for replica in replicas)
 
     def check(self) -> None:
-        """A new reader gets every record."""
+        """Check that a new consumer reads every record."""
         records = self.consume()
         assert [record.offset for record in records] == list(range(self.count))
         assert [int(record.value.partition(b":")[0]) for record in records] == list(range(self.count))
@@ -61,7 +61,7 @@ def test_a_topic_that_is_larger_than_what_replicas_keep_is_read_from_its_beginni
 
 
 def test_local_copies_of_archived_data_do_not_trigger_adding_brokers():
-    """They fill up with it, however many there are."""
+    """Such copies would fill the disks regardless of the number of brokers."""
     host = Archived(1, local_retention_bytes=100 * SEGMENT_BYTES)
     host.produce(100)
     host.wait(lambda: host.leader.archiving.archived_bytes > host.leader.log.size_bytes - 2 * SEGMENT_BYTES)
@@ -95,7 +95,7 @@ def test_an_object_store_outage_drops_no_data_and_does_not_affect_clients() -> N
 
 
 def test_brokers_report_why_writes_to_the_object_store_fail() -> None:
-    """Also while there is so little to write that only cuts need it."""
+    """Failures are reported even if there is so little data that only cuts are written."""
     host = Archived(17)
 
     def faults() -> list[str]:
@@ -158,14 +158,14 @@ def test_retention_removes_records_in_the_archive() -> None:
 
 @pytest.fixture
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Cuts are kept for a few minutes only."""
+    """Keep cuts for only a few minutes, and scan the archive more often."""
     monkeypatch.setattr(cut_retention, "KEPT_MS", 200_000)
     monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 30.0)
     monkeypatch.setattr(archive_upkeep, "SCAN_INTERVAL_S", 30.0)
 
 
 def volumes_in(host: Archived) -> set[str]:
-    """SHA-256 of the volumes in the archive."""
+    """Return the SHA-256 hashes of the volumes in the archive."""
     return {name[-68:-4] for name in host.store.objects if "/volumes/" in name}
 
 
@@ -214,7 +214,7 @@ def test_a_topic_that_becomes_compacted_gets_its_volumes_back() -> None:
 
 
 def save(host: Archived) -> None:
-    """What a clean stop does with the topic: then the archive has every byte of its volumes."""
+    """Archive the topic as a clean stop does, and check that the archive has all its volumes in full."""
     replica = host.leader
     host.cluster.run(replica.archiving.finish(), node=broker_name(host.leader_id or 0), seconds=100.0)
     volumes = replica.machine.volumes
@@ -301,7 +301,7 @@ def test_a_topic_is_saved_whole_while_it_is_compacted(monkeypatch: pytest.Monkey
 
 
 def test_a_delayed_compaction_rechecks_which_segments_remain(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever had the volumes before may have compacted the same segments."""
+    """The task that held the lock before may already have compacted the same segments."""
     host = Archived(8, 1, cleanup_policy="compact", min_compaction_lag_ms=0, min_cleanable_dirty_ratio=0.1)
     write_keys(host, range(200))
     replica, node = host.leader, broker_name(host.leader_id or 0)
@@ -372,7 +372,7 @@ def test_reads_of_new_records_do_not_wait_for_reads_from_the_archive() -> None:
 @pytest.mark.slow
 def test_retention_by_age_does_not_need_the_store() -> None:
     host = Archived(31, retention_ms=60_000)
-    for end in (50, 150):  # two volumes
+    for end in (50, 150):  # Create two volumes.
         host.produce(100)
         host.wait(lambda end=end: host.are_small(end))
     host.store.is_away = True
@@ -381,7 +381,7 @@ def test_retention_by_age_does_not_need_the_store() -> None:
 
 
 def test_concurrent_archiving_of_a_partition_writes_it_once() -> None:
-    """As a shutdown does while the leader is at work."""
+    """This happens when a shutdown begins while the leader is archiving."""
     host = Archived(32)
     host.store.is_away = True
     host.produce(100)
@@ -399,10 +399,10 @@ def test_concurrent_archiving_of_a_partition_writes_it_once() -> None:
 
 
 def test_a_small_partition_is_archived_without_a_child_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A shutdown archives thousands of these, one after another."""
+    """A shutdown may archive thousands of small partitions in a row."""
 
     async def refuse(*_: Any) -> bytes:
-        raise AssertionError("a process takes half a second of a core")
+        raise AssertionError("a small partition should be archived without a child process")
 
     host = Archived(33)
     host.produce(20)
@@ -415,7 +415,7 @@ def test_a_small_partition_is_archived_without_a_child_process(monkeypatch: pyte
 
 def test_damage_that_only_archiving_finds_is_repaired() -> None:
     host = Archived(36)
-    host.store.is_away = True  # nothing is archived yet
+    host.store.is_away = True  # Prevent archiving until the segment is damaged.
     host.produce(100)
     host.wait(lambda: host.leader.log.segments[0].sealed and host.leader.host.archive is not None)
     leader, name = host.leader, broker_name(host.leader_id or 0)
@@ -430,7 +430,9 @@ def test_damage_that_only_archiving_finds_is_repaired() -> None:
 
 
 def test_archiving_keeps_up_with_a_fast_producer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each volume has a segment here. Another one only every five seconds would let the disks fill up."""
+    """Each volume holds one segment here. With only one volume every five seconds, the disks would fill
+    up.
+    """
     monkeypatch.setattr(archiver, "SEGMENT_BYTES", SEGMENT_BYTES)
     host = Archived(34, brokers=1)
     host.wait(lambda: host.cluster.brokers[0].archive is not None)
@@ -456,7 +458,7 @@ def test_a_full_disk_is_emptied_into_the_archive() -> None:
 
 @pytest.mark.slow
 def test_readers_are_told_which_records_the_archive_has_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As after a life-cycle rule that removes objects."""
+    """For example, a lifecycle rule of the bucket has removed a volume."""
     host = Archived(16)
     for end in (50, 150, 250):
         host.produce(100)

@@ -14,7 +14,7 @@ CHUNK = 64
 
 
 class Bucket:
-    """Has one object."""
+    """A bucket with one object, which records the chunks that are read."""
 
     def __init__(self, size: int) -> None:
         self.data = random.Random(size).randbytes(size)
@@ -57,7 +57,7 @@ def test_sequential_reads_prefetch_the_next_chunks() -> None:
         file = ArchivedFile(ChunkCache(bucket, 40 * CHUNK), "a", 20 * CHUNK)
         await file.read(0, 10)
         await settled()
-        assert bucket.asked == [0], "it may have wanted no more"
+        assert bucket.asked == [0], "a single small read should not trigger prefetching"
         await file.read(CHUNK // 2, 10)
         await settled()
         assert bucket.asked == [0, 1]

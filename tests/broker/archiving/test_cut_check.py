@@ -32,7 +32,9 @@ SMALL = {"segment_bytes": 1 << 20}
 
 
 def three_cuts(seed: int = 1) -> Site:
-    """Ten records of "orders" in each of three tails, and ten of "other" in a fourth one."""
+    """Create a cluster whose archive has ten records of "orders" in each of three tails, and ten of "other"
+    in a fourth.
+    """
     site = Site(seed)
     site.create("orders")
     site.create("other")
@@ -95,7 +97,7 @@ def test_a_restore_survives_damage_to_the_newest_cut() -> None:
 
 
 def test_losing_the_tail_of_a_clean_stop_loses_no_records() -> None:
-    """It has snapshots only. The cuts before and the volumes have the rest."""
+    """The tail holds only snapshots. The earlier cuts and the volumes have the records."""
     first = three_cuts()
     first.write("orders", range(30, 35))
     first.shut_down()
@@ -107,7 +109,7 @@ def test_losing_the_tail_of_a_clean_stop_loses_no_records() -> None:
 
 
 def only_newest_cut(site: Site) -> None:
-    """As an hour later."""
+    """Remove all cuts except the newest, as the cluster would after an hour."""
     newest = site.newest()
     for name in [name for name in site.store.objects if "/cuts/" in name]:
         if name != site.path(cut_name(newest.number)):
@@ -215,7 +217,7 @@ def test_an_aborted_transaction_stays_hidden_when_its_marker_is_lost() -> None:
 
 
 def test_an_older_cut_is_restored_on_request() -> None:
-    """Also one from before another loss: no offset is given out twice."""
+    """The cut may predate an earlier restore. Even then, no offset is assigned twice."""
     first = three_cuts()
     older = first.newest().number
     first.write("orders", range(30, 40))
@@ -274,10 +276,13 @@ async def find_for(site: Site, cluster_id: str) -> Takeover:
     "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 40))]
 )
 def test_damage_to_any_object_loses_and_reports_only_its_own_records(seed: int) -> None:
-    """Only records that it held are missing, and they are named. The cluster is saved again."""
+    """Only the records in the damaged object are missing, and they are reported. The restored cluster can
+    itself be restored.
+    """
     rng, first = random.Random(seed), Site(seed, 1 + seed % 3)
     topics = {"plain": {}, "large": SMALL, "compacted": SMALL | {"cleanup_policy": "compact"}}
-    sizes = {"plain": 10, "large": 60_000, "compacted": 60_100}  # so the ends of their values differ
+    # The sizes differ, so that the last bytes of a value identify its topic.
+    sizes = {"plain": 10, "large": 60_000, "compacted": 60_100}
     for topic, config in topics.items():
         first.create(topic, **config)
     for start in range(0, 40, 10):

@@ -45,7 +45,7 @@ class Cutting(Host):
 
     @property
     def numbers(self) -> list[int]:
-        """Of the cuts that there are."""
+        """The numbers of the cuts in the archive, in ascending order."""
         names = sorted(name for name in self.cluster.store.objects if "/cuts/" in name)
         return [int(name.rpartition("/")[2], 16) for name in names]
 
@@ -55,13 +55,13 @@ class Cutting(Host):
         return {name.removeprefix(f"{FOLDER}/") for name in names if "/tails/" in name}
 
     async def create_alone(self) -> None:
-        """A topic with a partition on each broker, and no other replicas."""
+        """Create a topic that has one unreplicated partition on each broker."""
         client = self.client("admin")
         await Admin(client).create_topic("alone", len(self.cluster.disks), 1, None, False, 60.0)
         await client.close()
 
     def wait_for_cut(self, seconds: float = 60.0) -> None:
-        """One that has all that is in the topic."""
+        """Wait for a cut that contains the whole topic."""
         self.wait(lambda: len(set(last_indexes(self))) == 1, seconds)
 
     def newest(self) -> Cut:
@@ -70,7 +70,7 @@ class Cutting(Host):
         return at_once(newest_cut(StillBucket(self.cluster.store, FOLDER)))
 
     def pieces(self) -> CutIndex:
-        """Of the newest cut."""
+        """Return the index of the pieces in the newest cut."""
         found, bucket = CutIndex(self.bucket), StillBucket(self.cluster.store, FOLDER)
         for tail in self.newest().tails:
             found.add(tail, at_once(read_pieces(bucket, tail)))
@@ -86,7 +86,9 @@ class Cutting(Host):
 
 
 class StillBucket(SimBucket):
-    """Answers at once, so that a test can look while the cluster stands still."""
+    """A bucket that responds immediately, so that a test can inspect the archive without advancing the
+    simulation.
+    """
 
     async def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         data = self._store.objects[self._folder + name][0]
@@ -98,17 +100,17 @@ class StillBucket(SimBucket):
 
 
 def at_once(work: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that waits for nothing."""
+    """Run a coroutine that never suspends, and return its result."""
     try:
         work.send(None)
     except StopIteration as end:
         result: T = end.value
         return result
-    raise AssertionError("it waits")
+    raise AssertionError("the coroutine should have finished without suspending")
 
 
 def last_indexes(host: Cutting) -> tuple[int, int]:
-    """Of the partition's log: in the newest cut, and at its leader."""
+    """Return the partition's last index in the newest cut, and its leader's applied index."""
     spec = host.leader.log.spec
     return host.pieces().end(spec.topic_id, 0)[0], host.leader.machine.applied_index
 
@@ -126,8 +128,9 @@ def test_new_records_are_in_the_next_cut() -> None:
 
 
 def test_with_the_same_seed_cuts_have_the_same_names() -> None:
-    """Brokers tell each other how their tails are called, so else no simulated run with an archive would
-    repeat."""
+    """Brokers send each other the names of their tails, so simulated runs with an archive are reproducible
+    only if those names are.
+    """
 
     def written() -> tuple[list[str], int]:
         host = Cutting(3)
@@ -142,7 +145,9 @@ def test_with_the_same_seed_cuts_have_the_same_names() -> None:
 
 @pytest.mark.slow
 def test_records_written_at_a_high_rate_are_uploaded_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In volumes, which are made before each cut, and hardly in the tails that cuts write."""
+    """The records go into volumes, which are created before each cut, so few of them are in the cut's
+    tails.
+    """
     monkeypatch.setattr(archiver, "SEGMENT_BYTES", 8 * SEGMENT_BYTES)
     host = Cutting(40, archive_interval_ms=10_000, topic={"segment_bytes": 64 * SEGMENT_BYTES})
     host.wait_for_cut()
@@ -180,7 +185,7 @@ def test_a_new_metadata_leader_continues_to_make_cuts() -> None:
     before = host.tails
     host.wait_for_cut()
     sizes = [len(host.cluster.store.objects[f"{FOLDER}/{name}"][0]) for name in host.tails - before]
-    assert sum(sizes) < 15 * 4000  # the first 20 records were not written again
+    assert sum(sizes) < 15 * 4000  # The first 20 records are not uploaded again.
     host.close()
 
 
@@ -196,7 +201,7 @@ def test_a_partition_without_a_leader_is_left_out_after_a_minute() -> None:
     host.wait(lambda: host.numbers[-1] > number + 1, 200.0)
     assert host.loop.time() - began > cut_maker.OMIT_PARTITION_AFTER_S
     ((topic_id, partition),) = host.newest().left_out
-    assert host.pieces().has(topic_id, partition)  # what was there before
+    assert host.pieces().has(topic_id, partition)  # The cut still has the partition's earlier data.
     host.cluster.start_broker(victim)
     host.wait(lambda: not host.newest().left_out, 200.0)
     host.close()
@@ -213,7 +218,8 @@ def test_a_reelected_leader_restarts_its_wait_for_a_leaderless_partition(
     victim = next(each for each in host.cluster.brokers if each != host.metadata_leader())
     host.cluster.cut_power(victim)
     host.loop.run_for(20.0)
-    with monkeypatch.context() as patch:  # meanwhile another broker leads the metadata group
+    # Simulate a period in which another broker leads the metadata group.
+    with monkeypatch.context() as patch:
         patch.setattr(cut_maker.CutMaker, "_is_responsible", False)
         host.cluster.start_broker(victim)
         host.loop.run_for(100.0)
@@ -232,7 +238,7 @@ def test_cuts_stop_during_an_object_store_outage_and_resume_afterwards() -> None
     before = host.numbers
     host.produce(5)
     host.loop.run_for(60.0)
-    assert len(host.numbers) <= len(before) + 1  # one may have been under way
+    assert len(host.numbers) <= len(before) + 1  # One cut may have been in flight when the outage began.
     host.cluster.store.is_away = False
     host.wait_for_cut(120.0)
     host.close()
@@ -247,7 +253,8 @@ def test_objects_that_no_cut_needs_are_removed_after_an_hour(monkeypatch: pytest
     for _ in range(60):
         host.produce(1)
         host.loop.run_for(1.5)
-        for number in host.numbers[-15:]:  # all of the last half minute can be read
+        # The cuts of about the last half minute must still have all their tails.
+        for number in host.numbers[-15:]:
             cut = at_once(read_cut(StillBucket(host.cluster.store, FOLDER), f"cuts/{number:016x}"))
             assert {tail.name for tail in cut.tails} <= host.tails
     assert len(host.numbers) < 45
@@ -258,7 +265,7 @@ def test_objects_that_no_cut_needs_are_removed_after_an_hour(monkeypatch: pytest
 
 @pytest.mark.slow
 def test_many_small_tails_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As of clusters that are saved four times a second."""
+    """Small tails accumulate in clusters that make four cuts a second."""
     monkeypatch.setattr(cut_maker, "MERGE_AFTER_TAILS", 10)
     host, sizes = Cutting(23, topic={"segment_bytes": 8 << 20}), dict[str, int]()
     for number in range(60):
@@ -271,7 +278,8 @@ def test_many_small_tails_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
     _, entries = host.cluster.run(host.pieces().contents(spec.topic_id, 0))
     assert [entry.index for entry in entries] == list(range(1, host.leader.log.last_index + 1))
     assert len(host.newest().tails) < 30
-    assert sum(sizes.values()) < 3 * 60 * 4000  # each record was written twice, and not a dozen times
+    # Each record is uploaded about twice, not once for every merge.
+    assert sum(sizes.values()) < 3 * 60 * 4000
     host.close()
 
 
@@ -353,7 +361,7 @@ def test_a_missing_tail_is_rewritten() -> None:
 
 
 def check_newest(host: Cutting) -> None:
-    """The newest cut has every group whole, up to where its log was."""
+    """Check that the newest cut has a readable log for every group, and that it contains the whole topic."""
     pieces, topics = host.pieces(), host.cluster.brokers[host.metadata_leader()].image.topics.values()
     for group in [(topic.topic_id, index) for topic in topics for index in range(len(topic.partitions))]:
         assert pieces.has(*group)
@@ -362,7 +370,7 @@ def check_newest(host: Cutting) -> None:
 
 
 def lose_tail(host: Cutting, number: int, *, kept: int = 0) -> str:
-    """Remove a tail of the newest cut, or all but its first bytes. Returns its name."""
+    """Remove a tail of the newest cut, or truncate it to ``kept`` bytes. Return its name."""
     name = f"{FOLDER}/{host.newest().tails[number].name}"
     data, time_ms = host.cluster.store.objects.pop(name)
     if kept:
@@ -375,7 +383,7 @@ def lose_tail(host: Cutting, number: int, *, kept: int = 0) -> str:
 def test_a_tail_lost_while_the_cluster_is_idle_is_rewritten(
     kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That costs what the tail had."""
+    """The cluster uploads little more than the contents of the lost tail."""
     monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 20.0)
     host = Cutting(24, topic={"segment_bytes": 8 << 20})
     for _ in range(4):
@@ -386,7 +394,8 @@ def test_a_tail_lost_while_the_cluster_is_idle_is_rewritten(
     host.wait(lambda: name not in {f"{FOLDER}/{each.name}" for each in host.newest().tails}, 100.0)
     check_newest(host)
     sizes = [len(host.cluster.store.objects[f"{FOLDER}/{each}"][0]) for each in host.tails - before]
-    assert 20 * VALUE_BYTES < sum(sizes) < 60 * VALUE_BYTES  # of 80 records
+    # The topic has 80 records, and only some are uploaded again.
+    assert 20 * VALUE_BYTES < sum(sizes) < 60 * VALUE_BYTES
     archive = host.cluster.brokers[host.metadata_leader()].archive
     assert archive is not None
     assert archive.losses.rewritten == 1
@@ -412,12 +421,12 @@ def test_after_a_full_restart_a_lost_tail_loses_only_its_own_contents(kept: int)
     host.wait_for_cut()
     check_newest(host)
     sizes = [len(host.cluster.store.objects[f"{FOLDER}/{each}"][0]) for each in host.tails - before]
-    assert sum(sizes) < 50 * VALUE_BYTES  # of 80 records
+    assert sum(sizes) < 50 * VALUE_BYTES  # The topic has 80 records, and only some are uploaded again.
     host.close()
 
 
 def test_a_damaged_cut_does_not_prevent_later_cuts() -> None:
-    """Whoever leads next reads the one before."""
+    """The next metadata leader continues from the cut before the damaged one."""
     host = Cutting(26)
     host.produce(3)
     host.wait_for_cut()
@@ -435,7 +444,7 @@ def test_a_damaged_cut_does_not_prevent_later_cuts() -> None:
 
 @pytest.mark.slow
 def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As long as older records are not in volumes yet, which may take hours."""
+    """A broker rejects cuts until its older records are in volumes, which may take hours."""
     monkeypatch.setattr(cut_participant, "TAIL_BYTES", 4000)
     monkeypatch.setattr(cut_participant, "_READ_BYTES", 4000)
     host = Cutting(31, topic={"segment_bytes": 8 << 20})
@@ -454,7 +463,7 @@ def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch
     host.produce(100)
     before = host.tails
     host.loop.run_for(60.0)
-    assert len(host.tails - before) < 30  # a whole upload are 100
+    assert len(host.tails - before) < 30  # A complete upload would be 100 tails.
     part.write = write  # type: ignore[method-assign]
     host.wait_for_cut()
     host.close()
@@ -462,7 +471,7 @@ def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch
 
 @pytest.mark.slow
 def test_a_cut_that_takes_long_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first one has all that is not in volumes, and the store may be slow."""
+    """The first cut must upload everything that is not in volumes, and the store may be slow."""
     monkeypatch.setattr(cut_maker, "_TRY_S", 3.0)
     monkeypatch.setattr(cut_participant, "TAIL_BYTES", 4000)
     monkeypatch.setattr(cut_participant, "_READ_BYTES", 4000)
@@ -474,7 +483,9 @@ def test_a_cut_that_takes_long_gets_more_time(monkeypatch: pytest.MonkeyPatch) -
 
 
 class Saving(Cutting):
-    """With a topic whose records are acknowledged when the archive has them."""
+    """A cluster with the additional topic "safe", whose records are acknowledged only once they are
+    archived.
+    """
 
     def __init__(self, seed: int, brokers: int = 3, **settings: Any) -> None:
         super().__init__(seed, brokers, archive_interval_ms=10_000, **settings)
@@ -482,7 +493,7 @@ class Saving(Cutting):
         self.cluster.run(self.log("admin").create_topic("safe", config={"flush": "archive"}), node="admin")
 
     def values_in_cut(self) -> bytes:
-        """All that the newest cut has, as bytes."""
+        """Return the concatenated bytes of all tails in the newest cut."""
         names = [f"{FOLDER}/{tail.name}" for tail in self.newest().tails]
         return b"".join(self.cluster.store.objects[name][0] for name in names)
 
@@ -501,12 +512,12 @@ def test_a_record_is_acknowledged_when_the_archive_has_it() -> None:
         return took
 
     took = host.cluster.run(write(), node="writer", seconds=100.0)
-    assert sorted(took)[5] < 1.0  # the simulated store takes up to 0.1 s for a request
+    assert sorted(took)[5] < 1.0  # A request to the simulated store takes up to 0.1 s.
     host.close()
 
 
 def test_a_topic_with_flush_archive_can_be_created_right_after_startup() -> None:
-    """The metadata have the archive a moment after the start."""
+    """The archive is recorded in the metadata only shortly after the start."""
     cluster = SimCluster(14, 1, config=BrokerConfig(archive="sim://folder"))
     cluster.start()
     assert not cluster.brokers[0].image.archive
@@ -552,7 +563,7 @@ def test_flush_archive_acknowledges_nothing_during_an_object_store_outage() -> N
 
 
 def test_a_duplicate_record_waits_for_the_archive_like_the_original() -> None:
-    """The leader dies after it has written the record, and before there is a cut."""
+    """The leader dies after it has appended the record, but before a cut contains it."""
     host = Saving(12)
     host.cluster.store.is_away = True
 
@@ -573,7 +584,7 @@ def test_a_duplicate_record_waits_for_the_archive_like_the_original() -> None:
 
 
 def test_a_task_is_not_finished_while_a_cut_is_made() -> None:
-    """Its result may be in another partition, of which the cut has only what was there before."""
+    """The task's result may be in another partition, whose position in the cut is from before that result."""
     host = Saving(13)
 
     async def work() -> float:
@@ -594,7 +605,7 @@ def test_a_task_is_not_finished_while_a_cut_is_made() -> None:
 
 
 def test_other_topics_accept_writes_while_many_requests_wait_for_the_archive() -> None:
-    """What waits counts among the bytes that a broker takes from all of its clients."""
+    """Waiting requests count towards the broker's limit on the bytes from all clients."""
     host = Saving(33, 1, connection_bytes_max=1 << 20, broker_bytes_max=2 << 20)
     host.cluster.store.is_away = True
 
@@ -632,7 +643,7 @@ def test_a_commit_succeeds_when_the_store_is_back() -> None:
     host.cluster.store.is_away = False
     host.wait(lambda: b"once" in host.values_in_cut(), 60.0)
     host.cluster.store.is_away = True
-    host.loop.run_for(25.0)  # it waits for the commit now
+    host.loop.run_for(25.0)  # The producer is now waiting for the commit.
     assert not task.done()
     host.cluster.store.is_away = False
     host.wait(task.done, 100.0)
@@ -641,7 +652,9 @@ def test_a_commit_succeeds_when_the_store_is_back() -> None:
 
 
 def test_a_topic_created_during_a_cut_waits_for_the_next_cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its leader knows it sooner than the metadata group's leader, which applies nothing."""
+    """The partition's leader learns of the new topic before the metadata leader, which applies nothing during
+    a cut.
+    """
     monkeypatch.setattr(cut_maker, "HOLD_MS", 2000)
     host = Saving(41)
     leader, ask = host.metadata_leader(), cut_maker.CutMaker._ask

@@ -24,7 +24,7 @@ from tests.data.archive_kit import read_archive, spans_in, write_objects
 
 
 class Alone(Cutting):
-    """One broker, whose archive is away until it has some segments."""
+    """A single broker that has written several segments while its archive is unreachable."""
 
     def __init__(self, seed: int, **topic: Any) -> None:
         super().__init__(seed, 1, topic=topic)
@@ -34,7 +34,7 @@ class Alone(Cutting):
         evict(self, 0)
 
     def go_on(self) -> Alone:
-        """Another cluster of one broker, from the newest cut."""
+        """Replace this cluster with a new single broker that is restored from the newest cut."""
         self.cluster.kill_broker(0)
         self.cluster.close()
         next_one = object.__new__(type(self))
@@ -114,7 +114,7 @@ def test_cuts_continue_when_a_compacted_topic_has_lost_records() -> None:
     host.leader.configure(host.leader.settings.model_copy(update={"min_cleanable_dirty_ratio": 0.0}))
     count = len(host.leader.machine.volumes)
     write_keys(host, 60)
-    host.wait(lambda: len(host.leader.machine.volumes) != count, 200.0)  # compacted again
+    host.wait(lambda: len(host.leader.machine.volumes) != count, 200.0)  # Wait for another compaction.
     assert missing
     assert read_all(host)[1] == missing
     host.close()
@@ -164,7 +164,7 @@ async def read_entries(log: Any) -> None:
 
 
 def test_a_partition_that_cannot_be_read_is_left_out_after_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Others may have what is damaged here, and nobody can be asked now."""
+    """Another replica might have the damaged records, but none can be asked at the moment."""
     host = Alone(55)
     damage(host, 0, 0.3, files=slice(1, 2))
     monkeypatch.setattr(type(host.leader.archiving), "run_if_due", _do_nothing)

@@ -15,7 +15,7 @@ PARTITIONS = 40
 
 
 def test_partitions_are_saved_concurrently() -> None:
-    """Each takes some requests, and a broker may lead thousands."""
+    """Each partition needs several requests, and a broker may lead thousands."""
     host = Cutting(61, 1)
     log = host.log("writer")
 

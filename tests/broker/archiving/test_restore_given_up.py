@@ -26,6 +26,7 @@ def test_an_abandoned_write_ends_without_an_error(monkeypatch: pytest.MonkeyPatc
         asyncio.current_task().cancel()
 
     monkeypatch.setattr(BrokerStore, "start_write", give_up)
-    with pytest.raises(asyncio.CancelledError):  # the simulation ends at errors that nobody handles
+    # An unhandled error in any other task would end the simulation and fail the test.
+    with pytest.raises(asyncio.CancelledError):
         site.run(restore_broker(site.cluster.disks[0], site.cluster.plan, 0, site.bucket, cut))
     site.cluster.close()

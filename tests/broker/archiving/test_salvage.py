@@ -28,7 +28,7 @@ def restart(site: Site) -> None:
 
 
 def damage_batch(site: Site, topic_id: bytes, which: int) -> None:
-    """Flip a bit in one of the batches that tails have of a partition."""
+    """Flip a bit in the partition's batch number ``which``, in the tails of the newest cut."""
     pieces = site.run(CutIndex.read(site.bucket, site.newest()))
     entries = site.run(pieces.contents(topic_id, 0)).entries
     frame = bytes([each for each in entries if each.kind == BATCH][which].frame)
@@ -40,7 +40,7 @@ def damage_batch(site: Site, topic_id: bytes, which: int) -> None:
 
 def test_the_last_lost_records_are_reported_although_other_entries_follow_them() -> None:
     first = with_orders()
-    restart(first)  # a new leader writes an entry
+    restart(first)  # The new leader appends an entry after the records.
     first.read("orders")
     first.save()
     damage_batch(first, first.topic_id("orders"), -1)
@@ -53,7 +53,7 @@ def test_records_dropped_by_a_restore_do_not_reappear_after_later_damage() -> No
     first = with_orders(segment_bytes=1 << 20)
     older, topic_id = first.newest().number, first.topic_id("orders")
     first.write("orders", range(10, 20))
-    first.shut_down()  # a volume has all twenty
+    first.shut_down()  # After the shutdown, one volume has all twenty records.
     second = first.next()
     second.restore(older)
     second.write("orders", range(20, 23))
@@ -65,7 +65,9 @@ def test_records_dropped_by_a_restore_do_not_reappear_after_later_damage() -> No
 
 
 def test_offsets_grow_only_slightly_with_each_cut_that_is_tried() -> None:
-    """Terms grow with them, and Kafka's batches have room for some two thousand histories."""
+    """Terms grow together with the offsets, and the leader epoch in a Kafka batch has room for only about
+    2,000 timelines.
+    """
     site = with_orders()
     older, offsets = site.newest().number, [9]
     for number in range(6):
@@ -165,7 +167,8 @@ def test_volumes_of_a_later_compaction_replace_those_that_an_old_snapshot_names(
     second.cluster.loop.run_for(60)
     second.shut_down()
     newest = second.newest()
-    for name in replaced:  # as an hour later, while other groups still need the first tail
+    # Remove the replaced volumes, as the cluster would after an hour. Other groups still need the first tail.
+    for name in replaced:
         del second.store.objects[name]
     for name in [name for name in second.store.objects if "/tails/" in name]:
         if name not in {second.path(tail.name) for tail in (*old_tails, *newest.tails)}:

@@ -18,12 +18,13 @@ from tests.broker.host_kit import SEGMENT_BYTES, TOPIC, Host
 
 
 class Kept(Host):
-    """A cluster with an archive, and one topic of which all replicas keep everything."""
+    """A cluster with an archive, and one topic whose replicas keep all records locally."""
 
     def __init__(self, seed: int, brokers: int = 3, **topic: Any) -> None:
         settings = {"archive": "sim://bucket/folder", "archive_interval_ms": 60_000, "internal_partitions": 1}
         super().__init__(seed, brokers, topic=topic, **settings)
-        self.loop.on_step = None  # the simulator's watch would object to what is lost here
+        # Disable the simulator's invariant checks, because these tests lose data on purpose.
+        self.loop.on_step = None
 
     def log(self, node: str) -> aio.Log:
         return aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client(node))
@@ -37,7 +38,7 @@ class Kept(Host):
         return {name: data for name, (data, _) in self.objects.items() if name.endswith(".vol")}
 
     def fill(self, count: int = 100) -> dict[str, bytes]:
-        """Write records, and wait until most of them are in volumes. Returns these."""
+        """Write records, wait until most of them are archived, and return the volumes."""
         self.produce(count)
         self.wait(lambda: len(self.leader.machine.volumes) == len(self.volumes) > 0)
         self.wait(lambda: self.leader.machine.volumes[-1].end_offset > self.count - 20)
@@ -47,11 +48,11 @@ class Kept(Host):
         self.cluster.run(self.log("admin").alter_topic(TOPIC, settings), node="admin")
 
     def check(self) -> None:
-        """A new reader gets every record."""
+        """Check that a new consumer reads every record."""
         assert [record.offset for record in self.consume()] == list(range(self.count))
 
     def starts(self) -> list[int]:
-        """Where the logs of the replicas begin."""
+        """Return the first local offset of each replica."""
         return [self.replica(broker_id).log.start_offset for broker_id in self.cluster.brokers]
 
     def losses(self) -> list[Any]:
@@ -110,7 +111,8 @@ def test_local_data_is_kept_if_the_archive_has_lost_its_copy() -> None:
     host.alter(local_retention_bytes=0)
     host.loop.run_for(30.0)
     host.check()
-    host.wait(lambda: min(host.starts()) > 50, 200.0)  # it has them again by now
+    # The replicas drop their local records once the volumes are uploaded again.
+    host.wait(lambda: min(host.starts()) > 50, 200.0)
     assert host.volumes == before
     host.check()
     host.close()
@@ -131,7 +133,7 @@ def test_local_data_is_kept_while_the_object_store_is_unresponsive() -> None:
 
 
 def test_a_follower_reuploads_a_volume_that_the_leader_has_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader's disk is nearly full."""
+    """The leader drops its local records because its disk is nearly full."""
     host = Kept(5)
     before = host.fill()
 
@@ -185,7 +187,7 @@ def test_readers_get_an_error_for_records_that_no_disk_has(lose: Callable[[Kept,
     host.close()
 
 
-# -- what nobody needs ---------------------------------------------------------------------------------------
+# -- removing unneeded objects -------------------------------------------------------------------------------
 
 
 def run_daily(host: Kept, minutes: int, days: int) -> None:
@@ -243,5 +245,5 @@ def test_brokers_report_a_missing_permission_to_delete_objects(monkeypatch: pyte
     archive = host.cluster.brokers[0].archive
     assert archive is not None
     assert "DeleteObject" in archive.removal_fault
-    assert not archive.fault  # it takes all that is written
+    assert not archive.fault  # Writes to the archive still succeed.
     host.close()

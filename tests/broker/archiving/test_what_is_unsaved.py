@@ -21,7 +21,7 @@ def describe(host: Cutting) -> ClusterDescription:
 
 
 def without_store(seed: int) -> Cutting:
-    """A cluster with records that the archive has lacked for long."""
+    """Create a cluster with a record that could not be archived for ``AWAY_S`` seconds."""
     host = Cutting(seed)
     host.produce(1)
     host.wait_for_cut()

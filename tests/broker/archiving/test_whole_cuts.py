@@ -20,12 +20,15 @@ from tests.broker.archiving.test_cut_maker import Cutting
 from tests.broker.host_kit import TOPIC
 
 LATE_S = 0.3
-"""So much later than the others the partition's leader marks its groups."""
+"""The partition's leader marks its groups this many seconds later than the other brokers."""
 
 
 class Committing(Cutting):
-    """Short transactions follow one another. ``marked`` is called when all brokers have marked their groups
-    but the one that leads the partition."""
+    """A cluster that runs short transactions continuously.
+
+    During each cut, ``marked`` is called when all brokers except the partition's leader have marked their
+    groups.
+    """
 
     def __init__(self, seed: int, marked: Callable[[], None]) -> None:
         super().__init__(seed, archive_interval_ms=1000)
@@ -54,7 +57,9 @@ class Committing(Cutting):
                         await asyncio.sleep(0.05)
 
     def coordinator(self) -> tuple[int, Any]:
-        """(broker id, replica) of the leader of ``__transactions``; (-1, None): there is none now."""
+        """Return the broker id and the replica that lead ``__transactions``, or (-1, None) if it has no
+        leader.
+        """
         leaders = (
             (broker_id, replica)
             for broker_id, broker in self.cluster.brokers.items()
@@ -64,7 +69,7 @@ class Committing(Cutting):
         return next(leaders, (-1, None))
 
     def move_coordinator(self) -> None:
-        """To a broker that does not lead the partition."""
+        """Transfer the transaction coordinator to a broker that does not lead the partition."""
         broker_id, replica = self.coordinator()
         if replica is not None:
             other = next(each for each, at in replica.hosts.items() if at not in (broker_id, self.leader_id))
@@ -73,14 +78,14 @@ class Committing(Cutting):
             broker.mark(replica)
 
     def separate(self) -> None:
-        """Have other brokers lead the partition and the coordinators."""
+        """Make sure that the partition and the transaction coordinator are led by different brokers."""
         self.wait(lambda: self.coordinator()[1] is not None)
         if self.coordinator()[0] == self.leader_id:
             self.move_coordinator()
             self.wait(lambda: self.coordinator()[0] not in (-1, self.leader_id))
 
     def check_cuts(self, count: int) -> None:
-        """Check so many further cuts."""
+        """Check each of the next ``count`` cuts for partial transactions."""
         for _ in range(count):
             number = self.newest().number
             self.wait(lambda number=number: self.newest().number > number, 100.0)
@@ -99,7 +104,7 @@ class Committing(Cutting):
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Coordinators may be held for long."""
+    """Allow a cut to pause the coordinators for a long time."""
     monkeypatch.setattr(cut_maker, "HOLD_MS", 2000)
     monkeypatch.setattr(cut_maker, "_RUN_TO_PAUSE_RATIO", 0)
 

@@ -17,7 +17,9 @@ INTERVAL_MS = 200
 
 
 def blackout(host: Host) -> None:
-    """All brokers lose power. What nobody had synced may go, which the watch cannot believe."""
+    """Cut the power of all brokers. Unsynced data is lost, so the simulator's invariant checks are
+    disabled.
+    """
     host.loop.on_step = None
     for broker_id in list(host.cluster.brokers):
         host.cluster.cut_power(broker_id, CrashMode.NONE)
@@ -39,7 +41,9 @@ def recover(host: Host) -> LossAssessment:
 
 @pytest.fixture
 def dark() -> Host:
-    """Three brokers after a blackout, none of which may lead a topic that is synced now and then."""
+    """Return three brokers after a power failure. Their topic has ``flush=interval``, so no replica may lead
+    it.
+    """
     host = Host(1, 3, topic={"flush": "interval", "flush_interval_ms": INTERVAL_MS})
     host.produce(5)
     host.loop.run_for(2 * INTERVAL_MS / 1000)
@@ -51,13 +55,15 @@ def dark() -> Host:
 def test_no_leader_is_elected_without_a_replica_that_has_the_new_timelines_first_entry(
     dark: Host, which: str
 ) -> None:
-    """They are a majority by the configuration that they know, and its committed beginning would be cut."""
+    """The other replicas are a majority in their old configuration. If they elected a leader, it would
+    truncate the committed first entry of the new timeline.
+    """
     host, loss = dark, recover(dark)
     (group,) = loss.groups
     assert group.data_loss is DataLoss.CUT
     best = (loss.metadata if which == "metadata" else group).copies[0].broker_id
     others = [broker_id for broker_id in host.cluster.disks if broker_id != best]
-    for _ in range(2):  # also after another start
+    for _ in range(2):  # The rule also holds after another restart.
         for broker_id in others:
             host.cluster.start_broker(broker_id)
         for _ in range(100):
@@ -85,7 +91,9 @@ def test_no_leader_is_elected_without_a_replica_that_has_the_new_timelines_first
 
 
 def test_losing_the_only_replica_with_the_timelines_first_entry_is_reported_as_data_loss(dark: Host) -> None:
-    """The only one that has it is lost too: what it acknowledged since is lost, and that is said."""
+    """Everything that this replica acknowledged on the new timeline is lost with it, so the second recovery
+    must report a loss.
+    """
     host, loss = dark, recover(dark)
     (group,) = loss.groups
     best = group.copies[0].broker_id

@@ -19,7 +19,9 @@ from tests.broker.host_kit import Host
 pytestmark = pytest.mark.slow
 
 SEEDS = [*range(24), 287]
-"""287: killed when all but one replica of the metadata had been told to wait for it."""
+"""With seed 287, the recovery is killed when all but one replica of the metadata have been told to wait for
+the remaining one.
+"""
 ROUNDS = 2
 
 
@@ -34,7 +36,7 @@ async def carry_out(disks: Mapping[int, Disk]) -> None:
 
 
 class Story:
-    """A cluster, and what its topic has to hold."""
+    """A cluster that goes through a random scenario of losses and recoveries."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(f"recover {seed}")
@@ -42,10 +44,11 @@ class Story:
         self.is_loose = self.random.random() < 0.5
         settings = {"flush": "interval", "flush_interval_ms": 200} if self.is_loose else {}
         self.host = Host(seed, self.brokers, topic=settings)
-        self.host.loop.on_step = None  # the watch cannot believe what is lost here
+        # Disable the simulator's invariant checks, because this test loses data on purpose.
+        self.host.loop.on_step = None
 
     def lose(self) -> None:
-        """All go down; the disks of some are gone."""
+        """Kill all brokers or cut their power, and destroy some of their disks."""
         host, rng = self.host, self.random
         for broker_id in rng.sample(list(host.cluster.brokers), len(host.cluster.brokers)):
             if rng.random() < 0.5:
@@ -59,7 +62,9 @@ class Story:
             del disks[broker_id]
 
     def recover(self) -> LossAssessment:
-        """Perhaps killed in the middle, and repeated. Returns what was said before anything was done."""
+        """Run the recovery, which may be killed and repeated. Return the assessment from before the first
+        attempt.
+        """
         host, rng = self.host, self.random
         disks = host.cluster.disks
         loss = host.cluster.run(look(disks), node="recover")
@@ -73,14 +78,19 @@ class Story:
         return loss
 
     def _reopen(self, mode: CrashMode | None) -> None:
-        """After a power cut, if it has a mode: what nobody had synced before may be gone then, with
-        flush=interval, but nothing that was carried out to the end."""
+        """Reopen the disks after a kill, or after a power failure if ``mode`` is given.
+
+        With ``flush=interval``, a power failure may lose unsynced records, but not the result of a completed
+        recovery.
+        """
         disks = self.host.cluster.disks
         for broker_id, disk in list(disks.items()):
             disks[broker_id] = disk.kill() if mode is None else disk.crash(mode)
 
     def promised(self, loss: LossAssessment) -> tuple[int, int]:
-        """How many records there must be at least and at most, by what was said."""
+        """Return the minimum and maximum number of records that the topic may have according to the
+        assessment.
+        """
         count = self.host.count
         for group in loss.groups:
             if not group.copies:
@@ -90,7 +100,7 @@ class Story:
         return count, count
 
     def start(self) -> None:
-        """In any order, with more kills meanwhile."""
+        """Start the brokers in a random order, and kill and restart some of them in between."""
         host, rng = self.host, self.random
         for broker_id in rng.sample(list(host.cluster.disks), len(host.cluster.disks)):
             host.cluster.start_broker(broker_id)
@@ -126,10 +136,14 @@ def test_the_surviving_brokers_continue_with_a_single_timeline(seed: int) -> Non
         story.start()
         host.wait(story.is_healed)
         held = story.holds()
-        assert held == list(range(len(held))), "the beginning of what was written, in order"
-        assert least <= len(held) <= most, "what the table said"
+        assert held == list(range(len(held))), (
+            "the topic should hold a prefix of the written records, in order"
+        )
+        assert least <= len(held) <= most, "the number of records should match the recovery's assessment"
         host.count = len(held)
         host.produce(2)
         held = story.holds()
-        assert held == list(range(host.count)), "what is acknowledged from here on stays"
+        assert held == list(range(host.count)), (
+            "records that are acknowledged after the recovery should be kept"
+        )
     host.close()

@@ -21,7 +21,7 @@ PLAN = FoundingPlan.new("shop", range(3), random.Random(1))
 
 
 def identity(broker_id: int, plan: FoundingPlan = PLAN, **changes: Any) -> Identity:
-    """What founding writes into a broker's directory."""
+    """Return the identity that bootstrap writes to a broker's directory."""
     made = Identity(
         cluster_id=plan.cluster_id,
         cluster_name=plan.cluster_name,
@@ -62,7 +62,7 @@ def test_metadata_replicas_are_numbered_from_one_in_the_order_of_the_brokers() -
     assert FoundingPlan("c", "n", b"s", (7, 2, 9)).metadata_members == ((7, 1), (2, 2), (9, 3))
 
 
-# -- decide --------------------------------------------------------------------------------------------------
+# -- choosing a plan -----------------------------------------------------------------------------------------
 
 
 def test_a_cluster_is_bootstrapped_if_no_data_is_found() -> None:
@@ -72,7 +72,7 @@ def test_a_cluster_is_bootstrapped_if_no_data_is_found() -> None:
 
 @pytest.mark.parametrize("present", [(0,), (2,), (1, 2), (0, 1, 2)])
 def test_one_identity_is_enough_to_recover(present: tuple[int, ...]) -> None:
-    """Whatever the others lost: nothing is founded again."""
+    """The cluster is not bootstrapped again, even if the other directories are empty."""
     directories = {broker: identity(broker) if broker in present else None for broker in range(3)}
     assert choose_plan("shop", directories) == PLAN
 
@@ -99,7 +99,7 @@ def test_data_of_a_cluster_of_another_name_is_refused() -> None:
     assert choose_plan("shop", {0: identity(0)}) == PLAN
 
 
-# -- may_run -------------------------------------------------------------------------------------------------
+# -- which brokers may start ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("present", [(), (1, 2), (0, 1, 2)])
@@ -109,13 +109,17 @@ def test_an_interrupted_bootstrap_is_completed(present: tuple[int, ...]) -> None
 
 
 def test_a_minority_that_never_ran_does_not_bootstrap_the_other_brokers_again() -> None:
-    """The others may have run and be out of sight: made anew, they would be an empty majority."""
+    """The other brokers may have run with data that is not visible now. If they were recreated, they would
+    form an empty majority.
+    """
     assert startable_brokers(PLAN, {0: identity(0), 1: None, 2: None}) == [0]
 
 
 @pytest.mark.parametrize("ran", [0, 1, 2])
 def test_an_empty_directory_may_not_start_once_any_broker_has_run(ran: int) -> None:
-    """It may have voted and acknowledged: an empty replica in its place must not."""
+    """The broker with the empty directory may have voted and acknowledged entries, so an empty replica must
+    not take its place.
+    """
     directories = {0: identity(0), 1: None, 2: identity(2)}
     directories[ran] = identity(ran, incarnation=4)
     lost = {1} - {ran}
@@ -132,7 +136,7 @@ def test_a_broker_that_joined_later_starts_like_the_initial_ones() -> None:
     assert startable_brokers(PLAN, {7: joined}) == [7]
 
 
-# -- found ---------------------------------------------------------------------------------------------------
+# -- writing identities --------------------------------------------------------------------------------------
 
 
 def test_bootstrap_gives_each_directory_a_permanent_identity() -> None:
@@ -144,7 +148,9 @@ def test_bootstrap_gives_each_directory_a_permanent_identity() -> None:
             assert made[broker].incarnation == 0
             assert made[broker].metadata_voters == PLAN.metadata_members
             assert await find_identity(disk) == made[broker]
-            assert await found(disk, PLAN, broker) == made[broker], "again: it keeps it"
+            assert await found(disk, PLAN, broker) == made[broker], (
+                "a repeated bootstrap should keep the identity"
+            )
 
     asyncio.run(main())
 

@@ -45,7 +45,7 @@ def metadata_leader(host: Moving) -> MetadataReplica | None:
 
 
 def wait_for_metadata(host: Moving, voters: set[int], learners: set[int] = frozenset()) -> None:  # type: ignore[assignment]
-    """Until the metadata group consists of these brokers, all of them level."""
+    """Wait until the metadata group has these voters and learners, and its running voters have caught up."""
 
     def is_so() -> bool:
         leader = metadata_leader(host)
@@ -70,7 +70,7 @@ def plan_of(host: Moving, secret: bytes | None = None, brokers: tuple[int, ...] 
 
 
 def governed(host: Moving, lost: int) -> Reassignments:
-    """A controller that knows of a broker whose data are gone."""
+    """Start a controller that knows that the broker ``lost`` has lost its data."""
     mover = Reassignments(host.cluster, Policy(brokers=3), {lost})
     mover.run_controller()
     return mover
@@ -95,13 +95,13 @@ def test_a_new_broker_becomes_a_learner_then_a_voter_and_hosts_partitions(host: 
     host.alter(0, 1, added)
     host.wait(host.has_settled)
     check_records(host, host.count)
-    # It is one like the others: killed and started again, and good for a majority.
+    # Like any other broker, the new one survives a restart and counts towards a majority.
     host.cluster.kill_broker(added)
     host.cluster.start_broker(added)
     for broker_id in (0, 1):
         host.cluster.kill_broker(broker_id)
     host.loop.run_for(3.0)
-    assert metadata_leader(host) is None, "two of four are no majority"
+    assert metadata_leader(host) is None, "two of four voters should not be able to elect a leader"
     host.cluster.start_broker(1)
     host.wait(lambda: metadata_leader(host) is not None)
     host.produce(5)
@@ -109,7 +109,9 @@ def test_a_new_broker_becomes_a_learner_then_a_voter_and_hosts_partitions(host: 
 
 
 def test_a_new_broker_does_not_report_topics_as_unknown_before_it_has_metadata(host: Moving) -> None:
-    """It listens before it has heard of anything: clients took its empty metadata for the truth."""
+    """The broker accepts connections before it has received any metadata. Clients must not conclude from its
+    empty metadata that their topics are gone.
+    """
     cluster = host.cluster
     added = cluster.join_broker()
     for other in range(3):
@@ -168,7 +170,9 @@ def test_the_leader_of_the_metadata_is_removed(host: Moving) -> None:
 @pytest.mark.parametrize("moment", range(4))
 @pytest.mark.parametrize("leads", [False, True])
 def test_one_of_two_brokers_is_removed(leads: bool, moment: int) -> None:
-    """Its vote is needed for its own leaving, also when somebody is started anew meanwhile; then it ends."""
+    """The removed broker's vote is needed to commit its own removal, even if a broker restarts in the
+    meantime. Only then does it shut down.
+    """
     host = Moving(50 + moment, 2)
     leader = metadata_leader(host)
     assert leader is not None
@@ -196,7 +200,9 @@ def test_one_of_two_brokers_is_removed(leads: bool, moment: int) -> None:
 
 
 def test_an_interrupted_join_resumes_as_the_same_broker(host: Moving) -> None:
-    """The answer is lost with the process; whoever comes back asks with the same disk id."""
+    """The process dies before it receives the response. The next process repeats the request with the same
+    disk id.
+    """
     disk = SimDisk(host.cluster._fork())
     runtime = host.cluster.runtime("new", "new")
     cluster = host.cluster
@@ -214,7 +220,9 @@ def test_an_interrupted_join_resumes_as_the_same_broker(host: Moving) -> None:
     again = cluster.run(
         join(cluster.runtime("third", "third"), disk, plan_of(host), node_id="n"), node="third"
     )
-    assert again == identity == cluster.run(find_identity(disk)), "nobody is asked any more"
+    assert again == identity == cluster.run(find_identity(disk)), (
+        "a completed join should return the stored identity"
+    )
 
 
 def test_invalid_join_requests_are_rejected(host: Moving) -> None:
@@ -238,13 +246,13 @@ def test_invalid_join_requests_are_rejected(host: Moving) -> None:
     host.loop.run_for(3.0)
     with pytest.raises(RaftlogError) as caught:
         attempt(SimDisk(cluster._fork()), plan_of(host))
-    assert caught.value.retriable, "no majority could agree to it"
+    assert caught.value.retriable, "a join without a metadata quorum should fail with a retriable error"
     cluster.start_broker(1)
-    assert cluster.join_broker() == 3, "nobody who failed was given an id"
+    assert cluster.join_broker() == 3, "failed joins should not use up broker ids"
 
 
 def test_a_broker_joins_while_the_metadata_leader_fails(host: Moving) -> None:
-    """The leader of the metadata group falls at each moment of it."""
+    """The leader loses power at several different moments of a join."""
     for moment in range(4):
         added = host.cluster.join_broker()
         host.loop.run_for(0.02 * moment)
@@ -284,7 +292,9 @@ def test_a_wiped_disk_is_a_new_broker_that_takes_the_place_of_the_old_one(host: 
 
 
 def test_a_draining_broker_votes_again_if_only_two_voters_would_remain(host: Moving) -> None:
-    """It gave its vote away while there were four; then one was lost, and two voters bear nothing."""
+    """The draining broker becomes a learner while there are four brokers. Then another broker is lost, and
+    two voters could not tolerate a failure.
+    """
     added = host.cluster.join_broker()
     wait_for_metadata(host, {0, 1, 2, added})
     host.alter(0, 1, added)
@@ -317,7 +327,7 @@ def test_an_interrupted_replacement_is_resumed(host: Moving) -> None:
 
 
 def test_a_removed_broker_is_rejected_when_its_old_disk_returns(host: Moving) -> None:
-    """The disk was not wiped but away: its broker was removed meanwhile, and stays so."""
+    """The broker was removed while its disk was unavailable, and it stays removed."""
     host.produce(10)
     victim = host.followers()[0]
     host.cluster.kill_broker(victim)

@@ -48,27 +48,27 @@ TXN = "transfer"
 
 
 class CoordinatedWorld(World):
-    """A world in which the internal topics exist, and whose requests find the leader by themselves."""
+    """A World that has the internal topics, and routes each request to the current leader."""
 
     def __init__(self, brokers: int = 3, **options: Any) -> None:
         super().__init__(brokers, **options)
         self._connections: dict[int, RpcConnection] = {}
         self.call(self.dial(0), MetadataRequest([GROUPS_TOPIC, TRANSACTIONS_TOPIC]))
 
-    # -- who leads -------------------------------------------------------------------------------------------
+    # -- finding leaders -------------------------------------------------------------------------------------
 
     def topic_id_of(self, name: str) -> bytes:
-        """Of a topic, as the broker that knows most has it."""
+        """Return a topic's id, according to the broker with the newest metadata."""
         images = [broker.metadata.image for broker in self.cluster.brokers.values()]
         return max(images, key=lambda image: image.applied_index).topics[name].topic_id
 
     def place(self, topic: str, name: str) -> tuple[bytes, int]:
-        """(topic id, partition) of the coordinator of a name."""
+        """Return the (topic id, partition) that coordinates a group or a transactional id."""
         partitions = self.cluster.config.internal_partitions
         return self.topic_id_of(topic), partition_of(name, partitions)
 
     def leader_at(self, place: tuple[bytes, int], *, but: int | None = None) -> int:
-        """Wait until a broker (other than ``but``) serves that partition; returns its id."""
+        """Wait until a broker other than ``but`` serves the partition, and return its id."""
 
         def serving() -> list[int]:
             found = []
@@ -90,21 +90,21 @@ class CoordinatedWorld(World):
         return self.place(TRANSACTIONS_TOPIC, TXN)
 
     def group_replica(self, broker_id: int) -> GroupReplica:
-        """A broker's replica of the group's partition."""
+        """Return a broker's replica of the partition that coordinates the group."""
         found = self.broker(broker_id).replicas.find(*self.group_place)
         assert isinstance(found, GroupReplica)
         return found
 
     def transaction_replica(self, broker_id: int) -> TransactionReplica:
-        """A broker's replica of the transactional id's partition."""
+        """Return a broker's replica of the partition that coordinates the transactional id."""
         found = self.broker(broker_id).replicas.find(*self.transaction_place)
         assert isinstance(found, TransactionReplica)
         return found
 
-    # -- asking ----------------------------------------------------------------------------------------------
+    # -- sending requests ------------------------------------------------------------------------------------
 
     def connection(self, broker_id: int) -> RpcConnection:
-        """A connection to a broker, kept."""
+        """Return a connection to a broker, and reuse it while it is open."""
         known = self._connections.get(broker_id)
         if known is None or known.closed:
             known = self._connections[broker_id] = self.dial(broker_id)
@@ -113,7 +113,7 @@ class CoordinatedWorld(World):
     def seek(
         self, place: tuple[bytes, int], request: Request[Any], payload: Sequence[bytes] = ()
     ) -> tuple[Any, memoryview]:
-        """Ask whoever leads, again while the error is one that passes."""
+        """Send a request to the partition's current leader, and retry after transient errors."""
         while True:
             try:
                 return self.call(self.connection(self.leader_at(place)), request, payload)
@@ -123,7 +123,7 @@ class CoordinatedWorld(World):
                 self.pass_time(0.02)
 
     def pass_time(self, seconds: float) -> None:
-        """Let virtual time pass."""
+        """Advance the virtual time."""
         self.loop.run_for(seconds)
 
     # -- groups ----------------------------------------------------------------------------------------------
@@ -131,7 +131,7 @@ class CoordinatedWorld(World):
     def heartbeat_request(
         self, member: str, epoch: int = 0, revision: int = 0, wait_ms: int = 0, **options: Any
     ) -> GroupHeartbeatRequest:
-        """A heartbeat of a member that reads the topic."""
+        """Build the heartbeat request of a member that subscribes to the topic."""
         values: dict[str, Any] = {
             "topics": (TOPIC,),
             "session_timeout_ms": 10_000,
@@ -151,7 +151,7 @@ class CoordinatedWorld(World):
     def heartbeat(
         self, member: str, epoch: int = 0, revision: int = 0, **options: Any
     ) -> GroupHeartbeatResponse:
-        """Send one and wait for its answer."""
+        """Send a heartbeat, and return the response."""
         request = self.heartbeat_request(member, epoch, revision, **options)
         answer: GroupHeartbeatResponse = self.seek(self.group_place, request)[0]
         return answer
@@ -165,14 +165,14 @@ class CoordinatedWorld(World):
         return OffsetFetchRequest(*self.group_place, GROUP)
 
     def offsets(self) -> dict[int, int]:
-        """Partition of the topic -> committed offset."""
+        """Return the group's committed offset for each partition of the topic."""
         answer: OffsetFetchResponse = self.seek(self.group_place, self.fetch_offsets_request())[0]
         return {each.partition: each.offset for each in answer.offsets}
 
     # -- transactions ----------------------------------------------------------------------------------------
 
     def init(self, name: str = TXN, timeout_ms: int = 60_000) -> ProducerIdentity:
-        """Open the transactional id."""
+        """Initialize the transactional id, and return the producer's identity."""
         place = self.place(TRANSACTIONS_TOPIC, name)
         answer: ProducerIdentity = self.seek(place, InitTransactionsRequest(*place, name, timeout_ms))[0]
         return answer
@@ -184,13 +184,13 @@ class CoordinatedWorld(World):
         groups: Sequence[str] = (),
         name: str = TXN,
     ) -> None:
-        """Let partitions of the topic take part."""
+        """Add partitions of the topic and groups to the transaction."""
         place = self.place(TRANSACTIONS_TOPIC, name)
         targets = [(self.topic_id, partition) for partition in partitions]
         self.seek(place, EnlistRequest(*place, name, who.producer_id, who.epoch, targets, list(groups)))
 
     def write(self, who: ProducerIdentity, *values: bytes, sequence: int = 0, partition: int = 0) -> int:
-        """Produce a batch of the transaction; returns its base offset."""
+        """Produce a batch in the transaction, and return its base offset."""
         encoded = batch(
             *values, producer=who.producer_id, epoch=who.epoch, sequence=sequence, transactional=True
         )
@@ -201,7 +201,7 @@ class CoordinatedWorld(World):
     def stage(
         self, who: ProducerIdentity, offset: int, member: str = "", epoch: int = -1, *, order: int = 0
     ) -> None:
-        """Send an offset of the topic with the transaction."""
+        """Add a consumer offset for partition 0 to the transaction."""
         offsets = [GroupOffset(self.topic_id, 0, offset)]
         request = StageOffsetsRequest(
             *self.group_place, GROUP, member, epoch, who.producer_id, who.epoch, offsets, None, order
@@ -215,50 +215,50 @@ class CoordinatedWorld(World):
         return EndTransactionRequest(*place, name, who.producer_id, who.epoch, commit)
 
     def end(self, who: ProducerIdentity, commit: bool = True, name: str = TXN) -> ProducerIdentity:
-        """Commit or abort; returns who to be next."""
+        """Commit or abort the transaction, and return the producer's identity for the next one."""
         place = self.place(TRANSACTIONS_TOPIC, name)
         answer: ProducerIdentity = self.seek(place, self.end_request(who, commit, name))[0]
         return answer
 
     def transaction(self, name: str = TXN) -> TransactionRow:
-        """The transactional id as its coordinator has it."""
+        """Return the coordinator's description of the transactional id."""
         place = self.place(TRANSACTIONS_TOPIC, name)
         answer = self.seek(place, DescribeTransactionsRequest(*place, [name]))[0]
         row: TransactionRow = answer.transactions[0]
         return row
 
     def until_state(self, state: str) -> None:
-        """Wait until the transaction is there."""
+        """Wait until the transaction is in the given state."""
         self.until_true(lambda: self.transaction().state == state)
 
     def until_true(self, condition: Callable[[], bool]) -> None:
-        """Ask again and again, in virtual time."""
+        """Poll the condition in virtual time until it holds. The condition may send requests."""
         end = self.loop.time() + TIMEOUT_S
         while not condition():
-            assert self.loop.time() < end, "it did not come about"
+            assert self.loop.time() < end, "the condition did not become true before the timeout"
             self.pass_time(0.05)
 
     # -- records ---------------------------------------------------------------------------------------------
 
     def open_transactions(self, partition: int = 0) -> OpenTransactionsResponse:
-        """What is open at a partition of the topic."""
+        """Return the open transactions of one of the topic's partitions."""
         request = OpenTransactionsRequest(self.topic_id, partition)
         answer: OpenTransactionsResponse = self.seek((self.topic_id, partition), request)[0]
         return answer
 
     def committed_fetch(self, offset: int = 0, partition: int = 0, wait_ms: int = 0) -> FetchRequest:
-        """A fetch of a reader of committed records."""
+        """Build a ``read_committed`` fetch request."""
         wanted = FetchPartition(self.topic_id, partition, offset)
         return FetchRequest(wait_ms, 1 << 20, [wanted], READ_COMMITTED)
 
     def ask_leader(
         self, place: tuple[bytes, int], request: Request[Any], payload: Sequence[bytes] = ()
     ) -> asyncio.Task[tuple[Any, memoryview]]:
-        """Ask whoever leads now, once, and do not wait."""
+        """Send a request to the current leader once, without waiting for the response."""
         return self.ask(self.connection(self.leader_at(place)), request, payload)
 
     def read(self, partition: int = 0, isolation: int = READ_COMMITTED) -> list[bytes]:
-        """All values that a reader sees, markers and what aborted transactions wrote left out."""
+        """Return all values that a consumer with this isolation level sees in a partition."""
         found: list[bytes] = []
         offset = 0
         while True:
@@ -274,8 +274,9 @@ class CoordinatedWorld(World):
 
 
 def visible(payload: Any, aborted: Sequence[tuple[int, int, int]] = ()) -> tuple[list[bytes], int]:
-    """The record values in what a fetch returned, without markers and what aborted transactions wrote; and
-    the offset behind."""
+    """Return the values in a fetch payload, without markers and aborted records, and the next offset to
+    fetch.
+    """
     found: list[bytes] = []
     behind = 0
     for header, position in iter_frames(payload):
@@ -294,7 +295,9 @@ def visible(payload: Any, aborted: Sequence[tuple[int, int, int]] = ()) -> tuple
 
 
 def begun(world: CoordinatedWorld, value: bytes = b"a") -> ProducerIdentity:
-    """A transaction over two partitions and a group, ready to end."""
+    """Begin a transaction that writes to two partitions and stages an offset. Return its producer's
+    identity.
+    """
     me = world.init()
     world.enlist(me, (0, 1), (GROUP,))
     world.write(me, value)
@@ -304,7 +307,7 @@ def begun(world: CoordinatedWorld, value: bytes = b"a") -> ProducerIdentity:
 
 
 def check_committed(world: CoordinatedWorld, *values: bytes) -> None:
-    """Everything of it is there, once, and nothing is open."""
+    """Check that the transaction from ``begun`` has committed exactly once, and that none is open."""
     world.until_state("complete_commit")
     assert (world.read(0), world.read(1)) == ([*values], [*values])
     assert world.offsets() == {0: 17}

@@ -27,16 +27,16 @@ def topic_id(name: str) -> bytes:
 
 @dataclass(eq=False)
 class Consumer:
-    """A member as it sees itself."""
+    """A group member's own view of its state."""
 
     member_id: str
     topics: tuple[str, ...]
     epoch: int = JOIN_EPOCH
     revision: int = 0
     reads: set[Key] = field(default_factory=set)
-    """Partitions that it reads now, letting go of some included."""
+    """The partitions that the member reads now, including those that it still has to release."""
     told: tuple[int, set[Key]] | None = None
-    """(revision, partitions) of a newer assignment, while it still lets go of others."""
+    """The (revision, partitions) of a newer assignment, while the member is still releasing partitions."""
     asked: int = 0
     is_out: bool = False
 
@@ -55,7 +55,7 @@ class Consumer:
         )
 
     def answered(self, answer: GroupHeartbeatResponse, *, lets_go: bool = True) -> None:
-        """Take in the answer to the newest request."""
+        """Handle the response to the member's newest request."""
         if answer.member_epoch == LEAVE_EPOCH:
             self.is_out = True
             self.reads.clear()
@@ -67,7 +67,7 @@ class Consumer:
                 self.let_go()
 
     def let_go(self) -> None:
-        """Stop reading what is not assigned any more; begin to read the rest."""
+        """Release the partitions that are no longer assigned, and start reading the new assignment."""
         if self.told is not None:
             self.revision, self.reads = self.told
             self.reads = set(self.reads)
@@ -79,7 +79,7 @@ class Consumer:
 
 
 class World:
-    """The partition's log and its present leader."""
+    """The log of the ``__groups`` partition, and its current leader."""
 
     def __init__(self, **topics: int) -> None:
         self.now_ms = 10_000
@@ -114,7 +114,7 @@ class World:
     # -- the log ---------------------------------------------------------------------------------------------
 
     def log(self, *commands: Command) -> None:
-        """Propose; every step is checked against the one before."""
+        """Append commands, and check the invariants after each one."""
         for command in commands:
             before = self.staged.copy()
             index = self.staged.applied_index + 1
@@ -128,7 +128,7 @@ class World:
             self.applied.apply(entry)
 
     def lead(self, *, through_snapshot: bool = False) -> None:
-        """Another broker leads: it has what is committed, and no memory of timers."""
+        """Change the leader. The new leader has only the committed entries, and restarts all timers."""
         del self.entries[self.applied.applied_index :]
         if through_snapshot:
             self.staged = GroupsState.restore(self.applied.snapshot())
@@ -152,7 +152,9 @@ class World:
         return decision
 
     def heartbeat(self, consumer: Consumer, *, lets_go: bool = True, connection: object = None) -> bool:
-        """A heartbeat that gets through, at once committed and answered; False: the consumer is out."""
+        """Send a heartbeat, commit its entries and handle the response. Return False if the member was
+        fenced.
+        """
         try:
             decision = self.decide(consumer.request(), connection)
         except StaleMember:
@@ -172,7 +174,7 @@ class World:
         self.heartbeat(consumer)
 
     def pass_time(self, ms: int) -> None:
-        """Time goes by, the coordinator looks whenever something is due."""
+        """Advance the clock, and run the coordinator's timers as they become due."""
         end = self.now_ms + ms
         while (due := self.coordinator.due_ms) is not None and due <= end:
             self.now_ms = max(self.now_ms, due)
@@ -181,16 +183,16 @@ class World:
         self.commit()
 
     def settle(self, *consumers: Consumer) -> int:
-        """Everybody heartbeats in turn until nobody has to move; returns how many rounds it took."""
+        """Send rounds of heartbeats until every member is up to date, and return the number of rounds."""
         for rounds in range(20):
             if all(self.coordinator.is_up_to_date(self.staged, GROUP, each.member_id) for each in consumers):
                 return rounds
             for consumer in consumers:
                 assert self.heartbeat(consumer)
-        raise AssertionError("the group does not come to rest")
+        raise AssertionError("the group did not stabilize within 20 rounds")
 
     def check_reading(self, *consumers: Consumer) -> None:
-        """Every partition that somebody subscribes to is read by exactly one of these."""
+        """Check that exactly one of these consumers reads each subscribed partition."""
         wanted = {
             (found, partition)
             for name, (found, count) in self.topics.items()
@@ -204,7 +206,7 @@ class World:
 
 
 def check_step(before: GroupsState, after: GroupsState) -> None:
-    """What must hold from one entry to the next."""
+    """Check the invariants that relate the states before and after one entry."""
     after.check_invariants()
     assert after.epoch_floor >= before.epoch_floor
     for group_id, group in after.groups.items():
@@ -218,7 +220,9 @@ def check_step(before: GroupsState, after: GroupsState) -> None:
             assert (member.epoch, member.revision) >= (was.epoch, was.revision)
             lost = set(keys_of(was.assigned)) - set(keys_of(member.assigned))
             kept = lost.intersection(keys_of(member.target))
-            assert not kept, f"{name} pauses {kept}, which it keeps"
+            assert not kept, f"{name} had to release {kept}, which remain in its target assignment"
             assert member.assigned == was.assigned or member.revision > was.revision
             if known.epoch == group.epoch:
-                assert member.target == was.target, "a target is that of its epoch"
+                assert member.target == was.target, (
+                    "the target assignment should change only with the group's epoch"
+                )

@@ -26,7 +26,7 @@ P0, P1, P2 = ((TOPIC, number) for number in range(3))
 
 
 class Coordinated:
-    """The coordinator of the transactional id "x", and the state that it decides on."""
+    """A transaction coordinator and its state, with helpers for the transactional id "x"."""
 
     def __init__(self) -> None:
         self.state = TransactionsState()
@@ -89,7 +89,7 @@ class Coordinated:
         self.put(command)
 
     def move(self, term: int) -> None:
-        """Another leader: what is committed comes with it, and nothing else."""
+        """Move the coordinator to a new leader, which has only the committed state."""
         self.state = TransactionsState.restore(self.state.snapshot())
         self.term = term
         self.coordinator = TransactionCoordinator(term, self.now_ms)

@@ -38,7 +38,7 @@ def owners_of(held: Mapping[str, Assignment]) -> Owners:
     owners: Owners = {}
     for name, assignment in held.items():
         for key in keys_of(assignment):
-            assert key not in owners, f"{key} is given to {owners[key]} and to {name}"
+            assert key not in owners, f"{key} is assigned to both {owners[key]} and {name}"
             owners[key] = name
     return owners
 
@@ -51,7 +51,7 @@ def held_by(owners: Owners) -> dict[str, Assignment]:
 
 
 def readers_of(members: Members, topics: Topics) -> dict[Key, list[str]]:
-    """Each partition that anybody subscribes to, and who may have it."""
+    """Map each subscribed partition to the members that subscribe to it."""
     return {
         (found, partition): readers
         for name, (found, count) in topics.items()
@@ -65,7 +65,7 @@ def loads_of(members: Members, owners: Owners) -> dict[str, int]:
 
 
 def moves_between(before: Owners, after: Owners, readers: dict[Key, list[str]]) -> int:
-    """How many partitions changed from one member that may have them to another."""
+    """Count the partitions that were taken from a member that could have kept them."""
     return sum(
         before[key] != owner for key, owner in after.items() if key in before and before[key] in readers[key]
     )
@@ -74,24 +74,26 @@ def moves_between(before: Owners, after: Owners, readers: dict[Key, list[str]]) 
 def run(
     assignor: Callable[..., dict[str, Assignment]], members: Members, topics: Topics, before: Owners
 ) -> Owners:
-    """The assignment, checked for what every rule promises."""
+    """Run an assignor, check the properties that all assignors guarantee, and return the owners."""
     found = assignor(members, topics, held_by(before))
     assert found.keys() == members.keys()
     owners = owners_of(found)
     readers = readers_of(members, topics)
-    assert owners.keys() == readers.keys(), "exactly what somebody subscribes to is assigned"
+    assert owners.keys() == readers.keys(), "exactly the subscribed partitions should be assigned"
     assert all(owner in readers[key] for key, owner in owners.items())
     assert all(assignment == assignment_from_keys(keys_of(assignment)) for assignment in found.values())
     shuffled = dict(reversed(members.items()))
     again = assignor(shuffled, dict(reversed(topics.items())), held_by(dict(reversed(before.items()))))
-    assert again == found, "the order of the input does not matter"
+    assert again == found, "the assignment should not depend on the order of the input"
     return owners
 
 
 @st.composite
 def cases(draw: st.DrawFn, members_max: int = 4, partitions_max: int = 3) -> tuple[Members, Topics, Owners]:
-    """Members "a" to "d", who subscribe as they like, topics x to z, and what was held: by them or by members
-    who are gone, of topics that may be gone."""
+    """Generate members with arbitrary subscriptions, topics, and a previous assignment.
+
+    The previous assignment may include members and topics that no longer exist.
+    """
     topics = topics_of(
         draw(st.dictionaries(st.sampled_from("xyz"), st.integers(1, partitions_max), min_size=1))
     )
@@ -104,7 +106,9 @@ def cases(draw: st.DrawFn, members_max: int = 4, partitions_max: int = 3) -> tup
 
 
 def search(readers: dict[Key, list[str]], members: Members, before: Owners) -> tuple[int, int]:
-    """Least sum of squared loads, and with that the least moves, of all assignments there are."""
+    """Search all assignments for the smallest sum of squared loads. Return it, and the fewest moves that
+    achieve it.
+    """
     best: tuple[int, int] | None = None
     for choice in itertools.product(*readers.values()):
         after = dict(zip(readers, choice, strict=True))
@@ -127,7 +131,7 @@ def test_uniform_is_optimal_in_balance_and_movement(
     after = run(uniform, members, topics, before)
     squares = sum(load * load for load in loads_of(members, after).values())
     assert (squares, moves_between(before, after, readers)) == search(readers, members, before)
-    assert run(uniform, members, topics, after) == after, "nothing changed, nothing moves"
+    assert run(uniform, members, topics, after) == after, "a second run should move nothing"
 
 
 def test_uniform_returns_partitions_that_an_earlier_step_moved_needlessly() -> None:
@@ -142,7 +146,7 @@ def test_uniform_returns_partitions_that_an_earlier_step_moved_needlessly() -> N
 
 
 def test_uniform_moves_along_a_chain_where_no_direct_move_helps() -> None:
-    # a reads x, b reads x and y, c reads y: what is too much at a reaches c only by way of b
+    # Member a subscribes to x, b to x and y, and c to y. The excess load of a can reach c only through b.
     members: Members = {"a": ("x",), "b": ("x", "y"), "c": ("y",)}
     topics = topics_of({"x": 4, "y": 2})
     x, y = topic_id("x"), topic_id("y")
@@ -170,7 +174,8 @@ def test_equal_subscriptions_give_loads_within_one_and_minimal_movement(
     after = run(uniform, members, topics, before)
     loads = sorted(loads_of(members, after).values())
     assert loads[-1] - loads[0] <= 1
-    # each member keeps what fits its share; the bigger shares go to those that had most
+    # Each member keeps as many partitions as fit its share. The larger shares go to the members that had the
+    # most.
     share, bigger = divmod(len(keys), count)
     had = sorted((sum(owner == name for owner in before.values()) for name in members), reverse=True)
     kept = sum(min(load, share + (rank < bigger)) for rank, load in enumerate(had))
@@ -190,11 +195,11 @@ def test_sticky_moves_a_partition_only_to_a_member_that_has_none(
     loads = loads_of(members, after)
     for key, owner in after.items():
         if key in before and before[key] in readers[key] and before[key] != owner:
-            assert loads[owner] == 1, f"{owner} was not empty, and yet it took {key} away"
+            assert loads[owner] == 1, f"{key} was moved to {owner}, which has other partitions"
     for name, load in loads.items():
         if load == 0:
             rich = [key for key, owner in after.items() if loads[owner] > 1 and name in readers[key]]
-            assert not rich, f"{name} has nothing, and could have one of {rich}"
+            assert not rich, f"{name} has no partition, although it could have one of {rich}"
     assert run(sticky, members, topics, after) == after
 
 
@@ -210,7 +215,7 @@ def test_sticky_leaves_alone_what_uniform_would_move() -> None:
 
 
 def big(equal: bool) -> tuple[Members, Topics]:
-    """50 members, 500 partitions of 10 topics."""
+    """Return 50 members, and 10 topics with 500 partitions in total."""
     rng = random.Random(1)
     topics = topics_of(dict.fromkeys("abcdefghij", 50))
     wants = [
@@ -221,8 +226,11 @@ def big(equal: bool) -> tuple[Members, Topics]:
 
 
 def improving_path(members: Members, owners: Owners, readers: dict[Key, list[str]]) -> str | None:
-    """Whether partitions could be passed on from one member to one that has two less: then the sum of
-    squares is not least (Harvey, Ladner, Lovász, Tamir 2003, theorem 3.1)."""
+    """Describe a chain of moves from a member to one that has at least two partitions fewer, or return None.
+
+    If there is such a chain, the sum of squared loads is not minimal (Harvey, Ladner, Lovász, Tamir 2003,
+    theorem 3.1).
+    """
     loads = loads_of(members, owners)
     gives: dict[str, set[str]] = {name: set() for name in members}
     for key, owner in owners.items():
@@ -239,7 +247,9 @@ def improving_path(members: Members, owners: Owners, readers: dict[Key, list[str
 
 
 def lines_run(call: Callable[[], object]) -> int:
-    """How much work a call is, whatever else the machine does: lines and calls of Python."""
+    """Count the Python lines and calls that ``call`` executes. Unlike time, this does not depend on the
+    machine's load.
+    """
     count = 0
 
     def trace(frame: FrameType, event: str, arg: object) -> Any:
@@ -292,11 +302,15 @@ def test_50_members_and_500_partitions(name: str, equal: bool) -> None:
         if name == "uniform":
             assert improving_path(now, after, readers_of(now, topics)) is None
         held = held_by(before)
-        assert lines_run(partial(assignor, now, topics, held)) < 600_000, f"{case}: some 20 ms"
+        assert lines_run(partial(assignor, now, topics, held)) < 600_000, (
+            f"the case {case} exceeds its budget of executed lines, which corresponds to about 20 ms"
+        )
     if name == "uniform" and equal:
         joined = run(assignor, more, topics, from_scratch)
-        assert moves_between(from_scratch, joined, readers_of(more, topics)) == 9, "its share: 500 / 51"
+        assert moves_between(from_scratch, joined, readers_of(more, topics)) == 9, (
+            "only the new member's share (500 / 51 partitions) should move"
+        )
         left = run(assignor, fewer, topics, from_scratch)
         assert moves_between(from_scratch, left, readers_of(fewer, topics)) == 0, (
-            "only what m07 had is handed out"
+            "only the partitions of the departed member m07 should be reassigned"
         )

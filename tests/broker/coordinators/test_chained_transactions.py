@@ -55,7 +55,7 @@ def commit(
 
 
 def in_a_row(at: Coordinated) -> tuple[Identity, Identity]:
-    """One that has committed, and the next, which has begun with that."""
+    """Commit one transaction and thereby begin the next. Return the identities of both."""
     first = at.init()
     at.enlist(first, P0, P2)
     at.now_ms += 100
@@ -73,9 +73,13 @@ def test_one_command_commits_and_begins(at: Coordinated) -> None:
     assert (transaction.start_ms, transaction.topics_version) == (at.now_ms, 7)
     assert transaction.ended is not None
     assert (transaction.ended.identity, transaction.ended.commit) == (first, True)
-    assert transaction.ended.partitions == (P0, P2), "also who gets nothing of the next one has to be told"
+    assert transaction.ended.partitions == (P0, P2), (
+        "the markers should also go to partitions that the next transaction does not use"
+    )
     assert at.coordinator.marker(transaction) == Marker(*first, 1, True)
-    assert at.state.ending() == [transaction], "a later leader tells them, too"
+    assert at.state.ending() == [transaction], (
+        "the pending markers should be in the state, so that a later leader writes them"
+    )
 
 
 def test_partitions_can_be_enlisted_while_earlier_markers_are_pending(at: Coordinated) -> None:
@@ -83,7 +87,9 @@ def test_partitions_can_be_enlisted_while_earlier_markers_are_pending(at: Coordi
     at.enlist(second, P2)
     assert at.transaction.partitions == (P0, P1, P2)
     at.complete()
-    assert at.transaction.partitions == (P0, P1, P2), "what is enlisted is not what was told"
+    assert at.transaction.partitions == (P0, P1, P2), (
+        "completing the previous transaction should not change the partitions of the current one"
+    )
     assert at.transaction.phase is Phase.ONGOING
     assert at.state.ending() == []
 
@@ -143,7 +149,8 @@ def test_a_lost_response_is_repeated_until_two_more_transactions_have_ended(at: 
         at.end(first, commit=False)
     at.complete()
     at.now_ms += 60_000
-    at.abort(Cause.TIMEOUT)  # nobody has heard of it
+    # The next transaction times out, because the producer never learned that it had begun.
+    at.abort(Cause.TIMEOUT)
     for _ in range(2):
         decision = at.coordinator.end(at.state, at.now_ms, "x", first, True)
         assert (decision.command, decision.answer, decision.begun) == (None, Identity(7, 2), False)
@@ -218,7 +225,7 @@ def end(
 
 
 def first_of(world: CoordinatedWorld) -> ProducerIdentity:
-    """A transaction that has written to partition 0, ready to end."""
+    """Begin a transaction that writes to partition 0, and return its producer's identity."""
     me = world.init()
     world.enlist(me)
     world.write(me, b"a")
@@ -247,7 +254,9 @@ def test_records_piggyback_the_marker_of_the_previous_transaction() -> None:
         second = end(world, first)
         assert second.begun
         write(world, second, b"b", word(first, second))
-        assert world.read() == [b"a"], "seen at once: nobody had to wait for a marker to be sent"
+        assert world.read() == [b"a"], (
+            "the first transaction should be visible without waiting for the coordinator's marker"
+        )
         third = end(world, second)
         write(world, third, b"c", word(second, third))
         world.end(third, commit=False)
@@ -256,7 +265,9 @@ def test_records_piggyback_the_marker_of_the_previous_transaction() -> None:
 
 
 def test_a_repeat_of_a_piggybacked_marker_needs_no_quorum() -> None:
-    """Coordinators send the markers of each transaction after a while, in case nobody brings them along."""
+    """The coordinator sends each transaction's markers after a delay, in case no records have carried
+    them.
+    """
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
         second = end(world, first)
@@ -308,7 +319,9 @@ def test_a_partition_that_is_not_written_again_gets_its_marker_before_the_next_e
 
 
 def test_a_late_end_request_does_not_affect_the_next_transaction() -> None:
-    """The double of a commit names what that one wrote to, which says nothing about its own markers."""
+    """A duplicate commit request lists the partitions of its own transaction, and must not affect which
+    markers are still pending.
+    """
     with CoordinatedWorld(partitions=2) as world:
         first = world.init()
         world.enlist(first, (0, 1))
@@ -319,7 +332,9 @@ def test_a_late_end_request_does_not_affect_the_next_transaction() -> None:
         write(world, second, b"c", word(first, second))
         end(world, second, (0,), again=False)
         world.until_state("complete_commit")
-        assert world.read(partition=1) == [b"b"], "partition 1 was told of the first"
+        assert world.read(partition=1) == [b"b"], (
+            "partition 1 should have received the marker of the first transaction"
+        )
 
 
 def test_offset_commits_piggyback_the_marker_of_the_previous_transaction() -> None:
@@ -367,8 +382,10 @@ def test_a_chained_transaction_continues_after_coordinator_failover(told: bool) 
 def test_an_overdue_transaction_that_commits_does_not_time_out_the_next_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It cannot be aborted at once: the end of the one before has not reached a partition, as far as the
-    coordinator knows. While that waits the producer, which has told the partition, commits and goes on."""
+    """The overdue transaction cannot be aborted immediately, because the coordinator still waits for a marker
+    of the previous one. In the meantime the producer, whose records carried that marker, commits and begins a
+    third transaction.
+    """
     original = TransactionMarkers.send
     held: list[Any] | None = []
 
@@ -386,7 +403,7 @@ def test_an_overdue_transaction_that_commits_does_not_time_out_the_next_one(
         monkeypatch.setattr(TransactionMarkers, "send", send)
         second = end(world, first)
         write(world, second, b"b", word(first, second))
-        world.until(lambda: bool(replica._delayed), 40.0)  # it is overdue
+        world.until(lambda: bool(replica._delayed), 40.0)  # Wait until the second transaction is overdue.
         third = end(world, second)
         assert third.begun
         write(world, third, b"c", word(second, third))
@@ -399,13 +416,17 @@ def test_an_overdue_transaction_that_commits_does_not_time_out_the_next_one(
 
         world.cluster.run(release(), node="admin")
         world.pass_time(1.0)
-        assert world.transaction().state == "ongoing", "it has only just begun"
+        assert world.transaction().state == "ongoing", (
+            "the third transaction has just begun, so it should not time out"
+        )
         world.end(third)
 
 
 def quiet_transaction(world: CoordinatedWorld) -> tuple[ProducerIdentity, ProducerIdentity, int]:
-    """One that has committed, and whose marker the coordinator has written. The next one, which began with
-    the commit; and the index of that entry."""
+    """Commit a transaction, and wait until the coordinator has written its marker.
+
+    Return its identity, the identity of the chained transaction, and the index of the commit's entry.
+    """
     first = first_of(world)
     second = end(world, first)
     index = applied(world)
@@ -423,7 +444,7 @@ def test_an_end_request_records_that_the_previous_markers_are_written() -> None:
         _, second, index = quiet_transaction(world)
         world.write(second, b"b")
         end(world, second)
-        assert applied(world) == index + 1, "no entry but that of the commit"
+        assert applied(world) == index + 1, "the commit should be the only new entry in the coordinator's log"
         world.until_true(lambda: world.read() == [b"a", b"b"])
 
 

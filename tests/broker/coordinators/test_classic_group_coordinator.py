@@ -34,7 +34,7 @@ SESSION_MS, REBALANCE_MS = 10_000, 60_000
 
 
 def subscription(*topics: str) -> bytes:
-    """Kafka's ConsumerProtocolSubscription, version 0."""
+    """Encode Kafka's ConsumerProtocolSubscription, version 0."""
     names = b"".join(struct.pack(">h", len(topic)) + topic.encode() for topic in topics)
     return struct.pack(">hi", 0, len(topics)) + names + struct.pack(">i", -1)
 
@@ -43,7 +43,10 @@ T = subscription("t")
 
 
 class World:
-    """A coordinator whose commands are committed at once. Requests wait under names that the tests choose."""
+    """A coordinator whose commands are committed immediately.
+
+    The test gives each waiting request a name, under which its response appears in ``answers``.
+    """
 
     def __init__(self) -> None:
         self.state = GroupsState()
@@ -65,17 +68,17 @@ class World:
         if outcome.command is not None:
             self.put(outcome.command)
         for waiter, answer in outcome.answers:
-            assert waiter not in self.answers, "one answer for each request"
+            assert waiter not in self.answers, "a request got two responses"
             self.answers[str(waiter)] = answer
 
     def fail_over(self) -> None:
-        """Another leader: what is committed comes with it, and nothing else."""
+        """Move the coordinator to a new leader, which has only the committed state."""
         self.state = GroupsState.restore(self.state.snapshot())
         self.coordinator = ClassicGroupCoordinator(self.new_suffix)
         self.coordinator.restart(self.state, self.now_ms)
 
     def pass_time(self, milliseconds: int) -> None:
-        """Let time pass; the timers fire when they are due."""
+        """Advance the clock, and run the coordinator's timers as they become due."""
         end_ms = self.now_ms + milliseconds
         while (due_ms := self.coordinator.due_ms) is not None and due_ms <= end_ms:
             self.now_ms = max(self.now_ms, due_ms)
@@ -107,7 +110,7 @@ class World:
         self.carry_out(self.coordinator.join(self.state, request, waiter, self.now_ms))
 
     def new_id(self, **options: Any) -> str:
-        """A member id, as a client gets it with its first JoinGroup."""
+        """Obtain a member id, as a client does with its first JoinGroup request."""
         with pytest.raises(GroupRefusal) as caught:
             self.join("nobody", **options)
         assert caught.value.reason == "member_id_required"
@@ -141,7 +144,7 @@ class World:
         name = MemberName(member_id, instance_id)
         self.coordinator.check_commit(self.state, GROUP, name, generation, self.now_ms)
 
-    # -- what there is ---------------------------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------------------------
 
     @property
     def generation(self) -> int:
@@ -167,7 +170,10 @@ class World:
         return str(answer.reason)
 
     def form(self, count: int, instances: Sequence[str | None] = ()) -> list[str]:
-        """A stable group of so many members, each with its own name as its assignment. The first leads."""
+        """Form a stable group of ``count`` members, and return their ids.
+
+        The first member is the group's leader. Each member's assignment is its own id.
+        """
         instances = [*instances, *[None] * (count - len(instances))]
         members = [self.new_id() if instance is None else "" for instance in instances]
         for number, (member, instance) in enumerate(zip(members, instances, strict=True)):
@@ -202,23 +208,23 @@ def test_members_join_and_the_leader_assigns_partitions(world: World) -> None:
     world.pass_time(FIRST_JOIN_MS - 1)
     world.join("b", two)
     world.pass_time(FIRST_JOIN_MS - 1)
-    assert not world.answers, "programs that start together need one rebalance"
+    assert not world.answers, "the first rebalance should wait for members that start at about the same time"
     world.pass_time(1)
     assert world.phase is Phase.SYNCING
     leader, follower = world.joined("a"), world.joined("b")
     assert leader.generation == follower.generation == world.generation == 1
     assert leader.leader == follower.leader == one
     assert [(each.member_id, each.subscription) for each in leader.members] == [(one, T), (two, T)]
-    assert not follower.members, "only the leader needs the subscriptions"
+    assert not follower.members, "only the leader should receive the subscriptions"
     world.sync("c", two)
-    assert "c" not in world.answers, "it waits for the leader"
+    assert "c" not in world.answers, "a follower's sync should wait for the leader's assignment"
     world.sync("d", one, {one: b"0", two: b"1"})
     assert (world.synced("c").assignment, world.synced("d").assignment) == (b"1", b"0")
     assert world.phase is Phase.STABLE
     world.heartbeat(one)
     world.heartbeat(two)
     world.sync("e", two)
-    assert world.synced("e").assignment == b"1", "its answer was lost"
+    assert world.synced("e").assignment == b"1", "a repeated sync should return the same assignment"
 
 
 def test_the_chosen_protocol_is_known_to_all_and_preferred_by_most(world: World) -> None:
@@ -269,7 +275,7 @@ def test_a_rebalance_waits_for_all_members(world: World) -> None:
     assert world.phase is Phase.JOINING
     assert reason(world.heartbeat, one) == "rebalance_in_progress"
     assert reason(world.sync, "s", one) == "rebalance_in_progress"
-    world.commit(one, 1)  # before it gives up its partitions
+    world.commit(one, 1)  # A member may still commit before it gives up its partitions.
     world.join("a", one)
     assert "a" not in world.answers
     world.join("b", two)
@@ -284,16 +290,16 @@ def test_rejoining_without_changes_returns_the_same_response(world: World) -> No
     world.join("a", two)
     assert (world.joined("a").generation, world.phase) == (1, Phase.STABLE)
     world.join("b", two, protocols={"range": subscription("t", "u")})
-    assert world.phase is Phase.JOINING, "it subscribes to another topic"
+    assert world.phase is Phase.JOINING, "a changed subscription should start a rebalance"
     world.join("c", one)
     assert world.joined("b").generation == 2
     world.join("d", one)
-    assert world.joined("d") == world.joined("c"), "the first answer was lost"
+    assert world.joined("d") == world.joined("c"), "a repeated join should get the same response"
 
 
 def test_the_leader_causes_a_rebalance_by_joining_again(world: World) -> None:
     one, two = world.form(2)
-    world.join("a", one)  # it has seen that a topic has more partitions
+    world.join("a", one)  # A leader does this when it sees that a topic has more partitions.
     assert reason(world.heartbeat, two) == "rebalance_in_progress"
     world.join("b", two)
     assert world.joined("a").members
@@ -330,7 +336,7 @@ def test_an_empty_group_keeps_its_generation(world: World) -> None:
     assert world.state.groups[GROUP].empty_since_ms == world.now_ms
     world.put(DeleteGroup(GROUP))
     world.form(1)
-    assert world.generation == 3, "generations are never used twice"
+    assert world.generation == 3, "a recreated group should not reuse a generation"
     assert world.coordinator.due_ms is not None
 
 
@@ -360,7 +366,8 @@ def test_a_rebalance_completes_without_a_member_that_does_not_rejoin(world: Worl
     world.join("a", one)
     for _ in range(REBALANCE_MS // 5_000):
         assert "a" not in world.answers
-        assert reason(world.heartbeat, two, 1) == "rebalance_in_progress"  # it lives, but is still busy
+        # The member is alive, but too busy to rejoin.
+        assert reason(world.heartbeat, two, 1) == "rebalance_in_progress"
         world.pass_time(5_000)
     assert len(world.joined("a").members) == 2
     assert reason(world.heartbeat, two) == "unknown_member_id"
@@ -386,10 +393,14 @@ def test_a_rebalance_does_not_wait_for_a_disconnected_client(world: World) -> No
     world.join("old", expects_member_id_first=False)
     world.carry_out(world.coordinator.withdraw(world.state, GROUP, "old", world.now_ms))
     world.join("a", one)
-    assert world.joined("a").generation == 2, "it did not know its member id, so it cannot come back"
+    assert world.joined("a").generation == 2, (
+        "the rebalance should not wait for a client that never learned its member id"
+    )
     world.new_id()
     world.join("b", one, protocols={"range": subscription("u")})
-    assert "b" not in world.answers, "a member that knows its id is about to join"
+    assert "b" not in world.answers, (
+        "the rebalance should wait for a client that has just received its member id"
+    )
     world.pass_time(SESSION_MS)
     assert world.joined("b").generation == 3
 
@@ -423,7 +434,7 @@ def test_an_event_loop_stall_removes_no_members(world: World) -> None:
 
 
 def test_timers_do_not_spin_while_the_log_cannot_be_written(world: World) -> None:
-    """Otherwise the timer would fire all the time while a device is full, and each time remember more."""
+    """Otherwise, while a disk is full, the timer would fire continuously and use more memory each time."""
     world.form(2)
     world.new_id()
     for _ in range(20):
@@ -525,7 +536,9 @@ def test_a_group_without_an_assignment_rebalances_after_a_failover(world: World)
     assert reason(world.sync, "s", one, {}) == "rebalance_in_progress"
     world.join("a", one)
     world.join("b", two)
-    assert world.joined("a").generation == 2, "the other generation was announced already"
+    assert world.joined("a").generation == 2, (
+        "a generation that was announced before the failover should not be reused"
+    )
 
 
 def test_a_change_that_cannot_be_logged_has_no_effect(world: World) -> None:
@@ -555,13 +568,13 @@ class Actor:
         self.reset()
 
     def reset(self) -> None:
-        """The client has restarted, or the group does not know it."""
+        """Forget the membership, as after a restart or when the group no longer knows this client."""
         self.member_id = ""
         self.joined: Joined | None = None
         self.is_assigned = False
 
     def act(self) -> None:
-        """Take the answer to the last request if there is one, and send the next request."""
+        """Handle the response to the last request, or send the next request if none is pending."""
         if self.waiting:
             if self.waiting not in self.world.answers:
                 return
@@ -608,7 +621,7 @@ class Actor:
             world.heartbeat(self.member_id, self.joined.generation, self.instance_id)
 
     def disconnect(self) -> None:
-        """Its connection breaks, and with it what it waits for."""
+        """Close the client's connection, which withdraws its pending request."""
         if self.waiting:
             world = self.world
             world.carry_out(world.coordinator.withdraw(world.state, GROUP, self.waiting, world.now_ms))
@@ -635,7 +648,7 @@ def test_the_group_stabilizes_after_any_sequence_of_events(seed: int) -> None:
         elif fault < 0.05:
             world.fail_over()
             for each in actors:
-                each.waiting = ""  # its connection broke
+                each.waiting = ""  # The failover closes the client's connection.
         elif fault < 0.06:
             world.coordinator.reset_group(world.state, GROUP, world.now_ms)
             for each in actors:

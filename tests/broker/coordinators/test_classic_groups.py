@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 def assignment(*partitions: int) -> bytes:
-    """Kafka's ConsumerProtocolAssignment, version 0."""
+    """Encode Kafka's ConsumerProtocolAssignment, version 0."""
     numbers = struct.pack(f">i{len(partitions)}i", len(partitions), *partitions)
     return struct.pack(">hih", 0, 1, len(TOPIC)) + TOPIC.encode() + numbers + struct.pack(">i", -1)
 
@@ -40,12 +40,12 @@ class ClassicWorld(CoordinatedWorld):
     """Sends requests of classic members to the group's coordinator."""
 
     def start(self, work: Callable[[ClassicGroups], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
-        """Begin a request."""
+        """Start a request on the coordinator, and return its task."""
         leader = self.leader_at(self.group_place)
         return self.loop.run_as(broker_name(leader), work(self.group_replica(leader).classic))
 
     def get(self, work: Callable[[ClassicGroups], Coroutine[Any, Any, T]]) -> T:
-        """The answer to a request."""
+        """Run a request on the coordinator, and return its result."""
         return self.result(self.start(work))
 
     def result(self, task: asyncio.Task[T]) -> T:
@@ -72,7 +72,9 @@ class ClassicWorld(CoordinatedWorld):
         return self.start(lambda classic: classic.sync(request))
 
     def form(self) -> tuple[Joined, Joined]:
-        """A stable group of two. The first leads, and has partition 0; the other has 1."""
+        """Form a stable group of two members. The first is the leader and has partition 0, and the second has
+        partition 1.
+        """
         waiting = self.join(), self.join()
         one, two = self.result(waiting[0]), self.result(waiting[1])
         syncing = self.sync(two)
@@ -156,7 +158,9 @@ def test_a_classic_group_survives_its_coordinator(how: str) -> None:
         world.pass_time(11.0)
         with pytest.raises(GroupRefusal) as caught:
             world.heartbeat_classic(one)
-        assert caught.value.reason == "unknown_member_id", "sessions end with the new one, too"
+        assert caught.value.reason == "unknown_member_id", (
+            "sessions should also expire on the new coordinator"
+        )
 
 
 def test_a_request_that_is_cancelled_leaves_no_member() -> None:

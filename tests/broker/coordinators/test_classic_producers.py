@@ -40,7 +40,7 @@ NEW = KafkaTransaction(TXN, is_classic=False)
 
 
 class ClassicWorld(CoordinatedWorld):
-    """What the handlers of Kafka's requests do on the brokers."""
+    """Calls the brokers in the way that the handlers of Kafka requests do."""
 
     def on(self, broker_id: int, work: Coroutine[Any, Any, Any]) -> Any:
         return self.cluster.run(work, node=broker_name(broker_id))
@@ -106,7 +106,7 @@ class ClassicWorld(CoordinatedWorld):
         )
 
     def mark(self, who: ProducerIdentity, number: int, *, commit: bool) -> None:
-        """A copy of the coordinator's marker arrives late."""
+        """Deliver a late duplicate of the coordinator's marker."""
         term = self.transaction_replica(self.leader_at(self.transaction_place)).node.term
         row = MarkerRow(self.topic_id, 0, who.producer_id, who.epoch, term, commit, number)
         broker_id = self.leader()
@@ -130,9 +130,11 @@ def test_one_epoch_and_many_transactions() -> None:
             sequence += 2
             world.put_offset(me, 10 + number)
             if number == 2:
-                assert world.read() == [b"0", b"0."], "it is open"
+                assert world.read() == [b"0", b"0."], (
+                    "the records of the open transaction should be invisible"
+                )
             world.finish(me, commit=commit)
-            world.finish(me, commit=commit)  # a repeated request gets the same answer
+            world.finish(me, commit=commit)  # A repeated request gets the same response.
         world.until_state("complete_commit")
         assert world.read() == [b"0", b"0.", b"2", b"2.", b"3", b"3."]
         assert world.offsets() == {0: 13}
@@ -161,7 +163,9 @@ def test_a_late_marker_does_not_end_the_next_transaction() -> None:
 
 
 def test_a_batch_that_reuses_an_aborted_sequence_number_is_not_treated_as_a_duplicate() -> None:
-    """It was acknowledged, and its transaction committed without it."""
+    """Otherwise the batch would be acknowledged without being appended, and its transaction would commit
+    without it.
+    """
     with ClassicWorld() as world:
         me = world.init()
         world.begin(me, 0)
@@ -180,20 +184,22 @@ def test_a_batch_that_arrives_after_the_end_opens_no_transaction() -> None:
         first = world.put(me, 0, b"a")
         world.finish(me)
         world.until_state("complete_commit")
-        assert world.put(me, 0, b"a") == first, "a duplicate keeps its offset"
+        assert world.put(me, 0, b"a") == first, "a duplicate should get its original offset"
         with pytest.raises(InvalidTransaction):
             world.put(me, 1, b"late")
         world.begin(me)
         with pytest.raises(InvalidTransaction):
-            world.put(me, 1, b"late")  # another partition may take part, but not this one
+            world.put(me, 1, b"late")  # A transaction is open, but this partition is not part of it.
         assert not world.open_transactions().open
 
 
 def test_a_marker_invalidates_an_earlier_verification_by_the_coordinator(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The coordinator says that a transaction is open. Before its answer arrives, the transaction times out,
-    and its marker finds nothing to end. If the batch were appended now, it would hang for ever."""
+    """The coordinator confirms that a transaction is open. Before its response arrives, the transaction times
+    out, and its marker finds nothing to end. If the batch were appended now, its transaction would stay open
+    for ever.
+    """
     real = TransactionEnlistments.find_number
     answers = 0
 

@@ -21,7 +21,7 @@ from tests.broker.coordinators.single_coordinator import P0, P1, Coordinated
 
 
 class Classic(Coordinated):
-    """The coordinator, as a classic producer uses it."""
+    """Calls the coordinator in the way that a classic producer does."""
 
     def begin(self, identity: Identity, *partitions: tuple[bytes, int]) -> None:
         self.carry_out(
@@ -29,7 +29,7 @@ class Classic(Coordinated):
         )
 
     def finish(self, identity: Identity, *, commit: bool = True) -> bool:
-        """Returns whether that decided anything."""
+        """End the transaction, and return whether the coordinator logged a command."""
         decision = self.coordinator.end_classic(self.state, self.now_ms, "x", identity, commit)
         assert self.carry_out(decision) == identity
         assert decision.command is None or isinstance(decision.command, PutNumberedTransaction)
@@ -39,7 +39,7 @@ class Classic(Coordinated):
         return self.coordinator.find_number(self.state, "x", identity, partitions, ())
 
     def finish_all(self) -> None:
-        """All markers are written."""
+        """Record that all markers of the ended transaction are written."""
         ended = self.transaction.ended
         assert ended is not None
         command = self.coordinator.complete(self.state, self.now_ms, "x", ended.identity, ended.number)
@@ -63,7 +63,9 @@ def test_transactions_are_numbered_within_the_epoch() -> None:
             at.begin(me, P0)
         at.finish_all()
         assert at.transaction.identity == me
-    assert at.coordinator.complete(at.state, at.now_ms, "x", me, 1) is None, "the second has been complete"
+    assert at.coordinator.complete(at.state, at.now_ms, "x", me, 1) is None, (
+        "completing an earlier transaction again should have no effect"
+    )
 
 
 def test_an_end_request_without_an_open_transaction_is_a_retry_of_the_last_one() -> None:
@@ -121,7 +123,7 @@ def test_the_epoch_is_bumped_unless_the_producer_itself_ends_the_transaction(
 
 
 def test_after_a_loss_of_data_the_producer_needs_a_new_id() -> None:
-    """Partitions may know later transactions of its epoch than this coordinator does."""
+    """Partitions may have seen later transactions of the producer's epoch than this coordinator has."""
     at = Classic()
     me = at.init()
     at.begin(me, P0)

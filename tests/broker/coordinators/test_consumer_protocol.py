@@ -85,7 +85,7 @@ def test_arbitrary_bytes_are_rejected_or_parse_to_a_valid_message(
 
 
 def test_hundreds_of_thousands_of_empty_names_are_not_read() -> None:
-    """They would fit into a request, and hold up the broker for half a second each time."""
+    """The names would fit in one request, and parsing them would block the broker for half a second."""
     for count, is_read in ((TOPICS_MAX, True), (TOPICS_MAX + 1, False)):
         data = struct.pack(">hi", 0, count) + bytes(2 * count) + struct.pack(">i", -1)
         assert (read_subscription(data) is not None) is is_read

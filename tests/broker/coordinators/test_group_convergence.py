@@ -20,7 +20,9 @@ from tests.broker.coordinators.group_world import GROUP, SESSION_MS, Consumer, W
 from tests.random_inputs import examples
 
 ROUNDS_MAX = 3
-"""Everybody hears what to give up; everybody has given it up; everybody gets what became free."""
+"""Members learn what to release in the first round, confirm it in the second, and receive the freed
+partitions in the third.
+"""
 CONSUMERS_MAX = 6
 LATE_MAX = 30
 topics_wanted = st.sets(st.sampled_from("ttuv"), min_size=1).map(sorted).map(tuple)
@@ -29,7 +31,7 @@ promptly = st.sampled_from([False, False, True])
 
 
 class Groups(RuleBasedStateMachine):
-    """Consumers of one group. A consumer that crashed or was told that it is out is replaced by a new one."""
+    """The consumers of one group. A consumer that has crashed or was fenced is replaced by a new one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,9 +39,13 @@ class Groups(RuleBasedStateMachine):
         self.consumers: list[Consumer] = []
         self.crashed: list[Consumer] = []
         self.requests: list[tuple[Consumer, int, GroupHeartbeatRequest]] = []
-        """(who, number of the request) of all that were sent: any of them may come, again, at any time."""
+        """Every request sent so far, as (consumer, request number, request). Any of them may arrive, even
+        repeatedly, at any time.
+        """
         self.answers: list[tuple[int, Consumer, int, GroupHeartbeatResponse]] = []
-        """(index that must be committed first, who, number of the request)."""
+        """The pending responses, as (index that must be committed first, consumer, request number,
+        response).
+        """
         self.joined = 0
 
     @property
@@ -170,7 +176,7 @@ class Groups(RuleBasedStateMachine):
         if count < 6:
             self.world.grow(name, count + more)
 
-    # -- what holds ------------------------------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------------------
 
     @invariant()
     def nobody_reads_what_another_member_reads(self) -> None:
@@ -204,7 +210,7 @@ class Groups(RuleBasedStateMachine):
                 assert holders.get(key) == consumer.member_id
 
     def teardown(self) -> None:
-        """The network heals, nobody crashes any more: the group comes to rest, and soon."""
+        """End all faults, and check that the group stabilizes within a few rounds."""
         if not self.consumers:
             return
         world = self.world
@@ -216,7 +222,7 @@ class Groups(RuleBasedStateMachine):
         consumers = self.alive or [Consumer("last", ("t",))]
         for consumer in consumers:
             consumer.let_go()
-        # two thirds of a session and once more: who says nothing is gone then
+        # Keep the live members' sessions going until those of the silent members have expired.
         for _ in range(3):
             consumers = [
                 consumer if world.heartbeat(consumer) else self.back_again(consumer) for consumer in consumers
@@ -263,7 +269,7 @@ WEIGHTS = {
 @pytest.mark.quick_cases(*range(6))
 @pytest.mark.parametrize("seed", range(30))
 def test_groups_converge_after_long_random_histories(seed: int) -> None:
-    """The same steps in proportions that keep a group busy, 400 of them."""
+    """Run 400 of the state machine's steps, with weights that keep the group busy."""
     rng = random.Random(seed)
     groups = Groups()
 
@@ -271,7 +277,7 @@ def test_groups_converge_after_long_random_histories(seed: int) -> None:
         return tuple(sorted(rng.sample("tuv", rng.choice([1, 1, 2]))))
 
     def arguments(name: str) -> tuple[Any, ...] | None:
-        """What to call it with; None: not now."""
+        """Return random arguments for a step, or None if the step is not possible now."""
         which, often, seldom = rng.randrange(60), rng.random() < 0.7, rng.random() < 0.3
         alive = len(groups.alive)
         choices: dict[str, tuple[bool, tuple[Any, ...]]] = {
@@ -316,7 +322,7 @@ def test_a_join_stabilizes_within_a_bounded_number_of_rounds(before: int, joinin
     assert world.settle(*consumers) <= ROUNDS_MAX
     world.check_reading(*consumers)
     for had, consumer in zip(kept, consumers[joining:], strict=True):
-        assert consumer.reads <= had, "who was there only gave up some"
+        assert consumer.reads <= had, "existing members should only lose partitions"
 
 
 def test_50_members_that_all_join_share_500_partitions() -> None:
@@ -334,5 +340,7 @@ def test_50_members_that_all_join_share_500_partitions() -> None:
             world.heartbeat(consumer)
             if held.get(consumer.member_id, set()) - consumer.reads:
                 paused.add(consumer.member_id)
-    assert len(late.reads) == len(paused) == 9, "nine gave one each, the others did not notice"
+    assert len(late.reads) == len(paused) == 9, (
+        "nine members should release one partition each, and the others none"
+    )
     world.check_reading(*consumers, late)

@@ -29,7 +29,7 @@ def parts(*partitions: int, topic: bytes = T) -> Assignment:
     return {topic: partitions} if partitions else {}
 
 
-# -- the way of a member -------------------------------------------------------------------------------------
+# -- the life cycle of a member ------------------------------------------------------------------------------
 
 
 def test_the_first_member_gets_everything_at_once() -> None:
@@ -49,14 +49,14 @@ def test_a_partition_is_reassigned_as_the_state_diagram_describes() -> None:
     assert (member.target, world.member("a").target) == (parts(1), parts(0))
     assert b.reads == set()
 
-    assert world.heartbeat(b), "asking again brings nothing as long as a holds it"
+    assert world.heartbeat(b), "b should remain a member while it waits for the partition"
     assert b.reads == set()
 
     assert world.heartbeat(a, lets_go=False)
     member = world.member("a")
     assert (member.epoch, member.state) == (1, MemberState.UNREVOKED)
     assert (member.assigned, member.revoking) == (parts(0), parts(1))
-    assert world.heartbeat(a, lets_go=False), "a sign of life while it lets go releases nothing"
+    assert world.heartbeat(a, lets_go=False), "a should remain a member while it is releasing the partition"
     assert world.member("a") == member
     assert world.heartbeat(b)
     assert b.reads == set()
@@ -89,7 +89,9 @@ def test_a_partition_is_assigned_back_while_it_is_being_revoked() -> None:
     a, b = world.join("a", "t"), world.join("b", "t")
     assert world.heartbeat(a, lets_go=False)
     world.leave(b)
-    assert world.member("a").state == MemberState.UNREVOKED, "what it was told holds until it has done it"
+    assert world.member("a").state == MemberState.UNREVOKED, (
+        "the revocation should stand until the member confirms it"
+    )
     a.let_go()
     assert world.heartbeat(a)
     world.check_reading(a)
@@ -105,7 +107,9 @@ def test_more_partitions_are_revoked_during_an_ongoing_revocation() -> None:
     member = world.member("a")
     assert member.state == MemberState.UNREVOKED
     assert (len(list(keys_of(member.assigned))), len(list(keys_of(member.revoking)))) == (1, 1)
-    assert member.epoch == 1, "it moves on when it has given up everything"
+    assert member.epoch == 1, (
+        "the member's epoch should not advance until it has released all revoked partitions"
+    )
     a.let_go()
     assert world.settle(a, b, c, d) <= 3
     world.check_reading(a, b, c, d)
@@ -129,7 +133,7 @@ def test_a_member_changes_its_subscription() -> None:
 def test_assignments_follow_topic_creation_growth_and_deletion() -> None:
     world = World(t=1)
     a = world.join("a", "t", "u")
-    assert a.reads == {(T, 0)}, "what does not exist is waited for"
+    assert a.reads == {(T, 0)}, "the member should get the existing topic although the other is missing"
     for change, rounds in ((lambda: world.grow("u", 2), 1), (lambda: world.grow("t", 3), 1)):
         change()
         for _ in range(rounds):
@@ -156,7 +160,9 @@ def test_a_coordinator_with_stale_metadata_revokes_nothing() -> None:
     decision = world.coordinator.heartbeat(world.staged, b.request(), world.now_ms, old)
     world.log(*decision.commands)
     assert world.group.epoch == epoch + 1
-    assert world.group.topics == world.topics, "for the new member's sake, topics are not forgotten"
+    assert world.group.topics == world.topics, (
+        "a join with stale metadata should not make the group forget topics"
+    )
     assert world.group.topics_version == world.version
 
 
@@ -166,7 +172,7 @@ def test_a_recreated_topic_is_treated_as_a_different_topic() -> None:
     world.version += 1
     world.topics["t"] = b"again".ljust(16), 2
     assert world.heartbeat(a)
-    assert a.reads == set(), "first it gives up what is gone"
+    assert a.reads == set(), "the member should release the old topic's partitions first"
     assert world.heartbeat(a)
     world.check_reading(a)
 
@@ -184,7 +190,7 @@ def test_the_newest_member_decides_about_the_assignor() -> None:
 # -- epochs and late messages --------------------------------------------------------------------------------
 
 HEARTBEATS = [
-    # a member at epoch 3 and revision 3, which was at epoch 1 and revision 2 before
+    # The member is at epoch 3 and revision 3. Before that, it was at epoch 1 and revision 2.
     (3, 3, "moves on"),
     (3, 2, "is told"),
     (3, 1, "is told"),
@@ -231,8 +237,12 @@ def test_only_the_newest_epoch_and_revision_advance_a_member(epoch: int, revisio
 
 
 def test_a_late_copy_of_an_old_heartbeat_releases_nothing() -> None:
-    """Two members owning one partition (https://github.com/apache/kafka/pull/10985), by a heartbeat from
-    before the member had anything, of the same epoch, that comes while it has to give something up."""
+    """The late heartbeat is from the same epoch, but from before the member had any partitions. It arrives
+    during a revocation.
+
+    Treating it as a confirmation would give a partition two owners (see
+    https://github.com/apache/kafka/pull/10985).
+    """
     world = World(t=4)
     a, b = world.join("a", "t"), world.join("b", "t")
     late = b.request()
@@ -270,7 +280,7 @@ def test_lost_responses_are_repeated_without_loss_of_membership() -> None:
     a = Consumer("a", ("t",))
     for _ in range(4):
         world.decide(a.request())
-    assert world.member("a").revision == 1, "joined once"
+    assert world.member("a").revision == 1, "repeated joins should count as one"
     b = Consumer("b", ("t",))
     world.decide(b.request())
     assert world.heartbeat(a)
@@ -344,13 +354,13 @@ def test_a_session_expires_without_heartbeats() -> None:
     assert set(world.group.members) == {"a"}
     assert world.heartbeat(a)
     world.check_reading(a)
-    assert not world.heartbeat(b), "it is out"
+    assert not world.heartbeat(b), "a member whose session has expired should be fenced"
     world.pass_time(SESSION_MS)
     assert not world.group.members
     assert world.group.empty_since_ms == world.now_ms
     assert world.coordinator.due_ms is not None
     world.pass_time(SESSION_MS)
-    assert world.coordinator.due_ms is None, "no timer is left over"
+    assert world.coordinator.due_ms is None, "an empty group should have no timer left"
 
 
 def test_sessions_that_expire_together_cause_one_change_per_group() -> None:
@@ -360,7 +370,7 @@ def test_sessions_that_expire_together_cause_one_change_per_group() -> None:
     commands = world.coordinator.expire(world.staged, world.now_ms + SESSION_MS, world.view)
     assert len(commands) == 1
     again = world.coordinator.expire(world.staged, world.now_ms + SESSION_MS + 1, world.view)
-    assert again == commands, "what could not be logged comes again"
+    assert again == commands, "an expiry that was not logged should be returned again"
 
 
 def test_a_member_that_does_not_revoke_in_time_is_removed() -> None:
@@ -424,12 +434,18 @@ def test_a_broken_connection_leaves_one_second_to_reconnect() -> None:
     world.pass_time(BROKEN_SESSION_MS - 1)
     beat("a", "second")
     world.pass_time(1)
-    assert set(world.group.members) == {"a", "c"}, "b did not come back; c was elsewhere"
+    assert set(world.group.members) == {"a", "c"}, (
+        "only b should be removed, because a reconnected and c uses another connection"
+    )
     world.pass_time(BROKEN_SESSION_MS)
-    assert set(world.group.members) == {"a", "c"}, "a has its full session again"
+    assert set(world.group.members) == {"a", "c"}, (
+        "a should have its full session timeout again after reconnecting"
+    )
     world.coordinator.connection_lost("first", world.now_ms)
     world.pass_time(BROKEN_SESSION_MS)
-    assert set(world.group.members) == {"a", "c"}, "that connection is nobody's any more"
+    assert set(world.group.members) == {"a", "c"}, (
+        "losing a connection that no member uses should have no effect"
+    )
 
 
 @pytest.mark.parametrize("through_snapshot", [True, False])
@@ -446,7 +462,7 @@ def test_a_new_coordinator_keeps_all_members_and_restarts_their_sessions(through
     world.check_reading(a, b)
     world.lead(through_snapshot=through_snapshot)
     world.pass_time(SESSION_MS)
-    assert not world.group.members, "but it does time them"
+    assert not world.group.members, "sessions should expire on the new coordinator"
 
 
 def test_a_new_coordinator_restarts_revocation_timers() -> None:
@@ -462,7 +478,7 @@ def test_a_new_coordinator_restarts_revocation_timers() -> None:
     assert "a" not in world.group.members
 
 
-# -- answers -------------------------------------------------------------------------------------------------
+# -- responses -----------------------------------------------------------------------------------------------
 
 
 def test_a_response_omits_what_the_member_already_knows() -> None:
@@ -480,9 +496,11 @@ def test_a_member_waiting_for_a_partition_heartbeats_more_often() -> None:
     decision = world.decide(Consumer("b", ("t",)).request())
     assert decision.answer.heartbeat_ms == RECONCILE_INTERVAL_MS < SESSION_MS // 3
     assert decision.answer.assigned == {}
-    assert not decision.answer.in_place, "it is to hold more than that"
+    assert not decision.answer.in_place, "a member that still waits for a partition should not be in place"
     decision = world.decide(a.request())
-    assert decision.answer.heartbeat_ms == SESSION_MS // 3, "letting go is up to a, which says when it has"
+    assert decision.answer.heartbeat_ms == SESSION_MS // 3, (
+        "a member that must release a partition should keep the normal heartbeat interval"
+    )
     assert not decision.answer.in_place
 
 
@@ -494,7 +512,7 @@ def test_is_up_to_date_identifies_parked_heartbeats_that_need_a_new_decision() -
         return world.coordinator.is_up_to_date(world.staged, GROUP, name)
 
     assert settled("a")
-    assert not settled("b"), "it is out, and has to hear that"
+    assert not settled("b"), "an unknown member should not count as up to date"
     b = world.join("b", "t")
     assert not settled("a")
     assert not settled("b")

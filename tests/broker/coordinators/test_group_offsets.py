@@ -85,7 +85,7 @@ def expire(world: World) -> tuple[Command, ...]:
     return commands
 
 
-# -- what comes late -----------------------------------------------------------------------------------------
+# -- late commits --------------------------------------------------------------------------------------------
 
 
 def test_a_stale_commit_is_ignored_but_a_newer_commit_may_rewind() -> None:
@@ -94,7 +94,9 @@ def test_a_stale_commit_is_ignored_but_a_newer_commit_may_rewind() -> None:
     commit(world, "a", a.epoch, offsets(0, at=10), order=1)
     commit(world, "a", a.epoch, offsets(0, at=20), order=2)
     commit(world, "a", a.epoch, offsets(0, 1, at=10), order=1)
-    assert fetched(world) == {(T, 0): 20, (T, 1): 10}, "partition 1 was not in the later commit"
+    assert fetched(world) == {(T, 0): 20, (T, 1): 10}, (
+        "the stale commit should apply only to partition 1, which has no newer commit"
+    )
     commit(world, "a", a.epoch, offsets(0, at=5), order=3)
     assert fetched(world) == {(T, 0): 5, (T, 1): 10}
 
@@ -118,7 +120,9 @@ def test_the_newer_of_two_transactional_commits_wins_regardless_of_arrival_order
     assert end(world, commit=True)
     assert fetched(world) == {(T, 0): 4}
     commit(world, "a", a.epoch, offsets(0, at=3), order=1)
-    assert fetched(world) == {(T, 0): 4}, "the member's own commits are counted with them"
+    assert fetched(world) == {(T, 0): 4}, (
+        "a plain commit that is older than the transactional one should be ignored"
+    )
     commit(world, "a", a.epoch, offsets(0, at=5), order=3)
     assert fetched(world) == {(T, 0): 5}
 
@@ -142,7 +146,7 @@ def test_a_member_commits_its_own_partitions_and_any_client_may_fetch_them() -> 
     commit(world, "a", a.epoch, [row, *offsets(1)])
     assert fetched(world) == {(T, 0): 17, (T, 1): 5}
     assert fetched(world, [(T, 1), (T, 2), (U, 0)]) == {(T, 1): 5}, (
-        "nothing is left out but what is not there"
+        "only partitions without a committed offset should be omitted"
     )
     assert group_offsets.fetch(world.applied, OffsetFetchRequest(b"", 0, GROUP, [(T, 0)])).offsets == [row]
     assert fetched(world, group="unknown") == {}
@@ -269,7 +273,9 @@ def test_an_empty_commit_is_not_logged() -> None:
 
 
 def test_a_fetch_waits_out_a_pending_commit() -> None:
-    """A rebalance between prepare and marker: who takes over must not begin where the transaction began."""
+    """A rebalance happens between a transaction's decision and its marker. The new owner must not start from
+    the offset before the transaction.
+    """
     world = World(t=2)
     a = world.join("a", "t")
     commit(world, "a", a.epoch, offsets(0, 1, at=3))
@@ -280,7 +286,9 @@ def test_a_fetch_waits_out_a_pending_commit() -> None:
         with pytest.raises(UnstableOffsets) as raised:
             fetched(world, keys)
         assert raised.value.retriable
-    assert fetched(world, [(T, 1)]) == {(T, 1): 3}, "the others are known"
+    assert fetched(world, [(T, 1)]) == {(T, 1): 3}, (
+        "partitions without pending offsets should be fetched normally"
+    )
     end(world, commit=True)
     assert fetched(world) == {(T, 0): 10, (T, 1): 3}
 
@@ -364,7 +372,7 @@ def test_offsets_expire_when_the_group_has_been_empty_for_the_retention_time() -
     a = world.join("a", "t")
     commit(world, "a", a.epoch, offsets(0))
     world.now_ms += 2 * RETENTION_MS
-    assert expire(world) == (), "a member reads the topic, however long ago it committed"
+    assert expire(world) == (), "offsets should not expire while a member subscribes to the topic"
     world.leave(a)
     world.now_ms += RETENTION_MS - 1
     assert expire(world) == ()
@@ -398,12 +406,14 @@ def test_offsets_of_topics_that_no_member_reads_expire_by_themselves() -> None:
 
 @pytest.mark.parametrize("commits", [True, False])
 def test_expiry_does_not_race_staged_offsets(commits: bool) -> None:
-    """https://github.com/redpanda-data/redpanda/issues/31483"""
+    """This checks for the bug in https://github.com/redpanda-data/redpanda/issues/31483."""
     world = World(t=2)
     commit_as_nobody(world, offsets(0, 1, at=3))
     world.now_ms += RETENTION_MS
     stage(world, NO_MEMBER, LEAVE_EPOCH, offsets(0, at=10))
-    assert expire(world) == (RemoveOffsets(GROUP, ((T, 1),)),), "what it does not hold may go"
+    assert expire(world) == (RemoveOffsets(GROUP, ((T, 1),)),), (
+        "only the offset that the transaction has not staged should expire"
+    )
     world.now_ms += RETENTION_MS
     assert expire(world) == ()
     end(world, commit=commits)
@@ -439,5 +449,5 @@ def test_a_commit_by_a_non_member_fails_with_an_abortable_error() -> None:
     world = World(t=1)
     with pytest.raises(RaftlogError) as raised:
         commit(world, "a", 1, offsets(0))
-    assert raised.value.abortable, "a transaction whose member is out is aborted, its work is another's"
+    assert raised.value.abortable, "the error should be abortable, because another member now owns the work"
     assert not raised.value.retriable

@@ -49,7 +49,7 @@ ALL = (0, 1, 2, 3)
 
 
 class Member:
-    """A member that does what it is told, one heartbeat at a time."""
+    """A group member that accepts each assignment immediately."""
 
     def __init__(self, world: CoordinatedWorld, name: str, **options: Any) -> None:
         self.world = world
@@ -70,14 +70,16 @@ class Member:
 
 
 def settle(*members: Member) -> None:
-    """Heartbeats until nothing moves any more; all the while no partition has two owners."""
+    """Send heartbeats until the assignments stop changing, and check that no partition ever has two
+    owners.
+    """
     before = None
     while before != [(each.epoch, each.revision) for each in members]:
         before = [(each.epoch, each.revision) for each in members]
         for each in members:
             each.beat()
             owned = [partition for member in members for partition in member.assigned]
-            assert len(owned) == len(set(owned)), "two owners"
+            assert len(owned) == len(set(owned)), "a partition has two owners"
 
 
 def restart(world: World, broker_id: int) -> None:
@@ -117,17 +119,19 @@ def test_a_new_assignment_wakes_a_parked_heartbeat() -> None:
         waiting = world.heartbeat_request("one", one.epoch, one.revision, wait_ms=3_000)
         poll = world.ask_leader(world.group_place, waiting)
         world.loop.run_for(1.0)
-        assert not poll.done(), "there is no news"
+        assert not poll.done(), "the heartbeat should stay parked while nothing changes"
         before = world.loop.time()
         two.beat()
         one.take(world.answer(poll)[0])
         assert world.loop.time() - before < 0.2
-        assert len(one.assigned) == 2, "it is told at once to give up what the other gets"
+        assert len(one.assigned) == 2, "the first member should be told immediately to release two partitions"
         waiting = world.heartbeat_request("two", two.epoch, two.revision, wait_ms=3_000)
         poll = world.ask_leader(world.group_place, waiting)
         one.beat()
         two.take(world.answer(poll)[0])
-        assert len(two.assigned) == 2, "and the other, when it did"
+        assert len(two.assigned) == 2, (
+            "the second member should get the partitions as soon as they are released"
+        )
 
 
 def test_a_parked_heartbeat_is_answered_when_its_time_is_up_or_the_next_one_comes() -> None:
@@ -138,7 +142,9 @@ def test_a_parked_heartbeat_is_answered_when_its_time_is_up_or_the_next_one_come
         before = world.loop.time()
         poll = world.ask_leader(world.group_place, request)
         assert world.answer(poll)[0].assigned is None
-        assert 3.0 < world.loop.time() - before < 4.0, "a third of its session, for it gives no signs of life"
+        assert 3.0 < world.loop.time() - before < 4.0, (
+            "a heartbeat should be parked for at most a third of the session timeout"
+        )
         polls = [world.ask_leader(world.group_place, request) for _ in range(2)]
         world.loop.run_for(0.5)
         assert [poll.done() for poll in polls] == [True, False]
@@ -241,7 +247,7 @@ def test_a_member_that_does_not_revoke_in_time_is_removed() -> None:
 @pytest.mark.quick_cases("kill")
 @pytest.mark.parametrize("how", ["kill", "power", "cut off"])
 def test_a_new_coordinator_removes_no_members(how: str) -> None:
-    """Sessions begin anew with it, and nobody pauses."""
+    """The new coordinator restarts all sessions, and the assignments do not change."""
     with CoordinatedWorld(partitions=4) as world:
         one, two = Member(world, "one"), Member(world, "two")
         settle(one, two)
@@ -262,7 +268,7 @@ def test_a_new_coordinator_removes_no_members(how: str) -> None:
             world.until(lambda: world.group_replica(victim).staged is None)
             assert isinstance(outcome(parked), NotLeader | GroupHeartbeatResponse)
         else:
-            parked.add_done_callback(outcome)  # nobody waits for it
+            parked.add_done_callback(outcome)  # Retrieve the error, because the task is never awaited.
         world.pass_time(7.0)
         one.beat()
         two.beat()
@@ -307,7 +313,7 @@ def test_the_coordinator_dies_while_a_member_joins(delay_ms: float) -> None:
 
 
 def test_a_coordinator_that_stalled_removes_no_members() -> None:
-    """Its members were there all the while: what they sent lies unread before it."""
+    """The members were alive during the stall, but the coordinator could not read their heartbeats."""
     with CoordinatedWorld(brokers=1, partitions=4) as world:
         one = Member(world, "one")
         settle(one)
@@ -362,7 +368,9 @@ def test_fifty_members_over_five_hundred_partitions() -> None:
         owned = [partition for member in members for partition in member.assigned]
         assert sorted(owned) == [*range(500)]
         assert world.loop.time() - before < 5.0
-        assert len(beats) <= 5 * 50, "five heartbeats, on average, take a member from joining to all it gets"
+        assert len(beats) <= 5 * 50, (
+            "a member should need at most five heartbeats on average to get its full assignment"
+        )
 
 
 # -- offsets -------------------------------------------------------------------------------------------------
@@ -386,7 +394,9 @@ def test_offsets_are_committed_by_the_owner_of_the_partition() -> None:
 
 
 def test_a_late_commit_does_not_undo_what_a_transaction_has_committed() -> None:
-    """Its first attempt was given up on one connection, and arrives after the transaction's end."""
+    """The client abandons a commit on one connection, and that request arrives after a later transaction has
+    ended.
+    """
     with CoordinatedWorld() as world:
         epoch = world.heartbeat("one").member_epoch
         place, who = world.group_place, ("one", epoch)
@@ -502,7 +512,9 @@ def test_internal_topics_are_created_despite_a_metadata_leader_outage() -> None:
         world.cluster.kill_broker(victim)
         answer = world.call(world.dial(other), MetadataRequest([GROUPS_TOPIC]))[0]
         (row,) = answer.topics
-        assert all(len(each.replicas) == 3 for each in row.partitions), "the one that is away catches up"
+        assert all(len(each.replicas) == 3 for each in row.partitions), (
+            "the broker that is down should get replicas too"
+        )
         world.cluster.start_broker(victim)
         world.cluster.exchange_addresses()
         assert len(world.call(world.dial(victim), MetadataRequest([GROUPS_TOPIC]))[0].topics) == 1
@@ -535,7 +547,7 @@ def test_users_cannot_write_or_read_internal_topics() -> None:
 
 
 def test_a_group_has_one_coordinator() -> None:
-    """A request that comes to another partition than that of the group's name is refused."""
+    """A request is rejected if it is sent to a partition that does not coordinate the group."""
     with CoordinatedWorld() as world:
         topic_id, partition = world.group_place
         wrong = topic_id, (partition + 1) % 8
@@ -570,7 +582,7 @@ def test_the_groups_topic_stays_bounded_under_endless_commits() -> None:
             task = world.loop.run_as(RAW, commit_many(100 * round_number))
             world.until(task.done)
             task.result()
-            world.pass_time(12.0)  # the housekeepers come by
+            world.pass_time(12.0)  # Wait for the periodic housekeeping.
             assert max(sizes()) <= 3 * segment, sizes()
         written = 800 * 3_000
         assert written > 30 * segment

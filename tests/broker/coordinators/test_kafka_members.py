@@ -17,7 +17,7 @@ from tests.broker.coordinators.group_world import GROUP, REBALANCE_MS, SESSION_M
 
 
 class KafkaConsumer:
-    """A member as Apache Kafka's client is."""
+    """A group member that behaves like Apache Kafka's client."""
 
     def __init__(
         self, world: World, member_id: str, topics: tuple[str, ...], instance_id: str | None = None
@@ -29,11 +29,11 @@ class KafkaConsumer:
         self.epoch = JOIN_EPOCH
         self.reads: set[Key] = set()
         self.told: set[Key] | None = None
-        """An assignment that it has not carried out yet."""
+        """An assignment that the member has received but not applied yet."""
         self.is_complete = True
-        """The next heartbeat says everything: the last one had no answer."""
+        """Whether the next heartbeat has all fields, because the previous one got no response."""
         self.acknowledges = False
-        """It has carried out an assignment, and the next heartbeat says what it owns."""
+        """Whether the member has applied an assignment, so that the next heartbeat lists its partitions."""
 
     def beat(self, *, is_answered: bool = True) -> None:
         """Send a heartbeat. If the answer is lost, the client does not know whether the request arrived."""
@@ -70,7 +70,8 @@ class KafkaConsumer:
         world.commit()
         self.is_complete, self.acknowledges = not is_answered, False
         if not is_answered:
-            self.told = None  # if it did carry that out, a partition could have two readers, as in Kafka
+            # Discard the pending assignment. Applying it could give a partition two readers, as in Kafka.
+            self.told = None
             return
         self.epoch = decision.answer.member_epoch
         assigned = decision.answer.assigned
@@ -80,7 +81,7 @@ class KafkaConsumer:
             self.told = set(keys_of(assigned))
 
     def restart(self) -> None:
-        """Leave for a while, and come back as another member with the same instance id."""
+        """Leave temporarily, and return with a new member id and the same instance id."""
         self.epoch = LEAVE_STATIC_EPOCH
         self.reads.clear()
         self.beat()
@@ -88,7 +89,7 @@ class KafkaConsumer:
         self.epoch, self.is_complete, self.told = JOIN_EPOCH, True, None
 
     def reconcile(self) -> None:
-        """Carry out what it was told."""
+        """Apply the pending assignment."""
         if self.told is not None:
             self.reads, self.told, self.acknowledges = self.told, None, True
 
@@ -141,7 +142,7 @@ def test_no_partition_ever_has_two_readers(seed: int) -> None:
 
 
 def static_group() -> tuple[World, KafkaConsumer, KafkaConsumer]:
-    """Two static members, each with half of four partitions."""
+    """Create a group of two static members, each with two of the four partitions."""
     world = World(t=4)
     one, two = (KafkaConsumer(world, name, ("t",), f"static {name}") for name in ("one", "two"))
     for _ in range(4):
@@ -207,4 +208,4 @@ def test_an_instance_id_has_one_member() -> None:
 
 def check_readers(members: list[Consumer | KafkaConsumer]) -> None:
     reads = [key for member in members for key in member.reads]
-    assert len(reads) == len(set(reads)), "two read one partition"
+    assert len(reads) == len(set(reads)), "a partition has two readers"

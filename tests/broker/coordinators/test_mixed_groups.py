@@ -38,7 +38,7 @@ SESSION_MS, REBALANCE_MS = 10_000, 20_000
 
 
 def owning(partitions: Iterable[int]) -> bytes:
-    """A subscription of version 1, which says what its member owns."""
+    """Encode a subscription of version 1, which lists the partitions that the member owns."""
     numbers = sorted(partitions)
     owned = struct.pack(f">i{len(numbers)}i", len(numbers), *numbers)
     name = struct.pack(">h", len(TOPIC)) + TOPIC.encode()
@@ -47,7 +47,9 @@ def owning(partitions: Iterable[int]) -> bytes:
 
 @dataclass(eq=False)
 class Classic:
-    """A classic member, as a client is: what it owns while the group rebalances depends on its assignor."""
+    """A classic group member. As in a real client, its assignor determines whether it keeps its partitions
+    during a rebalance.
+    """
 
     world: ClassicWorld
     assignor: str = "range"
@@ -71,7 +73,7 @@ class Classic:
         return self.world.start(lambda classic: classic.join(request))
 
     def join(self) -> None:
-        """Join a group in which no other classic member has to join."""
+        """Join and sync. This works only if the rebalance waits for no other classic member."""
         joined = self.world.result(self.ask_to_join())
         self.member_id, self.generation = joined.member_id, joined.generation
         self.is_guest = not joined.leader
@@ -82,7 +84,7 @@ class Classic:
         self.reads = set(assigned_partitions(synced.assignment).get(TOPIC, ()))
 
     def refusal(self) -> str:
-        """Why its heartbeat is refused; empty if it is not."""
+        """Send a heartbeat, and return the reason for its rejection, or an empty string if it is accepted."""
         try:
             self.world.get(lambda classic: classic.heartbeat(GROUP, self.name, self.generation))
         except GroupRefusal as refused:
@@ -90,7 +92,7 @@ class Classic:
         return ""
 
     def beat(self) -> None:
-        """Send a heartbeat, and join again if there is news."""
+        """Send a heartbeat, and rejoin if a rebalance is in progress."""
         refusal = self.refusal()
         if refusal:
             assert refusal == "rebalance_in_progress"
@@ -103,7 +105,7 @@ class Classic:
 
 @dataclass(eq=False)
 class Native:
-    """A member of the other protocol."""
+    """A member that uses raftlog's own protocol."""
 
     world: ClassicWorld
     name: str = "native"
@@ -122,8 +124,9 @@ class Native:
 
 
 def settle(*members: Classic | Native) -> None:
-    """Everybody sends heartbeats, until the partitions are shared and nobody has news. No partition ever has
-    two readers."""
+    """Send rounds of heartbeats, and check that the partitions end up evenly shared and never have two
+    readers.
+    """
     for _ in range(12):
         for member in members:
             member.beat()
@@ -136,7 +139,7 @@ def settle(*members: Classic | Native) -> None:
 def static_heartbeat(
     world: ClassicWorld, member_id: str, instance_id: str, epoch: int = 0
 ) -> GroupHeartbeatResponse:
-    """A heartbeat of a Kafka client's static member of KIP-848."""
+    """Send the heartbeat of a static member that uses the KIP-848 protocol."""
 
     async def ask() -> GroupHeartbeatResponse:
         answered: asyncio.Future[GroupHeartbeatResponse] = asyncio.get_running_loop().create_future()
@@ -154,7 +157,7 @@ def static_heartbeat(
 
 
 def grow(world: ClassicWorld, partitions: int) -> None:
-    """Add partitions to the topic."""
+    """Increase the topic's number of partitions to ``partitions``."""
 
     async def work() -> None:
         client = ClusterClient(world.cluster.runtime("admin", "admin"), world.cluster.bootstrap, "admin")
@@ -173,7 +176,9 @@ def test_a_group_changes_its_protocol_and_back(assignor: str) -> None:
         assert world.row().protocol == "classic"
         native = Native(world)
         native.beat()
-        assert native.reads == set(), "the classic member still reads everything"
+        assert native.reads == set(), (
+            "the new member should get nothing while the classic member owns all partitions"
+        )
         assert one.refusal() == "rebalance_in_progress"
         settle(one, native)
         assert one.is_guest
@@ -217,7 +222,7 @@ def test_classic_members_that_wait_are_told_to_join_again() -> None:
         one.join()
         waiting = two.ask_to_join()
         world.pass_time(0.05)
-        assert not waiting.done(), "the first member has not joined again"
+        assert not waiting.done(), "the join should wait until the first member has rejoined"
         native.beat()
         with pytest.raises(GroupRefusal) as caught:
             world.result(waiting)
@@ -233,7 +238,7 @@ def test_a_classic_member_that_has_left_is_not_carried_into_the_converted_group(
         native = Native(world)
         native.beat()
         assert {each.member_id for each in world.row().members} == {two.member_id, native.name}
-        assert native.reads == {0}, "nobody reads it any more"
+        assert native.reads == {0}, "the new member should get the partition of the member that left"
 
 
 def test_the_group_is_classic_when_the_last_other_member_has_expired() -> None:
@@ -274,7 +279,9 @@ def test_a_mixed_group_survives_its_coordinator() -> None:
         world.cluster.kill_broker(victim)
         world.leader_at(world.group_place, but=victim)
         settle(one, two, native)
-        assert [each.reads for each in (one, two, native)] == before, "nothing has moved"
+        assert [each.reads for each in (one, two, native)] == before, (
+            "no partition should move when the coordinator fails"
+        )
         two.leave()
         native.leave()
         settle(one)
@@ -306,10 +313,14 @@ def test_a_static_member_changes_its_protocol() -> None:
         other.join()
         waiting = Classic(world, instance_id="a").ask_to_join()
         world.until_true(lambda: other.refusal() == "rebalance_in_progress")
-        assert world.row().protocol == "classic", "it has taken the place of the last other member"
+        assert world.row().protocol == "classic", (
+            "the group should be classic again once its last KIP-848 member is replaced"
+        )
         joined = [world.result(each) for each in (other.ask_to_join(), waiting)]
         assert joined[0].generation == joined[1].generation
-        assert {len(each.members) for each in joined} == {0, 2}, "one of them leads"
+        assert {len(each.members) for each in joined} == {0, 2}, (
+            "exactly one of the two members should be the leader"
+        )
         with pytest.raises(StaleMember):
             static_heartbeat(world, "newer", "a", first.member_epoch)
 
@@ -321,7 +332,7 @@ def test_a_static_classic_member_restarts() -> None:
         settle(one, native)
         restarted = Classic(world, instance_id="a")
         restarted.join()
-        assert restarted.reads == one.reads, "nothing has moved"
+        assert restarted.reads == one.reads, "the restarted member should keep its partitions"
         assert one.refusal() == "fenced_instance_id"
         settle(restarted, native)
 

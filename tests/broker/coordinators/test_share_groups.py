@@ -13,7 +13,7 @@ TOPICS = {"few": (b"few", 3), "many": (b"many", 200), "others": (b"others", 100)
 
 
 class Coordinator:
-    """One, with a clock."""
+    """A coordinator of share groups, with a clock that the test sets."""
 
     def __init__(self) -> None:
         self.groups, self.now_ms, self.topics = ShareGroups(), 0, dict(TOPICS)
@@ -41,7 +41,9 @@ def test_each_member_gets_all_partitions() -> None:
     assert made.hear("ann", 1) == (2, None)
     made.change("few", 4)
     assert made.hear("ann", 2) == (3, {b"few": (0, 1, 2, 3)})
-    assert made.hear("ann", 2) == (3, None), "the answer may have been lost"
+    assert made.hear("ann", 2) == (3, None), (
+        "the previous epoch should be accepted, because the response may have been lost"
+    )
     made.change("unrelated", 1)
     assert made.hear("ann", 3) == (3, None)
 
@@ -65,7 +67,7 @@ def test_epochs_and_sessions() -> None:
     made.now_ms = 44_000
     made.hear("bob", 0, "few")
     made.now_ms = 46_000
-    assert made.refusal("ann", 1) == "unknown_member_id", "it was silent for too long"
+    assert made.refusal("ann", 1) == "unknown_member_id", "the member's session should have expired"
     group = made.groups.find("g", made.now_ms)
     assert group is not None
     assert list(group.members) == ["bob"]

@@ -17,12 +17,13 @@ from tests.broker.coordinators.transaction_world import Producer, ReplicatedGrou
 from tests.random_inputs import examples
 
 IDS = ("x", "x", "y")
-"""Two producers that take the same id from each other, and one on its own."""
+"""Two producers fence each other with the same transactional id, and a third has its own."""
 
 
 class Walk:
-    """A world, its producers, and everything that may happen in it, each as a method that takes numbers to
-    choose by."""
+    """A world with its producers. Each possible event is a method, whose integer arguments select the
+    details.
+    """
 
     def __init__(self) -> None:
         self.world = World()
@@ -34,13 +35,13 @@ class Walk:
         return Producer(self.world, f"producer {self.born}", transactional_id)
 
     def act(self, which: int, what: int, partition: int) -> None:
-        """A producer takes its next step, or asks again."""
+        """Let a producer take its next step, or resend its pending request."""
         which %= len(self.producers)
         producer = self.producers[which]
         if producer.fenced:
             self.producers[which] = self._new(producer.transactional_id)
         elif producer.pending is not None:
-            # an Init that comes twice fences its own producer: not too often
+            # A duplicate Init request fences its own producer, so resend it only rarely.
             if what == 0 and (producer.pending.what != "init" or partition % 4 == 0):
                 producer.again(leader=partition % 3)
         elif producer.identity is None:
@@ -57,12 +58,12 @@ class Walk:
             producer.end(commit=what % 8 < 7, again=partition % 8 > 0)
 
     def reopen(self, which: int) -> None:
-        """A producer dies, and its successor opens the id."""
+        """Replace a producer with a new one that has the same transactional id."""
         which %= len(self.producers)
         self.producers[which] = self._new(self.producers[which].transactional_id)
 
     def deliver(self, which: int, keep: bool) -> None:
-        """A message arrives; with ``keep`` it will arrive again."""
+        """Deliver a message. With ``keep``, the message stays in flight and can be delivered again."""
         if self.world.messages:
             which %= len(self.world.messages)
             deliver = self.world.messages[which]
@@ -78,7 +79,9 @@ class Walk:
         self.group(which).commit()
 
     def elect(self, which: int, kept: int) -> None:
-        """A leader is replaced around a durable write; the old one goes on without knowing."""
+        """Replace a leader, keeping some of its uncommitted entries. The old leader continues without
+        noticing.
+        """
         group = self.group(which)
         group.elect(kept % (len(group.leader.uncommitted) + 1))
 
@@ -97,7 +100,7 @@ class Walk:
 
 
 class Machine(RuleBasedStateMachine):
-    """Hypothesis chooses what happens."""
+    """Lets Hypothesis choose the events of a Walk."""
 
     numbers = st.integers(0, 50)
 
@@ -159,8 +162,9 @@ TestMachine = pytest.mark.slow(Machine.TestCase)
 @pytest.mark.quick_cases(*range(3))
 @pytest.mark.parametrize("seed", range(12))
 def test_transactions_converge_in_long_random_walks(seed: int) -> None:
-    """Thousands of steps that Hypothesis would not take: transactions in dozens, messages that are late by
-    several of them."""
+    """These walks have thousands of steps, far more than Hypothesis takes. They run dozens of transactions,
+    and some messages arrive several transactions late.
+    """
     random_ = random.Random(seed)
     walk = Walk()
     for step in range(8000):
@@ -168,7 +172,7 @@ def test_transactions_converge_in_long_random_walks(seed: int) -> None:
         if chance < 0.25:
             walk.act(number, random_.randrange(8), random_.randrange(100))
         elif chance < 0.6:
-            # mostly the newest: what is old stays on its way for long
+            # Prefer the newest messages, so that old ones stay in flight for a long time.
             newest = len(walk.world.messages) - 1 - int(random_.expovariate(0.3))
             walk.deliver(max(newest, 0), keep=random_.random() < 0.1)
         elif chance < 0.85:

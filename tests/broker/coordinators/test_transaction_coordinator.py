@@ -44,7 +44,7 @@ def at() -> Coordinated:
     return Coordinated()
 
 
-# -- a transaction's way -------------------------------------------------------------------------------------
+# -- the life cycle of a transaction -------------------------------------------------------------------------
 
 
 def test_a_transaction_from_init_to_the_next_one(at: Coordinated) -> None:
@@ -58,12 +58,12 @@ def test_a_transaction_from_init_to_the_next_one(at: Coordinated) -> None:
     assert at.transaction.start_ms == at.now_ms - 100
     before = at.transaction
     at.enlist(first, P0, groups=("g",))
-    assert at.transaction == before, "what is enlisted is not written again"
+    assert at.transaction == before, "enlisting the same partition and group again should change nothing"
     second = at.end(first, commit=True)
     assert second == Identity(7, 1)
     assert at.coordinator.marker(at.transaction) == Marker(7, 0, 1, True)
     assert at.transaction.ended is not None
-    assert at.transaction.ended.partitions == (P0, P1, P2), "markers are due there"
+    assert at.transaction.ended.partitions == (P0, P1, P2), "markers should be due in all enlisted partitions"
     at.complete()
     assert (at.transaction.partitions, at.transaction.groups) == ((), ())
     at.now_ms += 100
@@ -74,7 +74,7 @@ def test_a_transaction_from_init_to_the_next_one(at: Coordinated) -> None:
 
 
 def test_the_next_coordinator_knows_what_was_enlisted(at: Coordinated) -> None:
-    """The coordinator dies between enlisting and the end: the next one sends markers to every partition."""
+    """The coordinator fails after each step. The last one must send markers to every enlisted partition."""
     identity = at.init()
     at.enlist(identity, P0, groups=("g",))
     at.move(term=2)
@@ -95,14 +95,16 @@ def test_mistake_14_a_delayed_end_hits_the_next_transaction(at: Coordinated) -> 
     at.complete()
     at.enlist(second, P1)
     before = at.transaction
-    assert at.end(first, commit=True) == second, "a double of the end that was carried out"
+    assert at.end(first, commit=True) == second, "a duplicate end request should get the original response"
     with pytest.raises(InvalidTransaction):
         at.end(first, commit=False)
     assert at.transaction == before
     third = at.end(second, commit=True)
     at.complete()
     at.enlist(third, P1)
-    assert at.end(first, commit=True) == third, "the second may have begun with it, and its answer be lost"
+    assert at.end(first, commit=True) == third, (
+        "the first commit should still be answered, because it may have begun the second transaction"
+    )
     fourth = at.end(third, commit=True)
     at.complete()
     at.enlist(fourth, P1)
@@ -132,8 +134,9 @@ def test_mistake_15_finished_transactions_forgotten_so_that_the_retry_of_an_end_
 
 
 def test_ending_an_unstarted_transaction_prevents_it_from_starting_later(at: Coordinated) -> None:
-    """Its enlistment may be on its way still. To commit nothing, on the other hand, is a mistake: something
-    was enlisted, as the producer believes, and it is not there."""
+    """A request to enlist partitions may still be in flight. Committing an unstarted transaction is an error,
+    because the producer believes that it has enlisted something.
+    """
     identity = at.init()
     with pytest.raises(InvalidTransaction):
         at.end(identity, commit=True)
@@ -151,18 +154,22 @@ def test_ending_an_unstarted_transaction_prevents_it_from_starting_later(at: Coo
 def test_a_transaction_is_overdue_after_its_timeout_and_no_earlier(at: Coordinated) -> None:
     identity = at.init(timeout_ms=1000)
     at.now_ms += 5000
-    assert at.coordinator.overdue(at.state, at.now_ms) == [], "nothing is open"
+    assert at.coordinator.overdue(at.state, at.now_ms) == [], (
+        "a producer without an open transaction should not be overdue"
+    )
     at.enlist(identity, P0)
     at.now_ms += 600
     at.enlist(identity, P1)
     assert at.coordinator.overdue(at.state, at.now_ms + 399) == []
-    assert at.coordinator.overdue(at.state, at.now_ms + 400) == ["x"], "counted from its begin"
+    assert at.coordinator.overdue(at.state, at.now_ms + 400) == ["x"], (
+        "the timeout should count from the start of the transaction"
+    )
     at.abort(Cause.TIMEOUT)
     assert at.coordinator.overdue(at.state, at.now_ms + 4000) == []
 
 
 def test_a_new_leader_restarts_the_transaction_timeout(at: Coordinated) -> None:
-    """Its clock may be an hour ahead of the old one's."""
+    """The new leader's clock may be an hour ahead of the old leader's."""
     identity = at.init(timeout_ms=1000)
     at.enlist(identity, P0)
     at.now_ms += 3_600_000
@@ -218,7 +225,7 @@ def test_unused_transactional_ids_expire_and_open_transactions_do_not(at: Coordi
         at.enlist(following, P0)
     with pytest.raises(UnknownTransactionalId):
         at.init(holder=following)
-    assert at.init() == Identity(8, 0), "another producer id"
+    assert at.init() == Identity(8, 0), "an expired transactional id should get a new producer id"
 
 
 # -- identities ----------------------------------------------------------------------------------------------
@@ -258,25 +265,30 @@ def test_a_fence_above_the_last_epoch_still_fits_an_int16(at: Coordinated) -> No
 
 
 def test_a_new_timeline_assigns_a_new_producer_id(at: Coordinated) -> None:
-    """A majority was lost for good: what this survivor does not know of, partitions may. With the next epoch
-    of the same producer id, they would take new batches for old ones, acknowledge them and write nothing."""
+    """After the permanent loss of a majority, partitions may know epochs that the surviving coordinator does
+    not. If it reused such an epoch, they would acknowledge new batches as duplicates without writing them.
+    """
     at.init()
     at.move(term=TERMS_PER_TIMELINE)
     second = at.init()
     assert second == Identity(8, 0)
-    assert at.init() == Identity(8, 1), "once is enough"
+    assert at.init() == Identity(8, 1), "the producer id should change only once for each timeline"
     at.enlist(Identity(8, 1), P0)
     at.move(term=2 * TERMS_PER_TIMELINE)
     with pytest.raises(ConcurrentTransactions):
         at.init()
-    assert at.transaction.identity.producer_id == 9, "the fence, too, is of another one"
+    assert at.transaction.identity.producer_id == 9, (
+        "the identity that fences the open transaction should have a new producer id too"
+    )
     assert at.coordinator.marker(at.transaction) == Marker(8, 1, 2 * TERMS_PER_TIMELINE, False)
     at.complete()
     assert at.init() == Identity(9, 1)
 
 
 def test_a_producer_that_was_ending_when_a_new_timeline_began_gets_a_new_id(at: Coordinated) -> None:
-    """What the new leader writes of the end is of the new history; the producer id is not."""
+    """The entry that completes the transaction belongs to the new timeline, but the producer id is still from
+    the old one.
+    """
     first = at.init()
     at.enlist(first, P0)
     at.end(first, commit=True)
@@ -286,7 +298,7 @@ def test_a_producer_that_was_ending_when_a_new_timeline_began_gets_a_new_id(at: 
 
 
 def test_a_transaction_that_was_open_during_data_loss_can_only_be_aborted(at: Coordinated) -> None:
-    """Its producer may live, and does not know that records are gone that were acknowledged."""
+    """The producer may still be running, unaware that acknowledged records were lost."""
     first = at.init()
     at.enlist(first, P0)
     assert not at.coordinator.overdue(at.state, at.now_ms)
@@ -315,7 +327,9 @@ def test_a_recovering_producer_is_fenced_by_its_successor(at: Coordinated) -> No
     second = at.init(holder=first)
     assert second == Identity(7, 2)
     third = at.init(holder=first)
-    assert third == Identity(7, 3), "the answer was lost"
+    assert third == Identity(7, 3), (
+        "a repeated recovery should succeed, because the first response may have been lost"
+    )
     with pytest.raises(ProducerFenced):
         at.enlist(second, P0)
     successor = at.init()
@@ -360,15 +374,15 @@ def test_a_hanging_transaction_is_aborted_by_an_operator_and_one_in_use_is_not(a
     first = at.init()
     hanging = at.coordinator.abort_hanging
     with pytest.raises(InvalidTransaction):
-        hanging(at.state, "x", first, P0)  # it may be enlisted at any moment
+        hanging(at.state, "x", first, P0)  # The current producer may enlist the partition at any moment.
     at.enlist(first, P0)
     with pytest.raises(InvalidTransaction):
         hanging(at.state, "x", first, P1)
     following = at.end(first, commit=True)
     with pytest.raises(ConcurrentTransactions):
-        hanging(at.state, "x", first, P0)  # its commit is on its way
+        hanging(at.state, "x", first, P0)  # The commit marker for this partition is still pending.
     assert hanging(at.state, "x", first, P1) == Marker(7, 0, 1, False, ANY_TRANSACTION_NUMBER), (
-        "nobody will end it there"
+        "an abort should be allowed in a partition that will get no marker"
     )
     at.complete()
     assert hanging(at.state, "x", first, P0) == Marker(7, 0, 1, False, ANY_TRANSACTION_NUMBER)
@@ -397,7 +411,9 @@ def test_a_stale_coordinator_completes_nothing(at: Coordinated) -> None:
     assert complete(at.state, at.now_ms, "x", second) is None
     assert complete(at.state, at.now_ms, "y", first) is None
     at.complete()
-    assert complete(at.state, at.now_ms, "x", first) is None, "somebody has"
+    assert complete(at.state, at.now_ms, "x", first) is None, (
+        "a completed transaction should not be completed again"
+    )
     at.enlist(second, P0)
     assert complete(at.state, at.now_ms, "x", first) is None
     at.end(second, commit=True)

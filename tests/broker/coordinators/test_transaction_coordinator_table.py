@@ -42,13 +42,14 @@ SCENARIOS: dict[str, str] = {
 }
 
 MOVES = "moves on"
-"""A new decision; answers the next identity."""
+"""The coordinator logs a new decision, and responds with the next identity."""
 AGAIN = "again"
-"""The answer that the first try had, and nothing is decided."""
+"""The coordinator repeats its earlier response, and logs nothing."""
 Expected = str | type[RaftlogError]
 FENCED = (ProducerFenced, ProducerFenced)
 
-# scenario: (commit, abort) by the present identity; by the transaction's, when it has ended; by an older one
+# For each scenario, the expected results of (commit, abort): first for the current identity, and then for the
+# identity of the transaction that ended last, if there is one.
 ENDS: dict[str, tuple[tuple[Expected, Expected], tuple[Expected, Expected] | None]] = {
     "empty": ((InvalidTransaction, MOVES), None),
     "ongoing": ((MOVES, MOVES), None),
@@ -82,7 +83,7 @@ ENDS: dict[str, tuple[tuple[Expected, Expected], tuple[Expected, Expected] | Non
 
 
 def play(scenario: str) -> tuple[Coordinated, Identity | None]:
-    """The scenario, and the identity of the transaction that ended last in it."""
+    """Run a scenario. Return the coordinator, and the identity of the transaction that ended last."""
     at = Coordinated()
     at.init()
     identity, ended = at.init(), None
@@ -120,12 +121,12 @@ def check_end(at: Coordinated, identity: Identity, commit: bool, expected: Expec
         if expected == MOVES:
             assert following != identity
             assert following.epoch == identity.epoch + 1
-            assert at.end(identity, commit) == following, "and may be asked again"
+            assert at.end(identity, commit) == following, "a repeated request should get the same response"
         return
     with pytest.raises(RaftlogError) as caught:
         at.end(identity, commit)
     assert type(caught.value) is expected
-    assert at.transaction == before, "nothing happened"
+    assert at.transaction == before, "a rejected request should not change the transaction"
 
 
 @pytest.mark.parametrize("restored", [False, True], ids=["", "after a change of leader"])
@@ -148,7 +149,7 @@ def test_the_end_is_idempotent_and_the_opposite_refused_in_every_state(
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
 @pytest.mark.parametrize("scenario", ["empty", "complete commit", "complete abort"])
 def test_an_expired_transactional_id_is_unknown(scenario: str, commit: bool) -> None:
-    """The state Dead: who comes back is told, and gets an identity that nobody has had."""
+    """In the state Dead, a returning producer gets an error, and then a producer id that was never used."""
     at, ended = play(scenario)
     present = at.transaction.identity
     (command,) = at.coordinator.expired(at.state, at.now_ms)
@@ -198,16 +199,18 @@ def test_init_in_every_state_never_hands_out_an_identity_twice(scenario: str) ->
         with pytest.raises(ConcurrentTransactions):
             at.init()
         if at.transaction.phase is Phase.ONGOING:
-            at.complete()  # the commit that it began with comes first
+            at.complete()  # The previous transaction's commit must complete first.
             with pytest.raises(ConcurrentTransactions):
                 at.init()
         fence = at.transaction.identity
         assert at.transaction.phase.is_ending
         with pytest.raises(ConcurrentTransactions):
             at.init()
-        assert at.transaction.identity == fence, "asking again decides nothing"
+        assert at.transaction.identity == fence, "a repeated request should not change the identity"
         at.complete()
-        assert at.init() == Identity(7, fence.epoch + 1), "the fencing epoch itself is never handed out"
+        assert at.init() == Identity(7, fence.epoch + 1), (
+            "the epoch that was used for fencing should be skipped"
+        )
     else:
         assert at.init() == Identity(7, present.epoch + 1)
     for stale in range(at.transaction.identity.epoch):

@@ -16,10 +16,10 @@ Step = Callable[[], object]
 
 
 class Story:
-    """One producer writes three transactions: commits, aborts, commits. It asks again until it hears.
+    """One producer commits a transaction, aborts one and commits another. It retries each request until it
+    gets a response.
 
-    Args:
-        in_a_row: each commit begins the next transaction, whose records bring the word of it.
+    With ``in_a_row``, each commit also begins the next transaction, whose records carry the commit's marker.
     """
 
     def __init__(self, in_a_row: bool = False) -> None:
@@ -28,7 +28,7 @@ class Story:
         self.producer = Producer(self.world, "producer", "x")
         self.committed: list[Identity] = []
         self.gave_up = 0
-        """Transactions that had to be aborted and were begun anew."""
+        """The number of transactions that had to be aborted and restarted."""
 
     def steps(self) -> Iterator[Step]:
         producer = self.producer
@@ -60,8 +60,11 @@ class Story:
         yield lambda: self.producer.produce(2)
 
     def run(self, crash: Callable[[int], int | None]) -> int:
-        """To the end; ``crash`` is asked before each durable write of anybody: None, or how many of what the
-        leader has not committed survives it. Returns the number of writes."""
+        """Run all transactions, and return the number of durable writes.
+
+        ``crash`` is called with the number of each write before it happens. It returns None for no crash, or
+        else how many of the leader's uncommitted entries survive the crash.
+        """
         world, writes = self.world, 0
         for step in self.steps():
             step()
@@ -70,7 +73,7 @@ class Story:
                     break
                 writes = self._round(writes, crash)
                 self.producer.again()
-            assert self.producer.pending is None, "no answer"
+            assert self.producer.pending is None, "the producer got no response after 20 attempts"
             assert not self.producer.fenced
         for _ in range(4):
             writes = self._round(writes, crash)
@@ -79,7 +82,7 @@ class Story:
         return writes
 
     def _round(self, writes: int, crash: Callable[[int], int | None]) -> int:
-        """Everything that is under way arrives; each write is committed or crashes its leader."""
+        """Deliver all messages in flight. Each resulting write either commits or crashes its leader."""
         world = self.world
         world.send_markers(world.coordination.leader)
         for _ in range(20):
@@ -122,11 +125,13 @@ def test_a_crash_at_every_step_converges(kept: int, twice: bool, in_a_row: bool)
     while True:
         story = Story(in_a_row)
         writes = story.run(lambda number: kept if number in (at, at + twice) else None)  # noqa: B023
-        assert story.gave_up == 0, f"asking again is enough (crash at write {at})"
+        assert story.gave_up == 0, f"a crash at write {at} forced an abort, although a retry should be enough"
         assert len(story.committed) == 2
         for identity in story.committed:
             assert story.world.decisions()[identity]
-            assert len(story.world.read(identity)) == 4, "all of it, once"
+            assert len(story.world.read(identity)) == 4, (
+                "each of the transaction's four records should be written exactly once"
+            )
         at += 1
         if at >= writes:
             break
@@ -135,7 +140,7 @@ def test_a_crash_at_every_step_converges(kept: int, twice: bool, in_a_row: bool)
 
 @pytest.mark.parametrize("in_a_row", [False, True])
 def test_a_snapshot_at_every_step_converges(in_a_row: bool) -> None:
-    """The coordinator comes back from a snapshot of what is committed, with nothing in memory."""
+    """The coordinator restarts from a snapshot of its committed state, and loses everything else."""
     for at in range(35):
         story = Story(in_a_row)
         coordination = story.world.coordination
@@ -150,7 +155,7 @@ def test_a_snapshot_at_every_step_converges(in_a_row: bool) -> None:
 
 
 def two_partitions_prepared() -> tuple[World, Producer]:
-    """A transaction over partitions 0 and 1 whose commit is decided, and no marker sent."""
+    """Run a transaction over partitions 0 and 1 until its commit is decided, but no marker is sent."""
     world = World()
     producer = Producer(world, "producer", "x")
     for step in (
@@ -169,13 +174,13 @@ def two_partitions_prepared() -> tuple[World, Producer]:
 def test_partial_markers_are_completed_by_the_next_coordinator() -> None:
     world, producer = two_partitions_prepared()
     world.send_markers(world.coordination.leader)
-    world.messages = world.messages[:1]  # the other is lost with the coordinator
+    world.messages = world.messages[:1]  # The other marker is lost with the coordinator.
     world.drain()
     assert sorted(len(each.machine.open) for each in world.partitions) == [0, 0, 1]
     world.coordination.elect(0)
     producer.enlist(0)
     world.drain()
-    assert producer.pending is not None, "the next transaction waits"
+    assert producer.pending is not None, "the next transaction should wait for the remaining marker"
     world.settle()
     assert [len(each.machine.open) for each in world.partitions] == [0, 0, 0]
     assert world.coordination.machine.transaction("x").phase is Phase.COMPLETE_COMMIT
@@ -185,7 +190,7 @@ def test_partial_markers_are_completed_by_the_next_coordinator() -> None:
 
 
 def test_a_stale_coordinators_marker_is_refused_by_a_partition() -> None:
-    """Pause the old one, elect, resume."""
+    """The old coordinator pauses, a new one is elected, and then the old one resumes."""
     world, producer = two_partitions_prepared()
     world.send_markers(world.coordination.leader)
     paused, world.messages = world.messages, []
@@ -209,7 +214,7 @@ def test_a_stale_coordinators_marker_is_refused_by_a_partition() -> None:
 
 
 def test_late_appends_and_ends_touch_no_other_transaction() -> None:
-    """Every message of a transaction comes again, in every later state, across two transactions."""
+    """After each step, all earlier requests are delivered again, including those of earlier transactions."""
     world = World()
     producer = Producer(world, "producer", "x")
     sent: list[Request] = []
@@ -225,7 +230,7 @@ def test_late_appends_and_ends_touch_no_other_transaction() -> None:
     for step in steps:
         step()
         assert producer.pending is not None
-        if producer.pending.what != "init":  # that one fences its own producer
+        if producer.pending.what != "init":  # A duplicate Init request would fence its own producer.
             sent.append(producer.pending)
         world.drain()
         for _ in range(4):
@@ -245,11 +250,13 @@ def test_late_appends_and_ends_touch_no_other_transaction() -> None:
 
 
 def test_a_hanging_transaction_is_visible_and_can_be_aborted_by_an_operator() -> None:
-    """Orphan it, list it, abort it: the last stable offset moves."""
+    """The test creates an orphaned transaction, lists it and aborts it. The last stable offset then
+    advances.
+    """
     world, producer = two_partitions_prepared()
     world.settle()
     assert producer.identity is not None
-    # a producer that never enlisted what it writes to
+    # The producer writes to a partition that it never enlisted.
     producer.enlisted.add(2)
     producer.produce(2)
     world.drain()

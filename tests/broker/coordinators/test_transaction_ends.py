@@ -102,7 +102,9 @@ def test_an_operator_aborts_a_transaction() -> None:
 
 
 def test_a_hanging_transaction_is_seen_and_aborted() -> None:
-    """Its producer wrote without enlisting, so that no coordinator knows where a marker is due."""
+    """The producer writes without enlisting the partition, so no coordinator will ever send a marker
+    there.
+    """
     with CoordinatedWorld() as world:
         stray = world.call(world.connection(0), InitProducerRequest())[0]
         world.write(ProducerIdentity(stray.producer_id, 0), b"stray")
@@ -132,7 +134,9 @@ def test_a_hanging_transaction_of_a_known_id_is_aborted_once_it_has_ended() -> N
 
 
 def test_a_coordinator_that_cannot_confirm_that_it_leads_aborts_nothing() -> None:
-    """It may have been replaced, and what it takes for an orphan may belong to a new transaction."""
+    """The coordinator may have been replaced, so what looks orphaned to it may belong to a newer
+    transaction.
+    """
     with CoordinatedWorld() as world:
         stray = world.call(world.connection(0), InitProducerRequest())[0]
         world.write(ProducerIdentity(stray.producer_id, 0), b"stray")
@@ -214,7 +218,9 @@ def test_transactions_of_many_producers_end_together() -> None:
 
 
 def test_the_next_transaction_waits_for_the_end_of_the_one_before() -> None:
-    """One request each: nobody has to ask again, and what waits is answered when the markers are written."""
+    """The coordinator holds each request until the markers are written, so the client does not have to
+    retry.
+    """
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
         place = world.transaction_place
@@ -225,7 +231,9 @@ def test_the_next_transaction_waits_for_the_end_of_the_one_before() -> None:
         assert world.loop.time() - before < 0.05
         world.write(after, b"b")
         opened = world.answer(world.ask_leader(place, InitTransactionsRequest(*place, TXN, 60_000)))[0]
-        assert opened.epoch == 3, "1 was the open one's, 2 only to fence with"
+        assert opened.epoch == 3, (
+            "the epoch should be 3, because the open transaction had 1 and fencing used 2"
+        )
         assert world.read() == [b"a"]
 
 
@@ -249,7 +257,9 @@ def test_a_request_waiting_for_an_end_is_told_of_a_leader_change(monkeypatch: py
 
 
 def test_an_operator_aborts_a_hanging_transaction_of_an_expired_id() -> None:
-    """Whoever is asked may be of a lower term than the one that ended the producer's transactions there."""
+    """The coordinator that handles the request may have a lower term than the one that wrote the producer's
+    earlier markers.
+    """
     with CoordinatedWorld(config=BrokerConfig(transactional_id_expiry_ms=20_000)) as world:
         me = world.init()
         place, nobodys = world.transaction_place, world.place(TRANSACTIONS_TOPIC, "")

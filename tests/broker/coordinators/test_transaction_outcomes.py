@@ -31,12 +31,12 @@ from tests.broker.broker_kit import batch
 from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld, begun, restart
 
 AT_ONCE_S = 0.2
-"""Of virtual time: nobody has waited for anything but answers."""
+"""A limit in virtual time that allows for round trips, but not for any timeout."""
 
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[CoordinatedWorld]:
-    """Coordinators decide, and send no markers."""
+    """Return a cluster whose coordinators decide transactions, but never send markers."""
     monkeypatch.setattr(TransactionMarkers, "send", lambda *_: None)
     with CoordinatedWorld(partitions=2) as made:
         yield made
@@ -51,7 +51,7 @@ def answer(
 
 
 def end(world: CoordinatedWorld, partition: int = 0, isolation: int = READ_COMMITTED) -> int:
-    """Where the partition ends; asked again while the error is one that passes."""
+    """Return the partition's end offset, and retry after transient errors."""
     while (found := answer(world, partition, isolation)).error is not None:
         assert found.error.name in ("NotLeader", "Busy", "LeadershipLost"), found
         world.pass_time(0.05)
@@ -73,7 +73,9 @@ def test_the_end_offset_includes_committed_transactions_without_markers(
     assert end(world) == 0
     world.end(me, commit)
     began = world.loop.time()
-    assert [end(world, 0), end(world, 1)] == [2, 2], "a record and a marker"
+    assert [end(world, 0), end(world, 1)] == [2, 2], (
+        "each partition should end after one record and one marker"
+    )
     assert committed_offsets(world) == ({0: 17} if commit else {})
     assert world.offsets() == ({0: 17} if commit else {})
     assert world.loop.time() - began < AT_ONCE_S
@@ -81,7 +83,9 @@ def test_the_end_offset_includes_committed_transactions_without_markers(
 
 
 def test_the_end_offset_excludes_open_transactions(world: CoordinatedWorld) -> None:
-    """Nor is what was committed behind it, as a reader could not have that."""
+    """Committed records that follow an open transaction are excluded too, because a consumer could not read
+    them yet.
+    """
     slow, quick = world.init("slow"), world.init("quick")
     for who, name in ((slow, "slow"), (quick, "quick")):
         world.enlist(who, name=name)
@@ -90,7 +94,9 @@ def test_the_end_offset_excludes_open_transactions(world: CoordinatedWorld) -> N
     began = world.loop.time()
     assert end(world) == 0
     assert world.loop.time() - began < AT_ONCE_S
-    assert end(world, isolation=READ_UNCOMMITTED) == 3, "two records and a marker"
+    assert end(world, isolation=READ_UNCOMMITTED) == 3, (
+        "the uncommitted end should follow two records and one marker"
+    )
     world.end(slow, name="slow")
     assert end(world) == 4
     assert world.read() == [b"slow", b"quick"]
@@ -111,7 +117,7 @@ def test_the_outcomes_of_all_pending_transactions_are_checked(
 def test_a_hanging_transaction_limits_the_end_offset_but_does_not_block_the_response(
     world: CoordinatedWorld,
 ) -> None:
-    """All coordinators are certain that it is none of theirs."""
+    """Every coordinator confirms that the transaction does not belong to it."""
     orphan = batch(b"whose?", producer=77_777, epoch=3, sequence=0, transactional=True)
     world.seek((world.topic_id, 0), ProduceRequest([ProducePartition(world.topic_id, 0)]), (orphan,))
     began = world.loop.time()
@@ -132,7 +138,9 @@ def test_a_new_coordinator_also_reports_the_outcome(world: CoordinatedWorld) -> 
 def test_an_unconfirmed_coordinator_is_retried_for_a_few_seconds(
     world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another one may have led on and committed: nobody is told a wrong end."""
+    """A newer coordinator may have committed the transaction, so the broker returns an error rather than a
+    wrong end offset.
+    """
     me = begun(world)
 
     async def unsure(_: object) -> None:
@@ -148,13 +156,15 @@ def test_an_unconfirmed_coordinator_is_retried_for_a_few_seconds(
         assert answer(world, isolation=READ_UNCOMMITTED).offset == 1
         assert answer(world, when=OFFSET_EARLIEST).offset == 0
         world.end(me)
-        assert end(world) == 2, "what is decided is certain, whoever says so"
+        assert end(world) == 2, "a decided transaction should be reported even by an unconfirmed coordinator"
 
 
 def test_brokers_of_an_older_release_cannot_report_outcomes(
     world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Until they are upgraded the end is where the markers are."""
+    """Until those brokers are upgraded, the end offset includes only transactions whose markers are
+    written.
+    """
 
     async def unknown(*_: Any) -> None:
         raise IncompatibleVersion("no rpc has number 67 in raftlog 0.1.0")

@@ -63,14 +63,17 @@ def test_a_transaction_from_begin_to_end() -> None:
         again = world.end(after, commit=False)
         world.until_state("complete_abort")
         assert (world.read(), again.epoch) == ([b"a"], 2)
-        assert world.read(isolation=READ_UNCOMMITTED) == [b"a", b"b"], "only who asks for it is spared it"
+        assert world.read(isolation=READ_UNCOMMITTED) == [b"a", b"b"], (
+            "read_uncommitted should still return the aborted record"
+        )
 
 
 # -- a crash at every step -----------------------------------------------------------------------------------
 
 DELAYS_MS = (0.0, 1.0, 2.0, 3.0, 4.0, 6.0, 9.0, 14.0, 25.0)
-"""After the request to end: before it comes, before the decision is durable, before it is applied, before any
-marker is written, with some, with all, behind the end."""
+"""Delays after the end request is sent. They cover each stage: before it arrives, before the decision is
+durable or applied, and with no, some or all markers written.
+"""
 
 
 @pytest.mark.quick_cases("kill-2.0", "power-4.0")
@@ -87,12 +90,12 @@ def test_the_coordinator_dies_around_the_end(delay_ms: float, how: str) -> None:
         else:
             world.cluster.cut_power(victim, CrashMode.RANDOM)
         world.leader_at(world.transaction_place, but=victim)
-        assert world.end(me).epoch == 1, "the retry is answered as the first try was, or would have been"
+        assert world.end(me).epoch == 1, "the retry should get the response of the first attempt"
         check_committed(world, b"a")
         restart(world, victim)
         world.loop.run_for(2.0)
         check_committed(world, b"a")
-        assert world.end(me).epoch == 1, "still"
+        assert world.end(me).epoch == 1, "the retry should get the same response after the restart"
 
 
 @pytest.mark.parametrize("step", ["init", "enlist", "write", "stage"])
@@ -124,7 +127,7 @@ def test_the_coordinator_dies_between_the_steps(step: str) -> None:
 def test_some_markers_are_written_when_the_coordinator_dies(
     reached: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next one sends all of them again; who has one takes it for the same."""
+    """The next coordinator resends all markers, and partitions that already have one ignore the duplicate."""
     send = TransactionMarkers.send
     sent: list[MarkerRow] = []
 
@@ -146,7 +149,9 @@ def test_some_markers_are_written_when_the_coordinator_dies(
         world.cluster.kill_broker(victim)
         world.leader_at(world.transaction_place, but=victim)
         check_committed(world, b"a")
-        assert world.committed(world.leader()) == 2, "one record and one marker"
+        assert world.committed(world.leader()) == 2, (
+            "the partition should have one record and only one marker"
+        )
 
 
 def test_leaders_of_partitions_die_while_markers_are_due() -> None:
@@ -178,11 +183,11 @@ def test_all_brokers_lose_power_while_a_decision_is_in_flight(monkeypatch: pytes
         check_committed(world, b"a")
 
 
-# -- who is who ----------------------------------------------------------------------------------------------
+# -- producer identities -------------------------------------------------------------------------------------
 
 
 def test_a_marker_of_a_replaced_coordinator_is_refused() -> None:
-    """The old one is cut off, another takes over, and then the old one's word comes after all."""
+    """The old coordinator is isolated and replaced, and then its marker arrives late."""
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
         old = world.leader_at(world.transaction_place)
@@ -200,7 +205,9 @@ def test_a_marker_of_a_replaced_coordinator_is_refused() -> None:
         late = MarkerRow(world.topic_id, 0, me.producer_id, 1, term, commit=False)
         errors = world.call(peer, WriteMarkersRequest([late]))[0].errors
         assert isinstance(from_wire(errors[0].name, errors[0].message, errors[0].details), StaleCoordinator)
-        assert len(world.open_transactions(0).open) == 1, "the next transaction goes on"
+        assert len(world.open_transactions(0).open) == 1, (
+            "the stale marker should not end the next transaction"
+        )
 
 
 def test_an_isolated_coordinator_decides_nothing() -> None:
@@ -218,7 +225,9 @@ def test_an_isolated_coordinator_decides_nothing() -> None:
 
 
 def test_mistake_12_enlistment_only_in_memory() -> None:
-    """Redpanda 6019: who hears that a partition is enlisted writes there, so nobody may forget it."""
+    """A producer writes to a partition as soon as its enlistment is confirmed, so the enlistment must be
+    durable by then (see Redpanda issue 6019).
+    """
     with CoordinatedWorld(partitions=2) as world:
         me = world.init()
         world.enlist(me, (0,))
@@ -243,8 +252,10 @@ def test_a_retry_is_not_answered_from_uncommitted_state() -> None:
         again = world.ask(world.connection(old), world.end_request(me))
         contrary = world.ask(world.connection(old), world.end_request(me, commit=False))
         world.loop.run_for(0.3)
-        assert not again.done(), "nobody else has the decision: it may yet be lost"
-        assert not contrary.done(), "so may what it is refused for"
+        assert not again.done(), "a retry should get no response while the decision is uncommitted"
+        assert not contrary.done(), (
+            "a conflicting request should not be rejected while the decision is uncommitted"
+        )
         world.leader_at(world.transaction_place, but=old)
         world.until(lambda: first.done() and again.done() and contrary.done())
         assert isinstance(outcome(first), LeadershipLost)
@@ -257,8 +268,10 @@ def test_a_retry_is_not_answered_from_uncommitted_state() -> None:
 
 @pytest.mark.parametrize("where", ["records", "offsets"])
 def test_a_marker_is_not_rejected_based_on_uncommitted_state(where: str) -> None:
-    """Whoever sent it takes that for its end, and does not send it to the next leader. The abort that comes
-    next ended the committed transaction there, too: positions went back, and records were processed twice."""
+    """The coordinator treats a rejection as final, and does not resend the marker to the next leader. The
+    next abort would then also abort the committed transaction in that partition, so records would be
+    processed twice.
+    """
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
         place = world.group_place if where == "offsets" else (world.topic_id, 0)
@@ -285,7 +298,9 @@ def test_a_second_producer_fences_the_first() -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = begun(world)
         second = world.init()
-        assert (second.producer_id, second.epoch) == (first.producer_id, 2), "1 was only to fence with"
+        assert (second.producer_id, second.epoch) == (first.producer_id, 2), (
+            "the new producer should get epoch 2, because fencing used epoch 1"
+        )
         with pytest.raises(ProducerFenced):
             world.end(first)
         with pytest.raises((ProducerFenced, TransactionAborted)):
@@ -306,7 +321,7 @@ def test_a_delayed_end_does_not_touch_the_next_transaction() -> None:
         after = world.end(me)
         world.enlist(after)
         world.write(after, b"b")
-        assert world.end(me).epoch == after.epoch, "the late copy is answered as the first"
+        assert world.end(me).epoch == after.epoch, "a late duplicate should get the original response"
         with pytest.raises(InvalidTransaction):
             world.end(me, commit=False)
         assert world.transaction().state == "ongoing"
@@ -317,7 +332,9 @@ def test_a_delayed_end_does_not_touch_the_next_transaction() -> None:
 
 @pytest.mark.slow
 def test_no_producer_id_is_given_twice() -> None:
-    """10,000 ask at once, brokers die amid their blocks and come back."""
+    """Clients concurrently request more than 10,000 ids, while a broker restarts in the middle of its block
+    of ids.
+    """
     with CoordinatedWorld() as world:
         found: list[int] = []
 
@@ -346,7 +363,7 @@ def test_no_producer_id_is_given_twice() -> None:
 
 
 def test_many_producers_initialize_the_same_transactional_id_at_once() -> None:
-    """Each gets an identity of its own, or is told to ask again."""
+    """Each producer gets a distinct identity."""
     with CoordinatedWorld() as world:
         world.init()
         place = world.transaction_place
@@ -369,7 +386,7 @@ def test_a_reader_waits_for_the_marker() -> None:
         world.write(me, b"a")
         world.write(me, b"b", sequence=1)
         world.loop.run_for(1.0)
-        assert not poll.done(), "no empty answer for each batch of an open transaction"
+        assert not poll.done(), "the batches of an open transaction should not wake the reader"
         world.end(me)
         response, payload = world.answer(poll)
         assert visible(payload, response.partitions[0].aborted) == ([b"a", b"b"], 3)
@@ -387,7 +404,9 @@ def test_a_reader_ahead_of_the_last_stable_offset_waits_for_it_to_catch_up() -> 
         world.end(me)
         world.until_true(lambda: world.open_transactions().last_stable == 1)
         world.loop.run_for(0.5)
-        assert not poll.done(), "it has moved, and is behind the reader still"
+        assert not poll.done(), (
+            "the reader should keep waiting while the last stable offset is below its position"
+        )
         world.end(other, name="other")
         response, payload = world.answer(poll)
         assert visible(payload, response.partitions[0].aborted)[1] == 4
@@ -427,7 +446,7 @@ def test_the_last_stable_offset_survives_elections_and_replay(how: str) -> None:
         connection = world.connection(world.leader())
         world.written(connection, batch(b"before"))
         first = world.write(me, b"a")
-        for number in range(4):  # the transaction lies segments, and so a snapshot, behind the end
+        for number in range(4):  # Write enough that a snapshot covers the start of the transaction.
             world.written(connection, batch(b"%d" % number + bytes(40_000)))
         if how == "kill":
             victim = world.leader()
@@ -443,7 +462,9 @@ def test_the_last_stable_offset_survives_elections_and_replay(how: str) -> None:
         assert world.read() == [b"before"]
         for broker in world.cluster.brokers.values():
             machine = broker.replicas.partition(world.topic_id, 0).machine
-            assert machine.last_stable_offset <= first, "no replica is ahead of what it has applied"
+            assert machine.last_stable_offset <= first, (
+                "no replica's last stable offset should pass the open transaction"
+            )
         world.end(me)
         world.until_true(lambda: not world.open_transactions().open)
         assert world.read()[:2] == [b"before", b"a"]
@@ -514,7 +535,7 @@ def test_retention_during_a_read_does_not_expose_aborted_records(
         original = ReplicaLog.read
 
         async def slow_read(self: ReplicaLog, *args: Any) -> Any:
-            """The device takes its time; meanwhile the log's start moves."""
+            """Delay the read's result until retention has moved the log's start."""
             found = await original(self, *args)
             while self is replica.log and not replica.machine.log_start:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
@@ -552,10 +573,10 @@ def test_coordinator_logs_stay_bounded_under_endless_transactions() -> None:
             task = world.loop.run_as(RAW, begin_many())
             world.until(task.done)
             task.result()
-            world.pass_time(12.0)  # the housekeepers come by
+            world.pass_time(12.0)  # Wait for the periodic housekeeping.
             sizes = [sum(each.append_position for each in log.segments) for log in logs]
             assert max(sizes) <= 3 * segment, sizes
-        assert min(log.first_index for log in logs) > 1_000, "what came before was written, and is gone"
+        assert min(log.first_index for log in logs) > 1_000, "the older entries should have been dropped"
         victim = world.leader_at(world.transaction_place)
         world.cluster.kill_broker(victim)
         world.leader_at(world.transaction_place, but=victim)

@@ -40,7 +40,9 @@ CALL_S = 2.0
 
 
 class Caller:
-    """Finds the leader of a partition as a client does: by what it was told, or one broker after another."""
+    """Finds a partition's leader as a client does: it follows the hints in errors, or tries each broker in
+    turn.
+    """
 
     def __init__(self, world: CoordinatedWorld) -> None:
         self.world = world
@@ -63,7 +65,7 @@ class Caller:
         return known
 
     async def call(self, place: Place, request: Request[Any], payload: tuple[bytes, ...] = ()) -> Any:
-        """Until an answer comes that is not one to ask again."""
+        """Send a request, and retry until it succeeds or fails with an error that is not retriable."""
         broker_id = self.leaders.get(place, 0)
         while True:
             try:
@@ -81,7 +83,7 @@ class Caller:
 
 
 class Producer:
-    """One transactional id: transactions over two partitions and a group of its own."""
+    """A transactional producer. Each transaction writes to two partitions and to the producer's own group."""
 
     def __init__(self, world: CoordinatedWorld, name: str, timeout_ms: int) -> None:
         self.world = world
@@ -92,7 +94,9 @@ class Producer:
         self.group_place = world.place(GROUPS_TOPIC, name)
         self.topic_id = world.topic_id
         self.outcomes: dict[int, bool | None] = {}
-        """Number of the transaction -> committed, aborted, or not known."""
+        """For each transaction's number, True if it committed, False if it aborted, and None if that is
+        unknown.
+        """
         self.who = ProducerIdentity(-1, -1)
 
     async def run(self, count: int) -> None:
@@ -141,7 +145,7 @@ class Producer:
 
 
 def hurt(world: CoordinatedWorld, rng: random.Random) -> None:
-    """One broker dies or is cut off, for a while."""
+    """Kill, power off or isolate a random broker for a while."""
     victim = rng.randrange(3)
     how = rng.choice(["kill", "power", "cut off"])
     if how == "kill":
@@ -159,11 +163,11 @@ def hurt(world: CoordinatedWorld, rng: random.Random) -> None:
 
 
 def check(world: CoordinatedWorld, producers: list[Producer]) -> int:
-    """Every promise; returns how many transactions were committed."""
+    """Check all transactional guarantees, and return the number of committed transactions."""
     read = [world.read(partition) for partition in (0, 1)]
     for found in read:
-        assert len(set(found)) == len(found), "written twice"
-    assert sorted(read[0]) == sorted(read[1]), "half of a transaction"
+        assert len(set(found)) == len(found), "a record was written twice"
+    assert sorted(read[0]) == sorted(read[1]), "a transaction is visible in only one of its two partitions"
     for producer in producers:
         there = {number for number in producer.outcomes if f"{producer.name} {number}".encode() in read[0]}
         for number, committed in producer.outcomes.items():

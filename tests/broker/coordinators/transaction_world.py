@@ -44,7 +44,9 @@ M = TypeVar("M", TransactionsState, PartitionState)
 
 
 class Leader(Generic[M]):
-    """One term of one group. ``machine`` is what it has applied; a deposed one applies no more."""
+    """The leader of one term. ``machine`` is its applied state, which stops changing once the leader is
+    deposed.
+    """
 
     def __init__(self, term: int, machine: M, kept: Iterable[Entry] = ()) -> None:
         self.term = term
@@ -61,7 +63,7 @@ class Leader(Generic[M]):
         self.uncommitted.append((entry, [answer]))
 
     def when_committed(self, answer: Answer) -> None:
-        """Answer when all that is staged now is committed."""
+        """Respond once all currently staged entries are committed."""
         if self.uncommitted:
             self.uncommitted[-1][1].append(answer)
         else:
@@ -69,7 +71,9 @@ class Leader(Generic[M]):
 
 
 class ReplicatedGroup(Generic[M]):
-    """A group: what is committed, and who leads, led, and does not know better."""
+    """A Raft group: its committed state, its leader, and deposed leaders that believe that they still
+    lead.
+    """
 
     def __init__(self, machine: M) -> None:
         self.machine = machine
@@ -78,11 +82,13 @@ class ReplicatedGroup(Generic[M]):
         self.deposed: list[Leader[M]] = []
 
     def leaders(self) -> list[Leader[M]]:
-        """The present one first."""
+        """Return the current leader, followed by the deposed ones."""
         return [self.leader, *self.deposed]
 
     def commit(self) -> bool:
-        """Commit the next entry and answer who waits for it."""
+        """Commit the next entry, and respond to the requests that wait for it. Return False if there is
+        none.
+        """
         if not self.leader.uncommitted:
             return False
         entry, answers = self.leader.uncommitted.pop(0)
@@ -93,14 +99,14 @@ class ReplicatedGroup(Generic[M]):
         return True
 
     def elect(self, kept: int) -> None:
-        """The next leader has ``kept`` of the entries that the present one has not committed."""
+        """Elect a new leader, which inherits the first ``kept`` uncommitted entries."""
         old = self.leader
         old.machine = self.machine.copy()
         self.deposed = [old, *self.deposed][:2]
         self.leader = Leader(old.term + 1, self.machine, [entry for entry, _ in old.uncommitted[:kept]])
 
     def restart(self, machine: M) -> None:
-        """All of it comes back from this snapshot of what is committed."""
+        """Restart the whole group from ``machine``, a restored snapshot of the committed state."""
         assert machine == self.machine
         self.machine = machine
         self.deposed = []
@@ -114,22 +120,22 @@ class Request:
     what: str
     fields: tuple[Any, ...]
     to: int
-    """Partition; -1: the coordinator."""
+    """The destination partition, or -1 for the coordinator."""
     reply: Answer
 
 
 @dataclass
 class Book:
-    """What a test knows of one transaction, by its identity."""
+    """The test's record of what one transaction sent and what was acknowledged."""
 
     sent: set[tuple[int, bytes]] = field(default_factory=set)
     acknowledged: set[tuple[int, bytes]] = field(default_factory=set)
     told: bool | None = None
-    """The outcome its producer was told: True is commit."""
+    """The outcome that was reported to the producer: True for a commit, False for an abort."""
 
 
 class World:
-    """Everything; tests decide what happens next."""
+    """The coordinator, the partitions and the messages in flight. Tests decide what happens next."""
 
     def __init__(self, partitions: int = 3, timeout_ms: int = 1000) -> None:
         self.now_ms = 10_000
@@ -137,21 +143,25 @@ class World:
         self.coordination: ReplicatedGroup[TransactionsState] = ReplicatedGroup(TransactionsState())
         self.partitions = [ReplicatedGroup(PartitionState()) for _ in range(partitions)]
         self.messages: list[Callable[[], None]] = []
-        """Requests and answers on their way; calling one delivers it."""
+        """The requests and responses in flight. Calling one delivers it."""
         self.books: dict[Identity, Book] = {}
         self.given: dict[Identity, str] = {}
-        """Identity -> the producer that was told to write under it."""
+        """The name of the producer that received each identity."""
         self.begun = 0
-        """Transactions that began with the end of the one before."""
+        """The number of chained transactions, which began with the end of the previous one."""
         self._next_producer_id = 100
         self._coordinators: dict[int, TransactionCoordinator] = {}
         self._landed: dict[tuple[int, str, Identity], set[int]] = {}
-        """(term, transactional id, identity) -> partitions whose marker landed: memory of that leader."""
+        """For each (term, transactional id, identity), the partitions that the leader of that term knows to
+        have the marker.
+        """
 
     # -- messages --------------------------------------------------------------------------------------------
 
     def send(self, request: Request, leader: int = 0) -> None:
-        """Put a request on its way to that leader (0: whoever leads when it arrives)."""
+        """Queue a request. ``leader`` is 0 for whichever leader is current on arrival, and higher for deposed
+        ones.
+        """
         self.messages.append(lambda: self.deliver(request, leader))
 
     def deliver(self, request: Request, leader: int) -> None:
@@ -230,7 +240,11 @@ class World:
     def _is_settled(
         self, leader: Leader[TransactionsState], name: str, identity: Identity, written: frozenset[int]
     ) -> bool:
-        """As a broker knows it: of what is applied, by answers to markers and by the word of the producer."""
+        """Return whether the previous transaction's markers are all written.
+
+        As in a real broker, this relies only on applied state, responses to markers and the producer's
+        report.
+        """
         present, applied = (each.transactions.get(name) for each in (leader.staged, leader.machine))
         if present is None or applied is None or present.identity != identity:
             return False
@@ -256,7 +270,9 @@ class World:
         leader.propose(FrameKind.COMMAND, encode_command(command), self.now_ms, done)
 
     def send_markers(self, leader: Leader[TransactionsState]) -> None:
-        """What a leader sends, again and again, of all that it has applied and not seen to its end."""
+        """Send the missing markers of the decisions that this leader has applied, and complete the
+        transactions that have all of theirs.
+        """
         for transaction in leader.machine.ending():
             assert transaction.ended is not None
             key = (leader.term, transaction.transactional_id, transaction.ended.identity)
@@ -288,7 +304,7 @@ class World:
                     lambda fresh, name=name: coordinator.abort(state, self.now_ms, name, cause, fresh)  # type: ignore[misc]
                 )
             except ConcurrentTransactions:
-                continue  # the one before comes first
+                continue  # The previous transaction must complete first.
             self.carry_out(leader, decision, _ignore)
 
     # -- partitions ------------------------------------------------------------------------------------------
@@ -318,31 +334,35 @@ class World:
         payload = stamped(batch, leader.staged.next_offset, leader.term)
         leader.propose(FrameKind.BATCH, payload, self.now_ms, reply)
 
-    # -- what must hold --------------------------------------------------------------------------------------
+    # -- invariants ------------------------------------------------------------------------------------------
 
     def decisions(self) -> dict[Identity, bool]:
-        """Identity -> how its transaction was decided, from the coordinator's committed log."""
+        """Return whether each decided transaction committed, according to the coordinator's committed log."""
         found: dict[Identity, bool] = {}
         for entry in self.coordination.log:
             command = decode_command(entry.payload)
             ended = command.transaction.ended if isinstance(command, PutTransaction) else None
             if ended is not None and not ended.is_complete:
-                assert found.setdefault(ended.identity, ended.commit) == ended.commit, "decided otherwise"
+                assert found.setdefault(ended.identity, ended.commit) == ended.commit, (
+                    "a transaction was decided both as committed and as aborted"
+                )
         return found
 
     def check(self) -> None:
-        """What holds at any time."""
+        """Check the invariants that hold at all times."""
         decided = self.decisions()
         for number, partition in enumerate(self.partitions):
             self._check_partition(number, partition, decided)
         for identity, book in self.books.items():
             if book.told is not None and book.sent:
-                assert decided[identity] == book.told, f"{identity} was told otherwise"
+                assert decided[identity] == book.told, (
+                    f"the outcome that was reported for {identity} differs from the decision"
+                )
 
     def _check_partition(
         self, number: int, partition: ReplicatedGroup[PartitionState], decided: dict[Identity, bool]
     ) -> None:
-        """Books of its own, from the partition's committed log."""
+        """Compare the partition's state with an independent model that is built from its committed log."""
         open_at: dict[Identity, int] = {}
         wrote: list[tuple[int, Identity, bytes]] = []
         for entry in partition.log:
@@ -354,7 +374,9 @@ class World:
                 wrote.append((record.offset, identity, record.value))
                 continue
             assert record.key is not None
-            assert decided[identity] == bool(record.key[3]), f"marker of {identity} is not what was decided"
+            assert decided[identity] == bool(record.key[3]), (
+                f"the marker of {identity} differs from the decision"
+            )
             open_at.pop(identity, None)
         state = partition.machine
         stable = min([*open_at.values(), state.next_offset])
@@ -370,20 +392,22 @@ class World:
         assert len({value for _, value in view}) == len(view), "a value is read twice"
 
     def check_settled(self) -> None:
-        """What holds when nothing is under way any more."""
+        """Check the invariants that hold once no messages are in flight."""
         self.check()
         assert all(
             each.phase is not Phase.ONGOING for each in self.coordination.machine.transactions.values()
         )
         assert self.coordination.machine.ending() == []
-        assert all(not each.machine.open for each in self.partitions), "a transaction hangs"
+        assert all(not each.machine.open for each in self.partitions), (
+            "a transaction is still open in a partition"
+        )
         decided = self.decisions()
         for identity, book in self.books.items():
             if decided.get(identity):
                 assert book.acknowledged <= self.read(identity), "an acknowledged record is lost"
 
     def read(self, identity: Identity) -> set[tuple[int, bytes]]:
-        """(partition, value) of all that was written under an identity."""
+        """Return the (partition, value) of every record that was written under an identity."""
         return {
             (number, decode_batch(entry.payload, "t", number)[0].value)
             for number, partition in enumerate(self.partitions)
@@ -391,10 +415,10 @@ class World:
             if _is_of(BatchHeader.parse(entry.payload), identity)
         }
 
-    # -- coming to rest --------------------------------------------------------------------------------------
+    # -- settling --------------------------------------------------------------------------------------------
 
     def drain(self) -> None:
-        """Deliver and commit everything that is under way, in order."""
+        """Deliver all messages and commit all entries, in order, until none are left."""
         groups: list[ReplicatedGroup[Any]] = [self.coordination, *self.partitions]
         busy = True
         while busy:
@@ -407,7 +431,7 @@ class World:
                     busy = True
 
     def settle(self) -> None:
-        """All messages arrive, all transactions come to their end."""
+        """Deliver all messages, and finish every transaction. Open ones are aborted by their timeout."""
         for _ in range(4):
             self.drain()
             self.now_ms += self.timeout_ms * 100
@@ -419,7 +443,9 @@ class World:
 
 
 class Producer:
-    """A transactional client: one request at a time, sent again as often as one likes."""
+    """A transactional client. It has one pending request at a time, which a test may resend any number of
+    times.
+    """
 
     def __init__(self, world: World, name: str, transactional_id: str) -> None:
         self.world = world
@@ -429,9 +455,9 @@ class Producer:
         self.enlisted: set[int] = set()
         self.sequences: dict[int, int] = {}
         self.before: Marker | None = None
-        """The end with which the transaction has begun."""
+        """The marker of the previous transaction, if this transaction was chained to it."""
         self.failed = False
-        """The transaction cannot commit: only an abort is left."""
+        """Whether the transaction has failed, so that it can only be aborted."""
         self.fenced = False
         self.pending: Request | None = None
         self._counter = 0
@@ -445,9 +471,9 @@ class Producer:
 
         def answered(result: Any, error: RaftlogError | None) -> None:
             if self.pending is not request:
-                return  # of a request that was answered before
+                return  # This is a duplicate response to an earlier request.
             if isinstance(error, ConcurrentTransactions):
-                return  # asks again
+                return  # The request stays pending, and will be resent.
             self.pending = None
             if error is None:
                 took(result)
@@ -461,7 +487,7 @@ class Producer:
         self.again()
 
     def again(self, leader: int = 0) -> None:
-        """Send what is pending (again)."""
+        """Send or resend the pending request."""
         if self.pending is not None:
             self.world.send(self.pending, leader)
 
@@ -523,7 +549,7 @@ class Producer:
 
 
 def _ignore(result: Any, error: RaftlogError | None) -> None:
-    """Nobody waits."""
+    """Discard a response."""
 
 
 def _is_of(header: BatchHeader, identity: Identity) -> bool:

@@ -14,7 +14,7 @@ from tests.broker.broker_kit import TOPIC, World, batch
 
 
 def stop_with_segments(world: World) -> tuple[int, list[str]]:
-    """A follower, stopped, whose replica has several segments: its broker id and their paths."""
+    """Write several segments and kill a follower. Return its broker id and the paths of its segments."""
     leader = world.leader()
     connection = world.dial(leader)
     for number in range(60):
@@ -48,7 +48,7 @@ def test_a_damaged_replica_is_out_of_service_and_its_broker_is_not(monkeypatch: 
         new = world.broker(victim).metadata.image.topics
         world.until(lambda: "new" in new)
         world.until(lambda: (new["new"].topic_id, 0) in world.broker(victim).replicas.by_partition)
-        assert disk.content(paths[1]), "what is damaged is not touched"
+        assert disk.content(paths[1]), "the damaged segment should be left in place"
         world.call(world.dial(world.metadata_leader()), DeleteTopicRequest(TOPIC))
         world.until(lambda: not store.damaged)
         world.until(lambda: not any(path in disk.paths() for path in paths))

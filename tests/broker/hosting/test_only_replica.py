@@ -39,7 +39,7 @@ from tests.broker.replication.test_disk_health import status
 
 
 def read_all(host: Host) -> tuple[list[int], list[tuple[int, int]]]:
-    """The offsets that can be read, and the ranges that are reported as missing."""
+    """Return the readable offsets, and the ranges that are reported as missing."""
     return host.cluster.run(_read_all(host), node="reader", seconds=300.0)
 
 
@@ -65,7 +65,9 @@ async def _read_all(host: Host) -> tuple[list[int], list[tuple[int, int]]]:
 
 
 def check(host: Host, *, least: int) -> None:
-    """Everything is there but for some records, which are named."""
+    """Check that every record is either readable or reported as missing, and that at least ``least`` are
+    missing.
+    """
     offsets, missing = read_all(host)
     (row,) = status(host, 0)
     assert (row.missing, row.fault) == (missing, "")
@@ -93,7 +95,9 @@ def test_the_partition_is_read_and_written_around_the_damage(is_running: bool) -
     check(host, least=2)
     offsets, missing = read_all(host)
     host.leader.configure(TopicConfig(unclean_leader_election=True))
-    assert read_all(host) == (offsets, []), "its topic accepts that"
+    assert read_all(host) == (offsets, []), (
+        "with unclean_leader_election, missing records should be skipped without an error"
+    )
     assert missing
     host.close()
 
@@ -123,15 +127,17 @@ def test_a_lost_segment_does_not_affect_the_other_segments(which: int, what: str
 
 
 def test_raftlog_recover_keeps_a_damaged_replica() -> None:
-    """Of three replicas two are lost, and the third is damaged. The first recovery leaves it alone, and after
-    the next start it is a replica like any other."""
+    """Two of three replicas are lost, and the third is damaged. The first recovery leaves it unchanged. After
+    the broker's next start, a second recovery treats it like any other replica.
+    """
     host = filled(23)
     damage(host, 0, 0.3, files=slice(0, 1))
     path = paths_of(host, 0)[0]
     for broker_id in list(host.cluster.brokers):
         host.cluster.kill_broker(broker_id)
     del host.cluster.disks[0]._nodes[path.removesuffix(".seg") + ".idx"]
-    host.cluster.loop.on_step = None  # the watch does not know that two brokers are lost for good
+    # Disable the simulator's invariant checks, because two brokers are lost on purpose.
+    host.cluster.loop.on_step = None
     for broker_id in (1, 2):
         del host.cluster.disks[broker_id]
     (group,) = recover(host).groups
@@ -151,7 +157,7 @@ def test_raftlog_recover_keeps_a_damaged_replica() -> None:
 
 
 def drop_entries(host: Host, replica_id: int, indexes: set[int]) -> None:
-    """Write the journal of the stopped broker anew without some entries, as an earlier release could."""
+    """Rewrite the stopped broker's journal without some entries, as a bug in an earlier release could."""
     disk = host.cluster.disks[0]
     scan = host.cluster.run(scan_journal(disk, None))
     (file,) = scan.files
@@ -174,7 +180,8 @@ def test_entries_that_an_earlier_release_has_dropped_from_the_journal() -> None:
     host.produce(12, size=500)
     replica_id = host.replica(0).replica_id
     host.cluster.cut_power(0, CrashMode.ALL)
-    host.cluster.loop.on_step = None  # the watch does not know that entries are gone
+    # Disable the simulator's invariant checks, because entries are lost on purpose.
+    host.cluster.loop.on_step = None
     drop_entries(host, replica_id, {5, 6, 9})
     host.cluster.start_broker(0)
     (error,) = host.cluster.brokers[0].store.damaged.values()

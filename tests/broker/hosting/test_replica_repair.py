@@ -21,7 +21,7 @@ from tests.broker.host_kit import Host
 from tests.broker.replication.test_disk_health import status
 
 RECORDS = 80
-"""Enough for several segments."""
+"""The number of records to write, which is enough for several segments."""
 
 
 def filled(seed: int, brokers: int = 3, **broker: Any) -> Host:
@@ -35,12 +35,14 @@ def filled(seed: int, brokers: int = 3, **broker: Any) -> Host:
 
 
 def paths_of(host: Host, broker_id: int) -> list[str]:
-    """The topic's segments on a broker that runs."""
+    """Return the paths of the topic's segments on a running broker."""
     return [segment.path for segment in host.replica(broker_id).log.segments if segment.header_written]
 
 
 def damage(host: Host, broker_id: int, *places: float, files: slice = slice(None)) -> None:
-    """Flip a bit at these parts of the files' frames, under the running broker."""
+    """Flip bits in a running broker's segments. ``places`` are fractions of the size of each file's
+    frames.
+    """
     disk = host.cluster.disks[broker_id]
     for path in paths_of(host, broker_id)[files]:
         size = len(disk.content(path)) - SEGMENT_HEADER_BYTES
@@ -49,7 +51,7 @@ def damage(host: Host, broker_id: int, *places: float, files: slice = slice(None
 
 
 def forget_indexes(host: Host, broker_id: int) -> None:
-    """Without index files recovery reads every frame."""
+    """Remove the index files, so that recovery has to read every frame."""
     disk = host.cluster.disks[broker_id]
     for path in disk.paths():
         if path.endswith(".idx"):
@@ -74,20 +76,20 @@ def is_repaired(host: Host, broker_ids: Iterable[int]) -> Callable[[], bool]:
 
 
 def verified(host: Host, broker_id: int) -> VerifyReport:
-    """Stop the broker and check its directory."""
+    """Kill the broker, and verify its directory."""
     host.cluster.kill_broker(broker_id)
     disk = host.cluster.disks[broker_id].copy()
     return host.cluster.run(verify(disk))
 
 
 def evict(host: Host, broker_id: int) -> None:
-    """Forget the frames that are cached: from now on they come from the segments."""
+    """Evict the cached frames, so that later reads come from the segments."""
     log = host.replica(broker_id).log
     log.evict_below(log.flushed_index + 1)
 
 
 def check_all(host: Host) -> None:
-    """Everything is there, on all replicas and for clients, and all bytes check."""
+    """Check that the replicas are equal, that a consumer reads every record, and that all files verify."""
     host.wait(host.is_equal)
     assert [record.offset for record in host.consume()] == list(range(host.count))
     for broker_id in list(host.cluster.brokers):
@@ -114,7 +116,7 @@ def test_a_damaged_replica_is_repaired_votes_and_leads_again() -> None:
         path: whole[path] for path in paths[:-1]
     }
     host.wait(host.is_equal)
-    # It is needed for a majority, and then it is the only one that may lead.
+    # The repaired replica is first needed for a majority, and is then the only one that can lead.
     others = [broker_id for broker_id in host.cluster.brokers if broker_id != victim]
     host.cluster.kill_broker(others[0])
     host.wait(lambda: host.leader_id is not None)
@@ -172,7 +174,7 @@ def test_a_damaged_replica_waits_for_a_peer_and_reports_what_it_needs() -> None:
     check_all(host)
 
 
-# -- rot that is found while the replica runs ----------------------------------------------------------------
+# -- damage that is found while the replica runs -------------------------------------------------------------
 
 
 def test_corruption_found_by_a_consumer_is_repaired_and_never_served() -> None:
@@ -184,7 +186,7 @@ def test_corruption_found_by_a_consumer_is_repaired_and_never_served() -> None:
     assert [record.offset for record in host.consume()] == list(range(RECORDS))
     broker = host.cluster.brokers[leader]
     assert broker.replica_repair.completed > 0
-    assert host.leader_id == leader, "a quick repair costs no leadership"
+    assert host.leader_id == leader, "a quick repair should not change the leader"
     host.produce(5)
     check_all(host)
 
@@ -196,7 +198,7 @@ def test_a_leader_that_cannot_be_repaired_gives_up() -> None:
     evict(host, old)
     replica = host.replica(old)
     term = replica.node.term
-    for other in host.followers():  # they can be led to, and not be asked
+    for other in host.followers():  # The followers can become leaders, but supply no frames for a repair.
         host.cluster.brokers[other].replica_repair.serve_log_frames = _lend_nothing  # type: ignore[method-assign]
     damage(host, old, 0.5, files=slice(0, 1))
     with pytest.raises(DamagedData):
@@ -205,7 +207,7 @@ def test_a_leader_that_cannot_be_repaired_gives_up() -> None:
     assert host.leader.node.term > term
     (row,) = status(host, old)
     assert "waits for a peer" in row.fault
-    # The others go first as long as there are any.
+    # The undamaged replicas are preferred as leaders while any is available.
     for _ in range(2):
         leader = host.leader_id
         assert leader is not None
@@ -228,7 +230,7 @@ async def _lend_nothing(request: LogFramesRequest) -> tuple[LogFramesResponse, b
 
 @pytest.mark.slow
 def test_an_entry_damaged_on_all_replicas_does_not_stop_the_partition() -> None:
-    """The same entry is damaged on every replica: one of them leads all the same."""
+    """One of the damaged replicas becomes the leader anyway."""
     host = filled(9)
     old = host.leader_id
     assert old is not None
@@ -244,7 +246,9 @@ def test_an_entry_damaged_on_all_replicas_does_not_stop_the_partition() -> None:
     leader, term = host.leader_id, host.leader.node.term
     host.produce(5)
     host.loop.run_for(30.0)
-    assert (host.leader_id, host.leader.node.term) == (leader, term), "and goes on to"
+    assert (host.leader_id, host.leader.node.term) == (leader, term), (
+        "the damaged leader should stay the leader"
+    )
     assert [record.offset for record in host.consume(start=RECORDS)] == list(range(RECORDS, host.count))
     assert leader is not None
     host.cluster.kill_broker(leader)
@@ -281,7 +285,7 @@ def test_a_leader_finds_its_corruption_when_it_serves_a_lagging_follower() -> No
 
 
 def test_corruption_found_during_startup_replay_does_not_stop_the_broker() -> None:
-    """Recovery trusts the index files; reading the state back finds the damage."""
+    """Recovery trusts the index files, so the damage is found only when the log is replayed."""
     host = filled(7)
     victim = host.followers()[0]
     for name in host.cluster.disks[victim].paths():
@@ -301,7 +305,10 @@ def test_corruption_found_during_startup_replay_does_not_stop_the_broker() -> No
 
 
 def fall_behind(seed: int) -> tuple[Host, int, int, int]:
-    """(host, leader, the other one that is up, one that is down and needs a snapshot)."""
+    """Create a cluster in which a stopped follower needs a snapshot.
+
+    Return the host, and the broker ids of the leader, the running follower and the stopped follower.
+    """
     host = Host(seed)
     host.produce(30)
     behind = host.followers()[0]
@@ -334,7 +341,9 @@ def test_a_leader_with_a_damaged_border_snapshot_gets_it_from_a_peer() -> None:
 
 
 def test_a_boundary_snapshot_that_no_replica_has_stays_missing_until_retention_passes_it() -> None:
-    """Records below a newer one do not go for its sake (simulator, seed 60048: they went)."""
+    """The replicas must not drop records in order to start at a newer, intact snapshot (simulator seed
+    60048).
+    """
     host, leader, other, behind = fall_behind(10)
     for broker_id in (leader, other):
         spoil_border(host, broker_id)
@@ -385,7 +394,9 @@ def test_a_replica_is_replaced_if_no_peer_has_its_missing_entries() -> None:
 
 
 def test_a_failed_snapshot_request_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The others have dropped what the replica lacks. One request that failed was the end of it."""
+    """The peers have dropped the damaged entries, so the repair needs a snapshot. It must not give up after a
+    failed request.
+    """
     lost: list[int] = []
     ask = ReplicaRepair._snapshot_of
 
@@ -432,8 +443,9 @@ def test_a_crash_in_the_middle_of_a_repair_is_only_a_delay() -> None:
 
 
 def test_a_repair_completes_although_its_sync_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The bytes stand there when it is tried again, and nothing is left to do but to open the replica
-    (simulator, seed 700400)."""
+    """At the second attempt the repaired bytes are already in place, and the replica only has to be opened
+    (simulator seed 700400).
+    """
     host = filled(15)
     victim = host.followers()[0]
     damage(host, victim, 0.5, files=slice(0, 1))

@@ -9,7 +9,7 @@ from raftlog.state.metadata import MetadataState
 
 
 def test_unknown_settings_of_a_newer_release_do_not_disable_the_known_ones() -> None:
-    """In a rolling upgrade."""
+    """This happens during a rolling upgrade."""
     image = MetadataState()
     access = AccessControl(lambda: image)
     access.is_current = True

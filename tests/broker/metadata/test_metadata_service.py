@@ -111,7 +111,7 @@ def test_one_of_two_concurrent_creations_of_a_topic_succeeds(world: World) -> No
 
 
 def test_a_topic_is_not_said_to_be_gone_before_its_deletion_is_committed(world: World) -> None:
-    """Who hears that it is unknown, after an attempt that was never answered, takes it for deleted."""
+    """A client that gets UnknownTopic after an unanswered attempt assumes that the topic was deleted."""
     leader = world.metadata_leader()
     connection = world.dial(leader)
     world.isolate(leader)
@@ -122,7 +122,7 @@ def test_a_topic_is_not_said_to_be_gone_before_its_deletion_is_committed(world: 
 
 
 def test_a_topic_is_not_said_to_exist_before_its_creation_is_committed(world: World) -> None:
-    """It would never come, and nobody would make it: who hears that it exists does not ask again."""
+    """A client that is told that the topic exists does not retry, so the topic might never be created."""
     leader = world.metadata_leader()
     connection = world.dial(leader)
     world.isolate(leader)
@@ -133,7 +133,9 @@ def test_a_topic_is_not_said_to_exist_before_its_creation_is_committed(world: Wo
 
 
 def test_a_late_deletion_does_not_delete_a_recreated_topic(world: World) -> None:
-    """Its first attempt was given up on one connection, and arrives when all is over."""
+    """The client abandons a deletion on one connection, and that request arrives after the topic is
+    recreated.
+    """
     connection = world.dial(world.metadata_leader())
     topic: CreateTopicResponse = world.call(connection, create_request("again", 1, 1))[0]
     deletion = DeleteTopicRequest("again", topic.topic.topic_id)
@@ -159,7 +161,7 @@ def test_a_recreated_topic_is_a_new_and_empty_topic(world: World) -> None:
 
 @pytest.mark.parametrize("factor", [4, -1])
 def test_replication_factor_above_the_number_of_brokers(world: World, factor: int) -> None:
-    """The error says both numbers."""
+    """The error states both the requested factor and the number of brokers."""
     connection = world.dial(world.metadata_leader())
     with pytest.raises(InvalidReplicationFactor) as caught:
         world.call(connection, create_request("wide", 1, factor))
@@ -239,13 +241,13 @@ UNKNOWN_COMMANDS = {
 
 
 def peer(world: World) -> Any:
-    """A connection to the metadata leader as another broker has it."""
+    """Connect to the metadata leader in the role of another broker."""
     return world.dial(world.metadata_leader(), "broker", as_broker=9, incarnation=1, purpose="control")
 
 
 @pytest.mark.parametrize("case", UNKNOWN_COMMANDS)
 def test_an_unknown_command_raises_a_typed_error(world: World, case: str) -> None:
-    """And nothing of it reaches the log, where it would halt every replica."""
+    """The command must not reach the log, where it would halt every replica."""
     connection = peer(world)
     replica = world.broker(world.metadata_leader()).metadata.replica
     before = replica.node.last_index
@@ -307,7 +309,9 @@ def test_clients_may_not_send_metadata_commands(world: World) -> None:
 
 
 def test_producer_ids_are_unique_over_brokers_and_restarts(world: World) -> None:
-    """Also of a broker killed in the middle of its block, and while the metadata group changes its leader."""
+    """Each broker in turn is killed in the middle of its block of ids, which also changes the metadata
+    leader.
+    """
     given: list[int] = []
 
     def take(broker: int, count: int) -> None:
@@ -370,7 +374,9 @@ def test_the_sixth_broker_is_a_learner_and_does_not_vote() -> None:
 
 
 def test_a_learner_does_not_forget_a_quiesced_leader() -> None:
-    """It asks for no votes, so nothing woke that leader; and without one its broker had no producer ids."""
+    """A learner requests no votes, so nothing would wake the leader. Without a known leader, the learner's
+    broker could not allocate producer ids.
+    """
     with World(brokers=METADATA_VOTERS_MAX + 1) as world:
         brokers, leader, learner = world.cluster.brokers, world.metadata_leader(), METADATA_VOTERS_MAX
         world.until(lambda: all(broker.liveness.awake == 0 for broker in brokers.values()))
@@ -380,7 +386,9 @@ def test_a_learner_does_not_forget_a_quiesced_leader() -> None:
 
 
 def test_an_isolated_learner_does_not_report_a_topic_as_unknown() -> None:
-    """Clients take the word of a broker that knows the metadata's leader: it may not have heard of it."""
+    """Clients trust the metadata of a broker that reports a metadata leader, but an isolated broker may have
+    missed new topics.
+    """
     with World(brokers=METADATA_VOTERS_MAX + 1) as world:
         world.isolate(METADATA_VOTERS_MAX)
         world.loop.run_for(10.0)
@@ -421,8 +429,9 @@ def test_the_status_of_a_broker_shows_its_replicas(world: World) -> None:
 def test_immediate_errors_do_not_increase_a_brokers_request_timeout(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While there is no leader, the question fails at once, again and again. Then the first leader falls, and
-    never answers: clients were kept out for half a minute."""
+    """While there is no leader, each request fails immediately. If those failures increased the timeout, a
+    later request that gets no response would block clients for half a minute.
+    """
     ask = MetadataReplica.committed_index
     asked: list[int] = []
 

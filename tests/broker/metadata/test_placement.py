@@ -109,7 +109,9 @@ def test_no_leadership_transfer_could_improve_the_balance(
 
 
 def test_leaders_are_evened_out_over_chains_of_partitions() -> None:
-    """Broker 1 leads too many and shares no partition with 3, the only one with room: 2 passes one on."""
+    """An overloaded broker may share no partition with one that has room, so a leadership has to move through
+    a third broker.
+    """
     brokers = [
         BrokerInfo(1, "a", leaders=1),
         BrokerInfo(2, "b", leaders=1),
@@ -156,7 +158,9 @@ def test_replication_factor_above_the_number_of_brokers(factor: int) -> None:
     assert str(factor) in caught.value.message
     assert "3" in caught.value.message
     assert (caught.value.replication_factor, caught.value.brokers) == (factor, 3)
-    assert place_replicas(1, 3, one_per_node(3)) == [[1, 2, 3]], "the next valid request succeeds"
+    assert place_replicas(1, 3, one_per_node(3)) == [[1, 2, 3]], (
+        "a valid request should succeed after the error"
+    )
 
 
 def test_placement_without_partitions_or_brokers_is_rejected() -> None:

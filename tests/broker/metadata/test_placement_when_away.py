@@ -10,12 +10,14 @@ from tests.broker.host_kit import Host
 
 
 def holders(brokers: int, drained: list[int], down: list[int]) -> set[int]:
-    """The brokers of a new topic with three replicas."""
+    """Drain and stop some brokers, create a topic with three replicas, and return the brokers that hold
+    it.
+    """
     host = Host(brokers=brokers)
     admin = Admin(host.client("admin"))
     try:
         host.cluster.run(admin.drain(drained), node="admin")
-        host.loop.run_for(10.0)  # they hand over their votes
+        host.loop.run_for(10.0)  # The draining brokers give up their votes in the metadata group.
         for broker_id in down:
             host.cluster.stop_broker(broker_id)
         host.loop.run_for(10.0)
@@ -29,7 +31,9 @@ def holders(brokers: int, drained: list[int], down: list[int]) -> set[int]:
 
 
 def test_a_broker_that_restarts_is_preferred_to_those_that_have_left() -> None:
-    """These hold least, so a partition had all its replicas there, and never a leader."""
+    """Drained brokers hold the fewest replicas. A partition that was placed only on stopped ones would never
+    get a leader.
+    """
     assert holders(6, drained=[3, 4, 5], down=[2, 3, 4, 5]) == {0, 1, 2}
 
 

@@ -77,7 +77,9 @@ def test_storage_settings_may_be_repeated_as_they_are() -> None:
     assert changed_config(topic(segment_bytes=1 << 20), {"segment_bytes": 1 << 20}) == {
         "segment_bytes": 1 << 20
     }
-    assert changed_config(topic(), {"flush_interval_ms": 5}) == {"flush_interval_ms": 5}, "without effect"
+    assert changed_config(topic(), {"flush_interval_ms": 5}) == {"flush_interval_ms": 5}, (
+        "flush_interval_ms should be changeable on a topic where it has no effect"
+    )
     interval = topic(flush="interval")
     with pytest.raises(ConfigError, match="flush_interval_ms of topic 't' cannot be changed from 1000"):
         changed_config(interval, {"flush_interval_ms": 5})
@@ -173,12 +175,14 @@ def test_an_open_producer_loses_nothing_when_batches_have_to_be_smaller(host: Ho
     assert len(host.consume()) == 40
     (state,) = host.leader.machine.producers.values()
     begins = [each.base_offset for each in state.batches]
-    assert begins[:3] == [10, 20, 30], "as large as before, until the producer has learned of the limit"
-    assert len(begins) == 5, "and then smaller"
+    assert begins[:3] == [10, 20, 30], "batches should keep their size until the producer learns of the limit"
+    assert len(begins) == 5, "later batches should be smaller"
 
 
 def test_an_open_producer_is_told_when_a_topic_needs_keys(host: Host) -> None:
-    """At first by the broker, with the batch that has none, and then before it sends."""
+    """At first the broker rejects a batch without keys. Later the producer rejects such records before it
+    sends them.
+    """
 
     async def work() -> list[type[BaseException] | None]:
         client = host.client("open")
@@ -218,7 +222,7 @@ def test_an_open_producer_is_told_when_a_topic_needs_keys(host: Host) -> None:
 def test_a_broker_whose_settings_may_be_stale_applies_no_retention(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The topic may have got a longer retention while this broker was cut off from the metadata group."""
+    """The topic's retention may have been extended while this broker was cut off from the metadata group."""
     monkeypatch.setattr(Broker, "is_in_contact_with_metadata_leader", False)
     host.produce(100)
     alter(host, {"retention_bytes": SEGMENT_BYTES})
@@ -230,7 +234,8 @@ def test_a_broker_whose_settings_may_be_stale_applies_no_retention(
 
 def test_a_topic_that_is_only_compact_has_no_retention(host: Host) -> None:
     host.produce(100)
-    limit = SEGMENT_BYTES // 8  # the newest segment has more, so retention may remove the volume before it
+    # The newest segment alone exceeds this limit, so retention could remove the volume before it.
+    limit = SEGMENT_BYTES // 8
     alter(host, {"retention_bytes": limit, "cleanup.policy": "compact"})
     host.wait(lambda: limits(host) and host.leader.settings.cleanup_policy == "compact")
     host.loop.run_for(60.0)
@@ -249,7 +254,7 @@ def test_internal_and_unknown_topics_are_refused(host: Host) -> None:
 
 
 def test_a_cluster_that_is_not_upgraded_rejects_changes_and_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Brokers of the first release would not run a topic whose settings they do not know."""
+    """Brokers of the first release could not run a topic with settings that they do not know."""
     monkeypatch.setattr(MetadataState, "level_max", 1)
     host = Host()
     with pytest.raises(NeedsUpgrade, match="raftlog upgrade"):
@@ -268,8 +273,9 @@ def test_a_cluster_that_is_not_upgraded_rejects_changes_and_says_why(monkeypatch
 
 
 def test_every_setting_declares_its_minimum_feature_level() -> None:
-    """A broker does not run a topic with a setting that it does not know. So none can be added to the levels
-    at which released brokers run: a new setting has the level that its own release brings."""
+    """A broker cannot run a topic with a setting that it does not know. A new setting must therefore require
+    the feature level of its own release, never one that is already released.
+    """
     surface = json.loads((ARCHIVES / "surface-176b72e.json").read_text())
     first = {*surface["api"]["raftlog.config.TopicConfig"]["settings"]} & {*TopicConfig.model_fields}
     assert LEVELS.keys() == {*TopicConfig.model_fields, *TopicConfig.kafka_stored}
@@ -279,7 +285,7 @@ def test_every_setting_declares_its_minimum_feature_level() -> None:
 
 
 def test_a_setting_waits_until_all_brokers_know_it(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whether a topic is created with it or gets it later."""
+    """The rule applies both when a topic is created and when it is altered."""
     monkeypatch.setitem(LEVELS, "preallocate", MetadataState.level_max + 1)
     new = {"preallocate": True}
     with pytest.raises(NeedsUpgrade, match="preallocate"):

@@ -14,12 +14,12 @@ COUNT = 1000
 
 
 def partition(number: int) -> Partition:
-    """On the brokers 0, 1 and 2."""
+    """Return a partition with replicas on brokers 0, 1 and 2."""
     return Partition.founded(tuple((3 * number + broker_id, broker_id) for broker_id in range(3)))
 
 
 class Told:
-    """A broker with a replica of each partition, and what it tells of them."""
+    """A fake broker with a replica of each partition, and the topic description that it reports."""
 
     def __init__(self) -> None:
         self.topic = Topic("t", TOPIC_ID, {}, False, tuple(map(partition, range(COUNT))))
@@ -41,7 +41,7 @@ class Told:
         self.leaders.replica_changed(TOPIC_ID, number)
 
     def rows(self) -> list[tuple[int, int]]:
-        """(leader, term) of each partition."""
+        """Return the (leader, term) of each partition."""
         return [(row.leader, row.term) for row in self._rows.row(self.topic).partitions]
 
 
@@ -50,7 +50,9 @@ async def told() -> Told:
 
 
 def test_only_changed_partitions_are_recomputed() -> None:
-    """Clients ask for thousands of partitions while they are elected, the oftener the longer it takes."""
+    """Clients poll thousands of partitions during their elections, and slow responses lead to even more
+    requests.
+    """
     broker = asyncio.run(told())
     expected = [(-1, 0)] * COUNT
     assert broker.rows() == expected
@@ -92,4 +94,6 @@ def test_partitions_are_added_and_moved() -> None:
     broker.asked = 0
     rows = broker.rows()
     assert (rows[7], rows[COUNT], len(rows)) == ((2, 4), (2, 4), COUNT + 1)
-    assert broker.asked == 4 + 3, "a leaving replica may know the leader, too"
+    assert broker.asked == 4 + 3, (
+        "only the four replicas of the moving partition and the three of the new one should be consulted"
+    )

@@ -15,14 +15,16 @@ def site(member, *, absent=False, transient=False, node=None, zone=""):
 
 
 def settled(sites, leader=0):
-    """The voters in the end, beginning with the first five, and how many steps that took."""
+    """Start with the first five brokers as voters, and apply changes until none is left. Return the voters
+    and the number of steps.
+    """
     voters, steps = [each.member for each in sites[:5]], 0
     while True:
         others = [each for each in sites if each.member not in voters and not each.is_absent]
         chosen = choose_voters([sites[each] for each in voters], others, leader)
         if chosen == voters:
             return voters, steps
-        assert len(set(chosen) - set(voters)) == 1, "one at a time"
+        assert len(set(chosen) - set(voters)) == 1, "each step should add exactly one voter"
         voters, steps = chosen, steps + 1
 
 

@@ -27,7 +27,7 @@ from tests.client.queue.queue_world import QueueWorld
 
 
 class Watched:
-    """The sampler of one broker of a world."""
+    """Samples the metrics of one simulated broker."""
 
     def __init__(self, world: World, broker_id: int, series_max: int = 1000) -> None:
         self._world = world
@@ -35,7 +35,7 @@ class Watched:
         self._sampler = BrokerSampler(world.broker(broker_id), Latency(), series_max)
 
     def samples(self, *, refresh: bool = False) -> list[Sample]:
-        """All of them, now."""
+        """Return the current samples of all metrics."""
 
         async def look() -> list[Sample]:
             if refresh:
@@ -45,7 +45,7 @@ class Watched:
         return self._world.cluster.run(look(), node=self._name)
 
     def values(self, metric: Metric, *, refresh: bool = False) -> dict[tuple[str, ...], float]:
-        """Of one metric, by its tags."""
+        """Return the values of one metric, keyed by their tags."""
         return {
             tags: values[0]
             for found, values, tags in self.samples(refresh=refresh)
@@ -53,21 +53,21 @@ class Watched:
         }
 
     def value(self, metric: Metric, *tags: str) -> float:
-        """Of one series."""
+        """Return the value of one series."""
         return self.values(metric)[tags]
 
 
 def wait(world: World, condition: Callable[[], bool]) -> None:
-    """Let time pass until it holds, looking every 100 ms."""
+    """Run the simulation until the condition holds, checking it every 100 ms."""
     for _ in range(600):
         if condition():
             return
         world.loop.run_for(0.1)
-    raise AssertionError("it never came")
+    raise AssertionError("the condition did not become true within 60 s")
 
 
 def stall(world: World, broker_id: int, seconds: float) -> None:
-    """Let a broker's disk stand still for so long."""
+    """Stall a broker's disk for the given time."""
 
     async def begin() -> None:
         world.cluster.disks[broker_id].stall(seconds)
@@ -87,7 +87,9 @@ def test_incoming_and_outgoing_traffic_is_counted_by_topic() -> None:
         samples = {(each.metric, each.tags): each.values for each in watched.samples(refresh=True)}
         assert samples[c.PRODUCED_RECORDS, (TOPIC,)] == (4,)
         assert samples[c.PRODUCED_BYTES, (TOPIC,)] == (len(encoded) + len(batch(b"d")),)
-        assert samples[c.FETCHED_BYTES, (TOPIC,)][0] > len(encoded), "frames are larger than batches"
+        assert samples[c.FETCHED_BYTES, (TOPIC,)][0] > len(encoded), (
+            "the fetched bytes should include the frames' headers"
+        )
         assert samples[c.PRODUCED_BATCHES, ()] == (2,)
         assert samples[c.FETCHES, ()] == (1,)
         assert len(samples[c.FETCH_SECONDS, ()]) == 1
@@ -118,7 +120,9 @@ def test_a_duplicate_and_a_refused_batch_are_not_counted() -> None:
         assert task.exception() is not None
         assert watched.value(c.PRODUCED_RECORDS, TOPIC) == 1
         assert watched.value(c.REQUEST_ERRORS, "CorruptBatch") == 1
-        assert watched.value(c.REQUEST_ERRORS, "Busy") == 0, "a series that is there before its first"
+        assert watched.value(c.REQUEST_ERRORS, "Busy") == 0, (
+            "the series should exist before the first such error"
+        )
 
 
 def test_latency_is_from_append_to_commit() -> None:
@@ -155,7 +159,9 @@ def test_replicas_leaders_and_leader_changes_are_counted() -> None:
             world.leader(partition)
         watched = [Watched(world, each) for each in range(3)]
         assert [each.value(c.REPLICAS) for each in watched] == [4, 4, 4]
-        assert sum(each.value(c.LEADERS) for each in watched) == 5, "one is the metadata's"
+        assert sum(each.value(c.LEADERS) for each in watched) == 5, (
+            "there should be leaders for four partitions and the metadata group"
+        )
         assert sum(each.value(c.ELECTIONS) for each in watched) == 5
         assert sum(each.value(c.LEADERSHIPS_LOST) for each in watched) == 0
         leader = world.leader()
@@ -190,9 +196,10 @@ def test_under_replicated_and_leaderless_partitions_are_counted() -> None:
         watched = Watched(world, leader)
         led = watched.value(c.LEADERS)
         assert watched.value(c.UNDER_REPLICATED) == 0
-        for _ in range(5):  # whoever is a moment behind is up to date
+        for _ in range(5):  # A follower that lags only briefly does not count as under-replicated.
             world.loop.run_for(0.1)
-            world.written(connection, batch(b"a"))  # a majority has it, and the third perhaps not yet
+            # A majority has the record now, but the third replica may not.
+            world.written(connection, batch(b"a"))
             assert watched.value(c.UNDER_REPLICATED) == 0
         away, other = ((leader + each) % 3 for each in (1, 2))
         world.cluster.kill_broker(away)
@@ -212,7 +219,9 @@ def test_a_stalled_follower_counts_as_missing_although_it_is_up() -> None:
         stall(world, (leader + 1) % 3, 3.0)
         world.written(connection, batch(b"a"))
         watched.samples()
-        assert watched.value(c.UNDER_REPLICATED) >= 1, "it lacks what was committed a sample ago"
+        assert watched.value(c.UNDER_REPLICATED) >= 1, (
+            "a follower that lacks what was committed at the previous sample should count as missing"
+        )
         world.loop.run_for(5.0)
         assert watched.value(c.UNDER_REPLICATED) == 0
 
@@ -297,7 +306,9 @@ def test_lag_is_the_end_offset_minus_the_committed_offset() -> None:
         assert Sample(c.GROUP_LAG, (1,), (GROUP, TOPIC, "0")) in samples
         assert Sample(c.CONSUMED_RECORDS, (6,), (GROUP, TOPIC)) in samples
         other = Watched(world, (world.leader_at(world.group_place) + 1) % 3)
-        assert other.values(c.GROUP_LAG, refresh=True) == {}, "only the coordinator says so"
+        assert other.values(c.GROUP_LAG, refresh=True) == {}, (
+            "only the group's coordinator should report its lag"
+        )
 
 
 def test_lag_includes_partitions_without_a_committed_offset() -> None:
@@ -313,7 +324,7 @@ def test_lag_includes_partitions_without_a_committed_offset() -> None:
 
 
 def test_lag_of_partitions_on_other_brokers_is_fetched_from_them() -> None:
-    """Five brokers, partitions on one of them: the group's coordinator has no replica of some."""
+    """Each partition has one replica among five brokers, so the group's coordinator lacks some of them."""
     with CoordinatedWorld(5, partitions=5, replication=1) as world:
         for partition in range(5):
             leader = world.dial(world.leader(partition))
@@ -334,7 +345,7 @@ def test_series_above_the_limit_are_aggregated() -> None:
         for partition in range(4):
             world.written(world.dial(world.leader(partition)), batch(b"x", b"y"), partition)
             world.commit(0, partition=partition)
-        world.pass_time(1.0)  # until followers know the ends, too
+        world.pass_time(1.0)  # Wait until the followers know the end offsets too.
         watched = Watched(world, world.leader_at(world.group_place), series_max=3)
         assert watched.values(c.GROUP_LAG, refresh=True) == {(GROUP, TOPIC, "*"): 8}
 
@@ -371,7 +382,9 @@ def test_partitions_that_forget_task_ids_early_are_counted(monkeypatch: pytest.M
             world.put(b"x", id=f"id-{number}")
             assert watched.values(c.QUEUE_FORGETTING_IDS) == {(TOPIC,): int(number == 2)}
         staged = world.replica(0).staged
-        assert not custom_task_ids.forgets_ids_early(staged, 2**62), "expired ids may be forgotten"
+        assert not custom_task_ids.forgets_ids_early(staged, 2**62), (
+            "forgetting expired ids should not count as early"
+        )
 
 
 def test_dead_letters_are_counted_under_the_name_of_their_queue() -> None:
@@ -438,7 +451,7 @@ def test_alert_worthy_events_are_logged_with_their_fields(caplog: pytest.LogCapt
 
 
 def events(caplog: pytest.LogCaptureFixture, name: str, topic: str | None = None) -> list[dict[str, Any]]:
-    """The fields of every event of that name."""
+    """Return the fields of every logged event with this name."""
     return [
         record.__dict__["fields"]
         for record in caplog.records

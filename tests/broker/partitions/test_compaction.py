@@ -23,7 +23,7 @@ VALUE_BYTES = 4000
 
 
 class Compacted(Moving):
-    """A cluster with one compacted topic, and a dictionary of what was sent."""
+    """A cluster with one compacted topic, and a record of the newest value that was sent for each key."""
 
     def __init__(
         self, seed: int, brokers: int = 3, *, producer_expiry_ms: int = DAY_MS, **settings: Any
@@ -33,7 +33,7 @@ class Compacted(Moving):
         super().__init__(seed, brokers, topic=topic, producer_expiry_ms=producer_expiry_ms)
 
     def put(self, rounds: int, keys: int = 10) -> None:
-        """Acknowledged records, ``rounds`` of each key."""
+        """Write ``rounds`` records for each key, and wait for their acknowledgements."""
         values = [(b"%d" % key, b"%d:" % self.count + b"x" * VALUE_BYTES) for key in range(keys)] * rounds
         self.send(values)
 
@@ -54,7 +54,7 @@ class Compacted(Moving):
         await client.close()
 
     def find_time(self, timestamp_ms: int) -> int:
-        """The offset of the first record that has reached a time."""
+        """Return the offset of the first record whose timestamp is at least ``timestamp_ms``."""
         return self.cluster.run(self._find_time(timestamp_ms), node="searcher")
 
     async def _find_time(self, timestamp_ms: int) -> int:
@@ -67,7 +67,9 @@ class Compacted(Moving):
         return offset
 
     def check(self, records: list[Record]) -> None:
-        """A reader that began at the start ends with the newest values, each at its offset."""
+        """Check that the records are in order, and end with the newest value of each key at its original
+        offset.
+        """
         offsets = [record.offset for record in records]
         assert offsets == sorted(offsets)
         found = {record.key: (record.offset, record.value) for record in records}
@@ -75,7 +77,9 @@ class Compacted(Moving):
             assert found.get(key) == (offset, value) or (value is None and key not in found), key
 
     def are_compacted(self, end: int) -> bool:
-        """All replicas run, hold the same, and read volumes at least up to ``end``."""
+        """Return whether all replicas are running, are equal, and serve the offsets below ``end`` from the
+        same volumes.
+        """
         if not self.has_settled():
             return False
         logs = [self.replica(broker_id).log for broker_id in self.holders]
@@ -88,7 +92,7 @@ def test_the_newest_record_of_each_key_stays_on_every_replica() -> None:
     host.put(30)
     host.wait(lambda: host.are_compacted(200))
     records = host.consume()
-    assert len(records) < 120, "of 300"
+    assert len(records) < 120, "compaction should remove most of the 300 records"
     host.check(records)
     host.close()
 
@@ -114,7 +118,7 @@ def test_removed_records_do_not_count_again_until_the_log_is_dropped() -> None:
 
 @pytest.mark.slow
 def test_an_idle_partition_is_compacted_when_a_record_is_old_enough() -> None:
-    """Its only segment ends by age, on all replicas, and no record comes after."""
+    """The only segment is rolled by age on all replicas, although no further record arrives."""
     host = Compacted(11, max_compaction_lag_ms=120_000, delete_retention_ms=0)
     host.put(5, keys=2)
     host.loop.run_for(110.0)
@@ -125,7 +129,9 @@ def test_an_idle_partition_is_compacted_when_a_record_is_old_enough() -> None:
     host.check(records)
     last = host.leader.node.last_index
     host.loop.run_for(400.0)
-    assert host.leader.node.last_index <= last + 1, "nothing is left to do"
+    assert host.leader.node.last_index <= last + 1, (
+        "an idle, compacted partition should stop appending entries"
+    )
     host.close()
 
 
@@ -148,7 +154,9 @@ def test_a_lagging_follower_gets_volumes_before_its_log_start_moves_past_them() 
 
 @pytest.mark.slow
 def test_the_only_replica_with_the_named_volumes_is_lost() -> None:
-    """The next leader has what they replace, and makes the same volumes of that."""
+    """The next leader still has the data that those volumes replaced, and compacts it into identical
+    volumes.
+    """
     host = Compacted(3)
     host.put(10)
     host.wait(lambda: host.are_compacted(50))
@@ -173,7 +181,9 @@ def test_the_only_replica_with_the_named_volumes_is_lost() -> None:
 
 @pytest.mark.slow
 def test_the_only_replica_with_the_named_volumes_is_damaged() -> None:
-    """It asks the others again and again, which must not keep them from compacting what they have."""
+    """The damaged replica keeps requesting the volumes from its peers, which must not keep them from
+    compacting their own data.
+    """
     host = Compacted(10)
     transfers = [host.replica(each).compaction._transfer for each in host.followers()]
     for transfer in transfers:
@@ -198,7 +208,7 @@ def test_the_only_replica_with_the_named_volumes_is_damaged() -> None:
 
 
 async def never(*_: object) -> bool:
-    """In the place of a transfer: nobody has the volumes."""
+    """Replace a volume transfer with one that finds no peer that has the volumes."""
     return False
 
 
@@ -248,7 +258,7 @@ def _volume_files(host: Compacted, replica: PartitionReplica) -> set[str]:
 def test_a_slow_read_of_what_compaction_replaces_gives_no_aborted_records() -> None:
     host = Compacted(8)
     host.cluster.run(_abort(host), node="aborts")
-    host.count = 2  # an aborted record and its marker
+    host.count = 2  # The aborted record and its marker take two offsets.
     host.put(20)
     replica = host.leader
     reader, began = replica.log._reader, []
@@ -300,7 +310,7 @@ def test_retention_removes_whole_volumes() -> None:
 
 @pytest.mark.slow
 def test_retention_removes_old_keys_from_a_volume_with_new_ones() -> None:
-    """A small table that is written to for ever is one volume, which never gets old as a whole."""
+    """A small table that is updated continuously stays in one volume, which never expires as a whole."""
     host = Compacted(12, cleanup_policy="compact,delete", retention_ms=120_000)
     host.send([(b"old", b"1"), (b"older", b"2")])
     for _ in range(6):
@@ -317,7 +327,7 @@ def test_retention_removes_old_keys_from_a_volume_with_new_ones() -> None:
     host.wait(lambda: host.leader._deleted_markers[0] == host.leader._stored_starts)
     found = host.consume()
     assert host.leader.committed_offset - host.leader.machine.log_start - host.leader.markers == len(found)
-    assert host.leader.node.last_index < 350, "few entries move the start"
+    assert host.leader.node.last_index < 350, "moving the log's start should take only a few entries"
     host.loop.run_for(200.0)
     assert host.consume() == []
     host.close()
@@ -325,7 +335,7 @@ def test_retention_removes_old_keys_from_a_volume_with_new_ones() -> None:
 
 @pytest.mark.slow
 def test_retention_removes_volumes_of_a_partition_that_has_long_been_idle() -> None:
-    """Its producers are forgotten, and its log is a single segment."""
+    """The partition has forgotten its producers, and its log has only one segment."""
     host = Compacted(5, producer_expiry_ms=20_000, cleanup_policy="compact,delete", retention_ms=120_000)
     host.put(20)
     host.wait(lambda: host.are_compacted(100) and not host.leader.machine.producers)
@@ -373,14 +383,16 @@ def test_a_timestamp_lookup_finds_a_record_in_a_volume() -> None:
     host.wait(lambda: host.are_compacted(150))
     records = host.consume()
     first = next(record for record in records if record.timestamp_ms >= middle_ms)
-    assert first.offset < host.leader.log.start_offset, "in a volume"
+    assert first.offset < host.leader.log.start_offset, "the record should be in a volume"
     assert host.find_time(middle_ms) == first.offset
     host.close()
 
 
 @pytest.mark.slow
 def test_a_damaged_log_is_restored_from_peers_that_have_compacted_it() -> None:
-    """The frames that it lacks are nowhere any more. It begins behind a peer's snapshot, and gets volumes."""
+    """No peer has the damaged frames any more, so the replica restarts from a peer's snapshot and fetches the
+    volumes.
+    """
     host = Compacted(8)
     host.put(5)
     victim = host.followers()[0]

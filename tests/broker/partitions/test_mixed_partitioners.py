@@ -30,7 +30,7 @@ KEYS = [b"customer-%d" % number for number in range(300)]
 def test_producers_with_different_rules_are_reported(rules, is_mixed) -> None:
     host = Host(brokers=1)
     broker = host.cluster.brokers[0]
-    broker.partitioners.next_sample_ms = 0  # as with a Kafka port
+    broker.partitioners.next_sample_ms = 0  # Enable sampling, as on a broker with a Kafka port.
 
     async def use():
         async with aio.Log(host.cluster.bootstrap, lambda _: host.client("app")) as log:

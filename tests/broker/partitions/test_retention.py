@@ -23,7 +23,7 @@ MINUTE_S = 60.0
 
 
 def segments(*rows: tuple[int, int, int]) -> list[Segment]:
-    """Segments of (base offset, bytes, leader time of the last batch); all but the last are sealed."""
+    """Build segments from (base offset, size, leader time of the last batch). All but the last are sealed."""
     spec = ReplicaSpec(1, TOPIC, bytes(16), 0, ConfState((1,)))
     made = []
     for base_offset, size, time in rows:
@@ -47,7 +47,7 @@ THREE = ((0, 100, 1000), (10, 100, 2000), (20, 50, 3000))
         (1000, None, 2000, None),
         (1000, None, 2001, 10),
         (1000, None, 3001, 20),
-        (0, None, 1 << 50, 20),  # the newest still grows
+        (0, None, 1 << 50, 20),  # The newest segment is still open.
         (None, 151, 0, None),
         (None, 150, 0, 10),
         (None, 51, 0, 10),
@@ -92,13 +92,13 @@ def test_retention_by_size_applies_on_every_replica() -> None:
         files = [path for path in host.cluster.disks[broker_id].paths() if f"/{replica.replica_id}/" in path]
         assert sum(path.endswith(".seg") for path in files) <= len(replica.log.segments)
         assert len([path for path in files if path.endswith(".snap")]) <= len(replica.log.segments)
-    # Who begins at the beginning gets what there is; who insists on an offset is told.
+    # A consumer with auto_offset_reset skips to the new start, and one without it gets an error.
     assert [record.offset for record in host.consume()] == list(range(start, host.count))
     assert [record.offset for record in host.consume(start=0)] == list(range(start, host.count))
     with pytest.raises(OffsetOutOfRange) as caught:
         host.consume("none", start=0)
     assert (caught.value.start, caught.value.end) == (start, host.count)
-    # All of it survives a restart.
+    # The new log start survives a restart.
     for broker_id in list(host.cluster.brokers):
         host.cluster.cut_power(broker_id)
         host.cluster.start_broker(broker_id)
@@ -130,14 +130,16 @@ def test_retention_by_age_uses_log_time_and_not_record_timestamps() -> None:
     host.produce(40)
     host.loop.run_for(MINUTE_S / 2 + 12)
     start = host.leader.machine.log_start
-    assert 90 < start <= 120, "the second half minute's records are kept"
+    assert 90 < start <= 120, "the records of the last minute should be kept"
     assert all(host.replica(broker_id).log.start_offset == start for broker_id in host.cluster.brokers)
     host.produce(1)
     host.loop.run_for(MINUTE_S - 10)
     assert 120 < host.leader.machine.log_start < 160
     assert host.consume()[-1].offset == 160
     host.loop.run_for(25)
-    assert host.leader.machine.log_start == 161, "also the newest segment, once all of it is old"
+    assert host.leader.machine.log_start == 161, (
+        "the newest segment should be removed too, once all its records have expired"
+    )
     assert host.consume() == []
     host.produce(1)
     assert [record.offset for record in host.consume()] == [161]
@@ -187,15 +189,15 @@ def test_idle_producers_are_forgotten_by_leader_time(monkeypatch: pytest.MonkeyP
     assert len(host.leader.machine.producers) == 2
     applied = host.leader.node.applied
     host.loop.run_for(17.0)
-    assert len(host.leader.machine.producers) == 1, "the first was idle for more than 20 s"
+    assert len(host.leader.machine.producers) == 1, "the first producer should expire after 20 s of idleness"
     host.loop.run_for(20.0)
-    assert len(host.leader.machine.producers) == 1, "not so soon again"
+    assert len(host.leader.machine.producers) == 1, "the next expiry should wait for the expiry interval"
     assert host.leader.node.applied == applied + 1
     host.loop.run_for(30.0)
     assert all(not host.replica(broker_id).machine.producers for broker_id in host.cluster.brokers)
     assert host.leader.node.applied == applied + 2
     host.loop.run_for(60.0)
-    assert host.leader.node.applied == applied + 2, "nothing is proposed when there is nothing to do"
+    assert host.leader.node.applied == applied + 2, "no entry should be proposed when no producer can expire"
     host.produce(3)
     host.close()
 
@@ -212,7 +214,7 @@ def test_nothing_is_dropped_by_default() -> None:
 
 @pytest.mark.slow
 def test_metadata_drops_what_lies_below_its_newest_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And a broker that missed it gets the image as a snapshot, and follows it."""
+    """A broker that missed the dropped entries receives the metadata as a snapshot, and applies it."""
 
     def small(*arguments: object) -> ReplicaSpec:
         spec = metadata_spec(*arguments)  # type: ignore[arg-type]

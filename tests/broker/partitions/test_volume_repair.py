@@ -10,7 +10,7 @@ from tests.broker.partitions.test_compaction import Compacted
 
 
 def compacted(seed: int) -> Compacted:
-    """A cluster whose replicas all read the same volumes."""
+    """Create a cluster whose replicas all serve the same compacted volumes."""
     host = Compacted(seed)
     host.put(30)
     host.wait(lambda: host.are_compacted(200))
@@ -18,19 +18,19 @@ def compacted(seed: int) -> Compacted:
 
 
 def first_volume(host: Compacted, broker_id: int) -> str:
-    """Path of the first volume that the broker's replica reads."""
+    """Return the path of the first volume of the broker's replica."""
     log = host.replica(broker_id).log
     return volume_path(log.spec.replica_id, log.volumes.listed[0])
 
 
 def damage(host: Compacted, broker_id: int, place: float) -> None:
-    """Flip a bit at this part of the first volume."""
+    """Flip a bit in the first volume. ``place`` is a fraction of the file's size."""
     disk, path = host.cluster.disks[broker_id], first_volume(host, broker_id)
     disk.flip(path, int(len(disk.content(path)) * place))
 
 
 def are_whole(host: Compacted) -> bool:
-    """No replica knows of damage in its volumes."""
+    """Return whether no replica has found unrepaired damage in its volumes."""
     return all(not host.replica(broker_id).log.volumes.needs_volumes for broker_id in host.cluster.brokers)
 
 

@@ -19,7 +19,7 @@ DOWN, ALIVE = 2, 3
 
 
 class Peers:
-    """In the place of the router: one of the two others is down, and the other one has intact volumes."""
+    """A fake router for two peers. One is down, and the other has intact volumes."""
 
     def __init__(self, intact: Partition[SimDisk]) -> None:
         self._volumes = intact.log.volumes
@@ -34,7 +34,7 @@ class Peers:
 
 
 async def compacted() -> Partition[SimDisk]:
-    """A replica that reads volumes. All such replicas have the same."""
+    """Create a compacted replica. Every call produces the same volumes."""
     partition = await Partition.create(SimDisk(random.Random(1)))
     for number in range(60):
         await partition.write([(b"%d" % number, b"value")])

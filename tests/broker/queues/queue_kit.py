@@ -38,13 +38,10 @@ def offsets(packed: Iterable[int]) -> list[int]:
 
 
 class Tasks:
-    """What one answer brought.
+    """The contents of one response to a request for tasks.
 
-    Attributes:
-        taken: the offsets of the tasks.
-        values: of all records that came.
-        lost: the offsets that are not the worker's any more.
-        errors: of partitions.
+    ``taken`` has the offsets of the delivered tasks, and ``lost`` those that the worker no longer holds.
+    ``values`` has the values of all returned records, and ``errors`` the names of the partitions' errors.
     """
 
     def __init__(self, answer: TakeTasksResponse, payload: Any) -> None:
@@ -57,13 +54,7 @@ class Tasks:
 
 
 class Worker:
-    """A worker with a connection of its own.
-
-    Args:
-        world: the cluster.
-        broker_id: the broker that it asks.
-        name: its id.
-    """
+    """A worker with the id ``name``, which has its own connection to the broker ``broker_id``."""
 
     def __init__(self, world: World, broker_id: int, name: str, **options: Any) -> None:
         self.world = world
@@ -72,7 +63,7 @@ class Worker:
         self._options = options
 
     def ask(self, room: int = 1, wait_ms: int = 0, held: Sequence[HeldTasks] = (), **options: Any) -> Any:
-        """Send a request; the task has its answer."""
+        """Request tasks without waiting. Pass the result to ``answer`` to get the response."""
         request = TakeTasksRequest(
             self.world.topic_id,
             GROUP,
@@ -89,11 +80,13 @@ class Worker:
         return Tasks(*self.world.answer(asked))
 
     def take(self, room: int = 1, wait_ms: int = 1_000, **options: Any) -> Tasks:
-        """Take tasks, and wait for the answer."""
+        """Request tasks, and wait for the response."""
         return self.answer(self.ask(room, wait_ms, **options))
 
     def settle(self, *done: int, returned: Sequence[tuple[int, int, int]] = (), **options: Any) -> list[int]:
-        """Finish tasks and give others back; returns those that are refused."""
+        """Finish the tasks in ``done`` and release those in ``returned``. Return the offsets that were
+        rejected.
+        """
         row = SettledTasks(0, runs(*done), returned)
         request = SettleTasksRequest(self.world.topic_id, GROUP, self.name, [row], **options)
         answer: SettleTasksResponse = self.world.call(self.connection, request)[0]
@@ -104,14 +97,14 @@ class Worker:
 
 
 def describe(world: World, broker_id: int, *tasks: int) -> tuple[QueueRow, dict[int, str]]:
-    """The queue in partition 0, and the state of these tasks."""
+    """Return the description of the queue in partition 0, and the states of the given tasks."""
     request = DescribeQueuesRequest([world.topic_id], [GROUP], [(0, each) for each in tasks])
     answer: DescribeQueuesResponse = world.call(world.dial(broker_id), request)[0]
     return answer.queues[0], {row.offset: row.state for row in answer.tasks}
 
 
 def cancel(world: World, broker_id: int, *tasks: int) -> None:
-    """Finish tasks, whoever has them."""
+    """Finish tasks, regardless of which worker holds them."""
     assert Worker(world, broker_id, NO_WORKER).settle(*tasks) == []
 
 
@@ -139,14 +132,14 @@ def end_transaction(world: World, broker_id: int, producer_id: int, epoch: int, 
 
 
 def keyed(*keys: bytes | None) -> bytes:
-    """A batch of records with these keys."""
+    """Return a batch of records with these keys."""
     return encode_batch([b"v"] * len(keys), keys, 1_000)
 
 
 def refusal(call: Any) -> type[RaftlogError]:
-    """The error that a call raises."""
+    """Return the type of the error that ``call`` raises."""
     try:
         call()
     except RaftlogError as error:
         return type(error)
-    raise AssertionError("it was not refused")
+    raise AssertionError("the call should have raised a RaftlogError")

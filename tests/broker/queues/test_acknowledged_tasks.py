@@ -21,12 +21,13 @@ ATTEMPTS_MAX = 3
 @pytest.fixture
 def world() -> Iterator[World]:
     with World(1) as world:
-        Worker(world, world.leader(), "native").take(1, wait_ms=50)  # the queue begins at the first record
+        # This creates the queue, which starts at the first record.
+        Worker(world, world.leader(), "native").take(1, wait_ms=50)
         yield world
 
 
 class Member:
-    """Such a worker."""
+    """A worker whose delivery attempts the broker counts."""
 
     def __init__(self, world: World, name: str) -> None:
         self._world, self._name, self._broker = world, name, world.leader()
@@ -64,7 +65,7 @@ def test_acknowledgement_settles_all_of_its_tasks_or_none(world: World) -> None:
     with pytest.raises(TaskLost):
         ann.acknowledge(done=[1], released=[3])
     ann.acknowledge(done=[0, 2], released=[1])
-    ann.acknowledge(done=[0])  # below the start of the queue
+    ann.acknowledge(done=[0])  # This task is already below the start of the queue.
     with pytest.raises(TaskLost):
         ann.acknowledge(done=[2])
     assert bob.take(10) == [1, 5]
@@ -76,11 +77,13 @@ def test_a_task_is_finished_with_its_last_attempt(world: World) -> None:
     ann, bob = Member(world, "ann"), Member(world, "bob")
     assert ann.take(3) == [0, 1, 2]
     ann.acknowledge(released=[0, 1])
-    ann.queue.leave("ann")  # the second attempt of none but 2
+    ann.queue.leave("ann")  # Only task 2 is still held, so only its attempt is counted now.
     assert bob.take(3) == [0, 1, 2]
     bob.queue.leave("bob")
     cid = Member(world, "cid")
-    assert [cid.take(3), cid.take(3), cid.take(3)] == [[0], [1], [2]], "those of the last attempt alone"
+    assert [cid.take(3), cid.take(3), cid.take(3)] == [[0], [1], [2]], (
+        "tasks on their last attempt should be delivered one at a time"
+    )
     cid.acknowledge(released=[0])
     cid.queue.leave("cid")
     assert describe(world, world.leader())[0].start == 3

@@ -52,13 +52,15 @@ def test_each_task_goes_to_one_worker(world: World) -> None:
     put(world, leader, 6, size=3)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
     first = ann.take(2)
-    assert (first.taken, first.values) == ([0, 1], [b"0", b"1", b"2"]), "whole batches"
+    assert (first.taken, first.values) == ([0, 1], [b"0", b"1", b"2"]), (
+        "the response should contain the whole batch, although only two tasks are taken"
+    )
     assert first.more
     assert bob.take(10).taken == [2, 3, 4, 5]
     assert ann.take(10, wait_ms=50).taken == []
     assert ann.settle(0, 1) == []
     assert bob.settle(3, 2) == []
-    assert ann.settle(0) == [], "it may be repeated"
+    assert ann.settle(0) == [], "finishing a task again should succeed"
     row, states = describe(world, leader, 2, 4, 6)
     assert (row.start, row.waiting, row.running, row.end) == (4, 0, 2, 6)
     assert states == {2: FINISHED, 4: RUNNING, 6: ""}
@@ -87,7 +89,7 @@ def test_waiting_workers_get_new_tasks_in_the_step_that_commits_them(
     assert ann.take().taken == [0]
 
     async def fail(self: task_finder.TaskFinder, offset: int) -> list[Any]:
-        raise AssertionError("nothing has to be read")
+        raise AssertionError("the tasks should be delivered without reading the log")
 
     monkeypatch.setattr(task_finder.TaskFinder, "read", fail)
     for room, size, expected in ((1, 1, [1]), (5, 3, [2, 3, 4])):
@@ -99,8 +101,12 @@ def test_waiting_workers_get_new_tasks_in_the_step_that_commits_them(
     row, _ = describe(world, leader)
     assert (row.waiting, row.running) == (0, 5)
     assert bob.settle(1, 2) == []
-    assert bob.take(0, wait_ms=2_000).lost == [3, 4], "he has had them for too long"
-    assert ann.take(5).taken == [3], "one of them may have taken so long"
+    assert bob.take(0, wait_ms=2_000).lost == [3, 4], (
+        "the worker should lose the tasks whose time limit has passed"
+    )
+    assert ann.take(5).taken == [3], (
+        "expired tasks should be redelivered one at a time, because any of them may be the slow one"
+    )
 
 
 def test_new_tasks_wait_for_older_ones_and_for_the_end_of_their_transaction(world: World) -> None:
@@ -118,7 +124,7 @@ def test_new_tasks_wait_for_older_ones_and_for_the_end_of_their_transaction(worl
     asked = ann.ask(5, wait_ms=5_000)
     world.loop.run_for(0.1)
     put(world, leader, 1)
-    assert ann.answer(asked).taken == [3], "the marker is no task"
+    assert ann.answer(asked).taken == [3], "the marker should not be delivered as a task"
 
 
 def test_idle_workers_cost_little(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,7 +140,7 @@ def test_idle_workers_cost_little(world: World, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(TaskQueue, "_give", counted)
     put(world, leader, 1)
     world.until(lambda: any(each.done() for each in asked), 1.0)
-    assert len(given) < 4, "nobody asks for the others when there is nothing left"
+    assert len(given) < 4, "the other workers should not be considered once no task is left"
     put(world, leader, 9)
     world.until(lambda: all(each.done() for each in asked), 1.0)
 
@@ -147,7 +153,9 @@ def test_failed_task_is_redelivered_after_its_backoff(world: World) -> None:
     assert ann.settle(returned=[(0, 1, 700), (1, 0, 0)]) == []
     before = now_ms(world)
     again = bob.take(5)
-    assert (again.taken, again.failed) == ([1], {}), "it was not begun"
+    assert (again.taken, again.failed) == ([1], {}), (
+        "a task that was released before it began should not count as failed"
+    )
     again = bob.take(5)
     assert (again.taken, again.failed) == ([0], {0: 1})
     assert 650 < now_ms(world) - before < 800
@@ -164,7 +172,9 @@ def test_tasks_of_a_dead_worker_are_redelivered_after_a_second(world: World) -> 
     before = now_ms(world)
     ann.connection.close()
     taken = [bob.take(10, wait_ms=5_000) for _ in range(3)]
-    assert [each.taken for each in taken] == [[0], [1], [2]], "one of them may have killed it"
+    assert [each.taken for each in taken] == [[0], [1], [2]], (
+        "the tasks should be redelivered one at a time, because any of them may have killed the worker"
+    )
     assert [each.failed for each in taken] == [{0: 1}, {1: 1}, {2: 1}]
     assert BROKEN_SESSION_MS <= now_ms(world) - before < BROKEN_SESSION_MS + 200
 
@@ -200,7 +210,7 @@ def test_silent_worker_loses_its_task_and_its_late_settlement_is_rejected(world:
 def test_silent_worker_keeps_its_task_while_its_machine_responds(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may be in a library that lets no other thread of its process run."""
+    """The worker may be in a library call that blocks all other threads of its process."""
     leader = world.leader()
     put(world, leader, 1)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
@@ -270,7 +280,9 @@ def test_new_leader_learns_from_workers_which_tasks_they_hold(world: World) -> N
     assert ann.answer(asked).errors == ["NotLeader"]
     put(world, heir, 1)
     bob = Worker(world, heir, "bob")
-    assert bob.take(5).taken == [4], "new tasks need not wait"
+    assert bob.take(5).taken == [4], (
+        "a new task should be delivered without waiting for workers to reclaim older ones"
+    )
     again = Worker(world, heir, "ann")
     assert again.take(0, wait_ms=0, held=[HeldTasks(0, [(1, runs(1))])]).lost == []
     assert bob.take(5, wait_ms=10_000).taken == [2, 3]
@@ -289,7 +301,9 @@ def test_replaced_worker_cannot_reclaim_its_task(world: World) -> None:
     heir = (leader + 1) % 3
     world.hand_over(heir)
     first, second = (HeldTasks(0, [(attempt, runs(0))]) for attempt in (1, 2))
-    assert Worker(world, heir, "ann").take(0, wait_ms=0, held=[first]).lost == [0], "it comes first"
+    assert Worker(world, heir, "ann").take(0, wait_ms=0, held=[first]).lost == [0], (
+        "the replaced worker's claim should be rejected even though it arrives first"
+    )
     assert Worker(world, heir, "bob").take(0, wait_ms=0, held=[second]).lost == []
 
 
@@ -314,7 +328,7 @@ def test_markers_and_aborted_records_are_not_delivered_as_tasks(world: World) ->
     world.written(connection, batch(b"no", producer=7, epoch=0, sequence=0, transactional=True))
     world.written(connection, batch(b"c"))
     ann = Worker(world, leader, "ann")
-    assert ann.take(9).taken == [0, 1], "the transaction is open"
+    assert ann.take(9).taken == [0, 1], "delivery should stop at the open transaction"
     asked = ann.ask(9, wait_ms=10_000)
     end_transaction(world, leader, 7, 0, commit=False)
     assert ann.answer(asked).taken == [3]
@@ -356,7 +370,7 @@ def test_a_transaction_finishes_tasks_if_it_commits(world: World) -> None:
     assert refusal(lambda: bob.settle(2, 1, producer=(8, 0))) is TaskLost
     assert describe(world, leader, 0)[1] == {0: RUNNING}
     end_transaction(world, leader, 7, 0, commit=False)
-    assert bob.take(1, wait_ms=100).taken == [], "ann still has them"
+    assert bob.take(1, wait_ms=100).taken == [], "ann should still hold her tasks after the abort"
     assert ann.settle(0, producer=(7, 1)) == []
     ann.connection.close()
     assert bob.take(5, wait_ms=5_000).taken == [1]
@@ -369,13 +383,17 @@ def test_a_transaction_finishes_tasks_if_it_commits(world: World) -> None:
 def test_tasks_settled_before_their_transaction_marker_do_not_stay_with_the_worker(
     world: World, commit: bool
 ) -> None:
-    """An abort is answered before its markers are written, and the worker gives its task back at once."""
+    """The coordinator confirms an abort before it writes the markers, and the worker then releases its task
+    immediately.
+    """
     leader = world.leader()
     put(world, leader, 2)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
     assert ann.take(2).taken == [0, 1]
     assert ann.settle(0, 1, producer=(7, 0)) == []
-    assert ann.settle(1, returned=[(0, 1, 0)]) == [1], "the transaction decides whether it is finished"
+    assert ann.settle(1, returned=[(0, 1, 0)]) == [1], (
+        "a task that a transaction has staged should not be finishable outside it"
+    )
     assert bob.take(2, wait_ms=100).taken == []
     end_transaction(world, leader, 7, 0, commit=commit)
     again = bob.take(2, wait_ms=100)
@@ -425,7 +443,9 @@ def test_only_one_task_per_key_runs_at_a_time(world: World) -> None:
     assert ann.settle(5, 0) == []
     assert ann.take(9).taken == [2]
     assert ann.settle(returned=[(1, 1, 300)]) == []
-    assert ann.take(9, wait_ms=5_000).taken == [1], "the next one of b waits while it is tried again"
+    assert ann.take(9, wait_ms=5_000).taken == [1], (
+        "the next task of key b should wait while the failed one is retried"
+    )
     assert ann.settle(1, 2) == []
     assert ann.take(9).taken == [3, 6]
 
@@ -438,7 +458,7 @@ def test_task_compacted_just_before_delivery_blocks_no_other_task(
     for key in (b"a", b"a", b"b", b"a"):
         world.written(connection, keyed(key))
     ann = Worker(world, leader, "ann", by_key=True)
-    assert ann.take(9).taken == [0, 2], "the leader has looked at all of them"
+    assert ann.take(9).taken == [0, 2], "the first task of each key should be delivered"
     batches = task_finder.batches_of
     monkeypatch.setattr(
         deliveries,
@@ -446,7 +466,9 @@ def test_task_compacted_just_before_delivery_blocks_no_other_task(
         lambda found: (each for each in batches(found) if batch_base_offset(*each) != 1),
     )
     assert ann.settle(0) == []
-    assert ann.take(1, wait_ms=5_000).taken == [3], "task 1 is gone, and the next one of its key begins"
+    assert ann.take(1, wait_ms=5_000).taken == [3], (
+        "the next task of the key should be delivered in place of the compacted task 1"
+    )
     assert ann.settle(2, 3) == []
     world.until(lambda: world.replica(leader).machine.queues.queue(GROUP).start == 4)
     assert describe(world, leader)[0].running == 0
@@ -485,10 +507,12 @@ def test_queue_can_be_reset_or_deleted_only_when_no_worker_holds_tasks(world: Wo
     ann.settle(1, 2, 3)
     alter(MOVE, OFFSET_END)
     assert describe(world, leader, 3)[1] == {3: FINISHED}
-    assert refusal(lambda: alter(DELETE)) is GroupNotEmpty, "ann would get all of them again"
+    assert refusal(lambda: alter(DELETE)) is GroupNotEmpty, (
+        "the queue should not be deleted while ann is connected, because she would get all tasks again"
+    )
     ann.take(-1)
     alter(DELETE)
-    assert ann.take(9).taken == [0, 1, 2, 3], "a new queue begins at the first record"
+    assert ann.take(9).taken == [0, 1, 2, 3], "a recreated queue should start at the first record"
 
 
 def test_retention_spares_tasks_that_are_not_finished() -> None:
@@ -524,7 +548,9 @@ def test_waiting_tasks_are_counted(world: World) -> None:
 
 
 def test_a_closing_connection_gets_no_tasks(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its end is noted a moment later. Until then its worker seems to wait."""
+    """The broker notices the closed connection only a moment later. Until then, its worker appears to be
+    waiting.
+    """
     leader = world.leader()
     put(world, leader, 1)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
@@ -536,7 +562,7 @@ def test_a_closing_connection_gets_no_tasks(world: World, monkeypatch: pytest.Mo
     async def counted(
         self: deliveries.Deliveries, *args: Any, **options: Any
     ) -> deliveries.DeliveredTasks | None:
-        assert next(given) < 10, "it is given out and taken back for ever"
+        assert next(given) < 10, "the task is being delivered and released in an endless loop"
         return await give(self, *args, **options)
 
     async def close() -> None:
@@ -585,14 +611,14 @@ def test_time_limit_of_a_departed_worker_does_not_apply_to_the_next_worker(
     ann.ask(wait_ms=1_000)
     world.loop.run_for(0.1)
     queue = world.replica(leader).queues[GROUP]
-    assert "ann" in queue.leases, "her task is being read"
+    assert "ann" in queue.leases, "ann should hold the task while it is being read"
     ann.ask(-1)
     world.loop.run_for(0.05)
     asked = world.loop.run_as(broker_name(leader), queue.give("bob", 1, 1_000, 0))
     world.loop.run_until(asked.done, 1.0)
     assert asked.result() is not None
     world.loop.run_for(5)
-    assert "bob" in queue.leases, "he has it without a limit"
+    assert "bob" in queue.leases, "bob should keep the task, because he has no time limit"
 
 
 def test_tasks_lost_in_transit_are_redelivered(world: World) -> None:
@@ -600,7 +626,7 @@ def test_tasks_lost_in_transit_are_redelivered(world: World) -> None:
     put(world, leader, 2)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
     assert ann.take().taken == [0]
-    assert ann.take().taken == [1], "this answer does not arrive"
+    assert ann.take().taken == [1], "ann should be sent task 1, whose response the test treats as lost"
     ann.connection.close()
     world.loop.run_for(0.2)
     back = Worker(world, leader, "ann")
@@ -633,7 +659,7 @@ def test_expiring_the_time_limits_of_many_workers_at_once_is_cheap(
     monkeypatch.setattr(Runs, "__contains__", counted)
     world.loop.run_for(6)
     assert (len(queue.leases), queue.counts) == (0, (1_000, 0, 0))
-    assert next(asked) < 10_000, "not each task is looked for at each worker"
+    assert next(asked) < 10_000, "the expiry should not search every worker for every task"
 
 
 def test_time_limit_survives_a_leader_change(world: World) -> None:
@@ -660,7 +686,9 @@ def test_finished_tasks_leave_no_time_limits(world: World, monkeypatch: pytest.M
     assert len(world.replica(leader).queues[GROUP]._lease_deadlines) < 10
     ann = Worker(world, leader, "ann", limit_ms=2_000)
     assert ann.take().taken == [59]
-    assert Worker(world, leader, "bob").take(wait_ms=3_000).taken == [59], "the others still count"
+    assert Worker(world, leader, "bob").take(wait_ms=3_000).taken == [59], (
+        "the time limit of an unfinished task should still apply"
+    )
 
 
 @pytest.mark.parametrize("by_key", [False, True])

@@ -25,7 +25,7 @@ def ms(text):
 
 
 def following(cron, after, count, zone="Europe/Berlin"):
-    """Each from the one before, as leaders go."""
+    """Return the next ``count`` occurrences, computing each from the previous one as a leader does."""
     found, at = [], ms(after)
     for _ in range(count):
         at = next_after(schedule(cron, zone), at)
@@ -54,9 +54,9 @@ def test_hourly_cron_is_due_once_per_elapsed_hour_across_daylight_saving():
     [
         ("Europe/Berlin", "2026-03-29T01:00Z"),
         ("Europe/Berlin", "2026-10-25T01:00Z"),
-        ("America/Santiago", "2026-09-06T04:00Z"),  # at midnight
+        ("America/Santiago", "2026-09-06T04:00Z"),  # The clocks change at midnight.
         ("America/Santiago", "2026-04-05T03:00Z"),
-        ("Australia/Lord_Howe", "2026-04-04T15:00Z"),  # by half an hour
+        ("Australia/Lord_Howe", "2026-04-04T15:00Z"),  # The clocks change by half an hour.
         ("Australia/Lord_Howe", "2026-10-03T15:30Z"),
     ],
 )

@@ -39,7 +39,7 @@ from tests.client.queue.queue_world import TOPIC, QueueWorld
 SEGMENT_BYTES = 64 << 10
 VALUE_BYTES = 2_000
 BATCH = 10
-"""Records. Four batches fill a segment."""
+"""The number of records in a batch. Four batches fill a segment."""
 ARCHIVE = BrokerConfig(archive="sim://bucket/folder")
 
 
@@ -88,13 +88,13 @@ class Kept(QueueWorld):
         self.finish((each for each in range(self.end) if each not in left), group)
 
     def offsets(self) -> list[int]:
-        """What a consumer gets."""
+        """Return the offsets of the records that a consumer reads."""
         records = self.read(TOPIC)
         assert all(int(record.value.partition(b":")[0]) == record.offset for record in records)
         return [record.offset for record in records]
 
     def until_left(self, count: int, seconds: float = 90.0) -> None:
-        """Wait until the disks of all brokers have only so many records."""
+        """Wait until only ``count`` records remain on each broker's disk."""
 
         def is_left(replica: Any) -> bool:
             volumes = replica.log.volumes.listed
@@ -109,7 +109,10 @@ class Kept(QueueWorld):
         self.until(are_left, seconds)
 
     def count_rewrites(self, before: Any = None) -> list[int]:
-        """The sizes of the volumes that the leader makes from now on. ``before`` is awaited each time."""
+        """Return a list that records the output size of each later compaction by the leader.
+
+        ``before`` is awaited before each compaction.
+        """
         sizes: list[int] = []
         volumes = self.head.log.volumes
         compact_queue = volumes.compact_queue
@@ -212,7 +215,9 @@ def test_few_finished_tasks_in_a_backlog_are_removed_by_the_next_sweep(
         world.loop.run_for(60.0)
         assert rewrites == []
         world.until_left(398, 260.0)
-        assert max(rewrites) < 6 * SEGMENT_BYTES, "it takes several steps"
+        assert max(rewrites) < 6 * SEGMENT_BYTES, (
+            "the sweep should rewrite the backlog in several small steps"
+        )
         count = len(rewrites)
         world.loop.run_for(450.0)
         assert len(rewrites) == count
@@ -364,7 +369,9 @@ def test_archive_drops_finished_tasks_too_and_keeps_archiving_new_ones(left: tup
         world.finish_but(*left)
         world.until_left(len(left), 150.0)
         assert world.offsets() == list(left)
-        assert world.head.log.size_bytes < 2 * SEGMENT_BYTES + VALUE_BYTES, "many do not come to the disks"
+        assert world.head.log.size_bytes < 2 * SEGMENT_BYTES + VALUE_BYTES, (
+            "a large backlog should stay in the archive instead of being copied to disk"
+        )
         if len(left) == 2:
             world.cluster.store.is_away = True
             assert Worker(world, world.leader(), "worker").take(10).taken == [3, 150]

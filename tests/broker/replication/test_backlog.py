@@ -12,7 +12,7 @@ from raftlog.errors import StorageFull
 
 
 class Busy:
-    """A scheduler and a store that a test sets."""
+    """A Backlog with a fake scheduler and a fake store, whose state the test sets."""
 
     def __init__(self) -> None:
         self.scheduler = SimpleNamespace(marked=0, processed=0)
@@ -37,9 +37,13 @@ def test_messages_count_as_handled_once_processed_synced_and_answered(
     assert busy.backlog.handled_until_ms(200) == 100
     busy.scheduler.processed, busy.scheduler.marked = 3, 5
     busy.store.oldest_pending_since = 0.25
-    assert busy.backlog.handled_until_ms(400) == 100, "what they wrote is not synced"
+    assert busy.backlog.handled_until_ms(400) == 100, (
+        "messages should not count as handled before their writes are synced"
+    )
     busy.store.oldest_pending_since = 0.45
-    assert busy.backlog.handled_until_ms(500) == 100, "what the sync released is not sent"
+    assert busy.backlog.handled_until_ms(500) == 100, (
+        "messages should not count as handled before their responses are sent"
+    )
     busy.scheduler.processed = 5
     assert busy.backlog.handled_until_ms(600) == 200
 
@@ -52,7 +56,7 @@ def test_a_write_on_a_stalled_disk_is_not_waited_for(busy: Busy) -> None:
 
 
 def test_a_full_device_is_not_waited_for(busy: Busy) -> None:
-    """A write there waits for room, and the device is not busy meanwhile."""
+    """A write on a full disk waits for space, but the disk is not busy in the meantime."""
     busy.store.oldest_pending_since = 1.0
     assert busy.backlog.handled_until_ms(9000) == 0
     busy.store.fault = StorageFull("no room")

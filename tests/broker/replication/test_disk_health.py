@@ -24,7 +24,7 @@ def stall(host: Host, broker_id: int, seconds: float) -> None:
 
 
 def write(host: Host, *, size: int = 0) -> list[RaftlogError | None]:
-    """Propose something small on the leader; the list fills when the outcome is known."""
+    """Propose a no-op of ``size`` bytes on the leader. Return a list that later receives the outcome."""
     outcomes: list[RaftlogError | None] = []
     leader = host.leader
     leader.propose(
@@ -46,11 +46,11 @@ def test_a_leader_with_a_stalled_disk_transfers_leadership_until_the_stall_ends(
     host.wait(lambda: host.leader_id not in (None, old), 5.0)
     election_timeout = host.cluster.config.election_timeout_ms / 1000
     assert election_timeout <= host.loop.time() - began < election_timeout + 1.0
-    assert outcomes == [None], "the others committed it"
+    assert outcomes == [None], "the other replicas should have committed the entry"
     assert host.leader.node.term > term
     with pytest.raises(NotLeader):
         slow.check_serving()
-    # Even without a leader it does not campaign before its disk moves again.
+    # Even if there is no leader, the stalled replica does not campaign until its disk recovers.
     others = host.followers()
     for other in [*others, host.leader_id]:
         if other != old:
@@ -88,7 +88,9 @@ def test_a_sole_replica_stays_leader_however_long_its_disk_stalls() -> None:
     outcomes = write(host)
     host.loop.run_for(4.0)
     assert host.leader_id == 0
-    assert [record.offset for record in host.consume()] == [0, 1, 2], "reads go on"
+    assert [record.offset for record in host.consume()] == [0, 1, 2], (
+        "reads should still work during the stall"
+    )
     host.loop.run_for(3.0)
     assert outcomes == [None]
     assert host.leader.node.term == term
@@ -100,9 +102,10 @@ def test_a_full_disk_is_not_a_stall_and_reads_continue() -> None:
     host.produce(3)
     old, term = host.leader_id, host.leader.node.term
     assert old is not None
-    for disk in host.cluster.disks.values():  # of one alone, the others would lead in its place
-        disk.capacity = disk.used_bytes - (512 << 10)  # others have even the reserve's room
-    write(host, size=20_000)  # goes straight to its segment, which must grow
+    # Fill all disks, or another broker would take over the leadership.
+    for disk in host.cluster.disks.values():
+        disk.capacity = disk.used_bytes - (512 << 10)  # Other files have used even the space of the reserve.
+    write(host, size=20_000)  # A large entry is written directly to its segment, which must grow.
     store = host.cluster.brokers[old].store
     host.wait(lambda: isinstance(store.fault, StorageFull))
     host.loop.run_for(4.0)
@@ -121,7 +124,7 @@ def test_a_full_disk_is_not_a_stall_and_reads_continue() -> None:
 
 
 def status(host: Host, broker_id: int) -> list[ReplicaRow]:
-    """What the broker answers to BrokerStatus about the topic."""
+    """Return the topic's replicas from the broker's response to BrokerStatus."""
 
     async def ask() -> list[ReplicaRow]:
         client = host.client("operator")
@@ -139,7 +142,9 @@ def status(host: Host, broker_id: int) -> list[ReplicaRow]:
 
 
 def check_out_of_service(host: Host, victim: int, what: str) -> None:
-    """It is shown with its fault and never votes; the others go on while they are a majority."""
+    """Check that the replica is reported with its fault and never votes, while the others continue as long as
+    they are a majority.
+    """
     assert host.find(victim) is None
     (row,) = status(host, victim)
     assert what in row.fault
@@ -148,7 +153,7 @@ def check_out_of_service(host: Host, victim: int, what: str) -> None:
     old = host.leader_id
     assert old not in (None, victim)
     host.cluster.kill_broker(old)
-    # Two of three are there; one of them has forgotten what it promised, so nobody may win.
+    # Two of three brokers are running, but the damaged replica must not vote, so no leader can be elected.
     host.loop.run_for(10.0)
     assert host.leader_id is None
     host.cluster.start_broker(old)
@@ -167,7 +172,7 @@ def test_an_unrepairable_replica_is_reported_and_never_votes(
     victim = host.followers()[0]
     replica = host.replica(victim)
     host.cluster.run(host.cluster.brokers[victim].store.flush(), node=broker_name(victim))
-    # Its first segment vanishes: what the checkpoint vouches for is not there.
+    # Remove the first segment, which the checkpoint refers to.
     path = replica.log.segments[0].path
     host.cluster.kill_broker(victim)
     host.cluster.run(host.cluster.disks[victim].remove(path))
@@ -175,7 +180,7 @@ def test_an_unrepairable_replica_is_reported_and_never_votes(
     assert list(host.cluster.brokers[victim].store.damaged) == [replica.replica_id]
     host.wait(lambda: host.leader_id is not None)
     check_out_of_service(host, victim, "the segment is missing")
-    # Deleting the topic takes it away too, and the broker creates and serves what comes after.
+    # Deleting the topic removes the damaged replica, and the broker serves the recreated topic.
     host.cluster.run(host.replace_topic(), node="admin")
     host.count = 0
     host.wait(lambda: host.find(victim) is not None and host.leader_id is not None)
@@ -190,7 +195,7 @@ async def lend_nothing(repairs: ReplicaRepair, request: LogFramesRequest) -> tup
 
 
 def test_a_lost_replica_never_votes_and_another_takes_its_place() -> None:
-    """The manifest says that it was created here once; nothing else is left of it."""
+    """The manifest still lists the replica, but none of its data is left."""
     host = Host(16)
     host.produce(20)
     victim = host.followers()[0]
@@ -217,8 +222,8 @@ def test_a_lost_replica_never_votes_and_another_takes_its_place() -> None:
     host.cluster.start_broker(victim)
     store = host.cluster.brokers[victim].store
     assert list(store.lost) == [replica_id]
-    # Two of three are there; one of them has forgotten what it promised, and the one that is to take its
-    # place is in no configuration: nobody may win.
+    # Two of three brokers are running, but the lost replica must not vote, and its replacement is not in the
+    # configuration yet. No leader can be elected.
     host.loop.run_for(10.0)
     assert host.leader_id is None
     lost = next(row for row in status(host, victim) if row.replica_id == replica_id)

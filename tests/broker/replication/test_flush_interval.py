@@ -37,12 +37,12 @@ def unsynced(host: Host, broker_id: int) -> int:
 
 
 def expect_losses(host: Host) -> None:
-    """From here on acknowledged records may go: the watch, which cannot believe that, looks away."""
+    """Disable the simulator's invariant checks, because acknowledged records may be lost from now on."""
     host.loop.on_step = None
 
 
 def status(host: Host, broker_id: int) -> ReplicaRow:
-    """The topic's replica as a broker presents it."""
+    """Return the status that a broker reports for the topic's replica."""
 
     async def ask() -> ReplicaRow:
         plan = host.cluster.plan
@@ -101,13 +101,13 @@ def cut_power(host: Host, broker_id: int) -> None:
 
 
 def lose_file_system(host: Host, broker_id: int) -> None:
-    """The file system shuts itself down, and the broker is killed before it notices."""
+    """Shut down the broker's file system, and kill the broker before it notices."""
     host.cluster.disks[broker_id].shut_down(CrashMode.NONE)
     host.cluster.kill_broker(broker_id)
 
 
 def notice_lost_file_system(host: Host, broker_id: int) -> None:
-    """The same, but the broker ends by itself."""
+    """Shut down the broker's file system, and wait until the broker fails by itself."""
     host.cluster.disks[broker_id].shut_down(CrashMode.NONE)
     host.wait(lambda: host.cluster.brokers[broker_id].failed.done())
     host.cluster.kill_broker(broker_id)
@@ -116,8 +116,10 @@ def notice_lost_file_system(host: Host, broker_id: int) -> None:
 def crash_and_cut(
     host: Host, *, seconds: float = 0.1, crash: Callable[[Host, int], None] = cut_power
 ) -> tuple[int, int, int]:
-    """The classic: leader L and follower r have records that f has not; r loses power, L is cut off for so
-    long. Returns (L, r, f)."""
+    """Commit records on the leader and one follower only. Then crash that follower, and isolate the leader.
+
+    Run for ``seconds``, and return the broker ids of the leader, the crashed follower and the third replica.
+    """
     leader = host.leader_id
     assert leader is not None
     forgetful, third = host.followers()
@@ -158,7 +160,7 @@ def test_a_crashed_replica_does_not_vote_until_it_has_caught_up_with_a_leader(
     assert "waits for a leader" in status(host, forgetful).fault
     host.cluster.network.heal()
     host.wait(lambda: host.leader_id is not None and not replica.node.amnesiac)
-    assert host.leader_id != forgetful, "it has lost the records; the third may get them with the healing"
+    assert host.leader_id != forgetful, "the replica that lost the records should not be the leader"
     host.produce(1)
     assert [int(record.value.split(b":")[0]) for record in host.consume()] == list(range(6))
     host.wait(host.is_equal)
@@ -191,7 +193,9 @@ def test_an_amnesiac_replica_killed_before_it_caught_up_still_does_not_vote() ->
     host.cluster.kill_broker(forgetful)
     host.cluster.start_broker(forgetful)
     host.wait(lambda: host.find(forgetful) is not None)
-    assert not host.replica(forgetful).node.amnesiac, "once cured, a mere kill forgets nothing"
+    assert not host.replica(forgetful).node.amnesiac, (
+        "a replica that has caught up should not become amnesiac again after a kill"
+    )
     host.close()
 
 
@@ -214,8 +218,9 @@ def test_no_leader_is_elected_after_a_blackout() -> None:
 
 
 def test_no_leader_is_elected_after_a_blackout_even_if_nothing_was_lost() -> None:
-    """A replica knows that the machine went down, not what that took. Who had the topic made said that it
-    shall wait then."""
+    """A replica knows that its machine failed, but not whether it lost entries. The topic does not allow
+    unclean elections, so the partition waits.
+    """
     host = loose_host(9)
     host.produce(5)
     host.loop.run_for(INTERVAL_MS / 1000 + 0.1)
@@ -235,7 +240,7 @@ def test_a_leader_is_elected_after_a_blackout_if_the_topic_allows_data_loss() ->
     host.wait(lambda: host.leader_id is not None)
     host.wait(host.is_equal)
     kept = len(host.consume())
-    assert kept < 5, "the power cut took the last interval"
+    assert kept < 5, "the power failure should have lost the unsynced records"
     host.count = kept
     host.produce(3)
     assert len(host.consume()) == kept + 3
@@ -295,12 +300,14 @@ def test_a_leader_discards_acknowledgements_of_a_followers_former_incarnation(
     host.cluster.network.break_connections(broker_name(leader), broker_name(follower))
     host.produce(1)
     host.wait(host.is_equal)
-    assert not calls, "the same incarnation has forgotten nothing"
+    assert not calls, "a reconnect of the same incarnation should not discard its acknowledgements"
     host.close()
 
 
 def test_unread_acknowledgements_of_the_former_incarnation_are_dropped() -> None:
-    """They stand in the buffers of connections that are closed before the leader talks to the new one."""
+    """Such acknowledgements are in the buffers of old connections, which the leader closes before it talks to
+    the new incarnation.
+    """
     host = loose_host(10)
     leader, follower = host.leader_id, host.followers()[0]
     assert leader is not None
@@ -324,11 +331,12 @@ def test_an_internal_topic_is_always_synced() -> None:
 
 
 def test_a_caught_up_replica_that_leads_before_applying_anything_leaves_no_offset_gap() -> None:
-    """Nothing was lost, and the offsets jumped by 2**37."""
+    """This is a regression test: the offsets used to jump by 2**37 although nothing was lost."""
     host = loose_host(4)
     _, forgetful, _ = crash_and_cut(host)
     replica = host.replica(forgetful)
-    replica.apply_committed = lambda: None  # as while it reads its entries from the disk
+    # Delay applying entries, as if they were still being read from disk.
+    replica.apply_committed = lambda: None
     host.cluster.network.heal()
     host.wait(lambda: host.leader_id is not None and not replica.node.amnesiac)
     with host.loop.node(broker_name(host.leader_id)):

@@ -33,7 +33,10 @@ def not_leader(leader=None):
 
 
 class Brokers:
-    """Broker 0 asks. The brokers 1, 2 and 3 have replicas. Who has no error in ``errors`` answers."""
+    """The router of broker 0, and fake brokers 1 to 3, which have the replicas.
+
+    A broker responds successfully unless ``errors`` has an error for it.
+    """
 
     def __init__(self, loop):
         self.loop = loop
@@ -56,7 +59,7 @@ class Brokers:
         return Empty()
 
     def _serve(self, request, payload, reply):
-        assert request is REQUEST, "it is not encoded"
+        assert request is REQUEST, "a local request should be passed on without being encoded"
         reply.ok(self._answer(0))
 
     async def connect(self, broker_id, timeout, *, bulk):
@@ -68,7 +71,7 @@ class Brokers:
         return SimpleNamespace(call=call)
 
     def send_to_leader(self, log=LOG, retry_for_s=1.0, **options):
-        """The brokers that were asked until one has answered."""
+        """Send a request, and return the brokers that were tried, in order."""
         self.asked = []
         self.loop.run_until_complete(
             self.router.send_to_leader(log, REQUEST, retry_for_s=retry_for_s, **options)
@@ -102,7 +105,9 @@ def test_members_are_tried_in_order_and_the_one_that_responds_is_cached(brokers)
     brokers.errors = {2: ConnectionLost("down"), 3: not_leader()}
     assert brokers.send_to_leader() == [2, 3, 1]
     assert brokers.send_to_leader() == [1]
-    assert brokers.leaders.find(*LOG) == (1, 2), "Kafka clients are told no guess"
+    assert brokers.leaders.find(*LOG) == (1, 2), (
+        "the leader that Kafka clients see should not be replaced by the router's guess"
+    )
 
 
 @pytest.mark.parametrize(("term", "first"), [(1, 3), (2, 2), (3, 2)])
@@ -196,7 +201,7 @@ def test_connecting_and_calling_share_one_timeout(brokers):
 
 
 def test_a_local_replica_without_a_leader_is_polled_until_it_knows_one():
-    """The former leader may be silent, and a request would wait there for its whole timeout."""
+    """The former leader may be unresponsive, so a request to it would wait for its whole timeout."""
     with World(3) as world:
         leader = world.leader()
         follower = next(each for each in range(3) if each != leader)

@@ -20,7 +20,7 @@ def test_leader_changes_are_batched_and_sent_once() -> None:
         table = LeaderTable(0, sent.append, lambda: None)
         table.learn(ONE, 0, 3, 0)
         await asyncio.sleep(1)
-        assert sent == [], "nobody asks a broker without a Kafka port"
+        assert sent == [], "a broker without a Kafka port should not announce its leaders"
         table.open(("h", 1), {})
         for partition in range(1000):
             table.learn(TWO, partition, 5, 0)
@@ -47,7 +47,7 @@ def test_leader_changes_are_batched_and_sent_once() -> None:
 
 
 def test_a_leader_stays_known_until_the_next_one_is() -> None:
-    """Also to brokers without a replica, and to those that come later."""
+    """This includes brokers that have no replica of the partition, and brokers that start later."""
     with World(4, partitions=4, replication=3, config=BrokerConfig(kafka_port=9092)) as world:
         cluster = world.cluster
 
@@ -84,12 +84,13 @@ def test_leaders_of_deleted_topics_are_forgotten_and_of_new_ones_are_not() -> No
     async def learn() -> None:
         table = LeaderTable(0, lambda _: None, lambda: None)
         table.learn(ONE, 0, 1, 1)
-        table.forget_deleted([])  # the metadata do not have the topic yet
+        table.forget_deleted([])  # The metadata does not have the topic yet.
         assert table.find(ONE, 0) == (1, 1)
         table.forget_deleted([ONE, TWO])
         table.forget_deleted([TWO])
         assert table.find(ONE, 0) is None
-        table.heard(1, 0, Addresses({}, ("h", 1), {ONE: {0: 2}}))  # from a broker with older metadata
+        # This message comes from a broker with older metadata.
+        table.heard(1, 0, Addresses({}, ("h", 1), {ONE: {0: 2}}))
         assert table.find(ONE, 0) is None
 
     task = loop.run_as("broker", learn())

@@ -28,7 +28,7 @@ PARTITIONS = 6
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Three brokers and a topic of six partitions, all at rest."""
+    """Return three brokers with a topic of six partitions, all quiesced."""
     with World(3, partitions=PARTITIONS, replication=3) as made:
         made.leader()
         rest(made)
@@ -36,7 +36,7 @@ def world() -> Iterator[World]:
 
 
 def rest(world: World) -> None:
-    """Wait until every replica rests."""
+    """Wait until every replica has quiesced."""
     world.until(lambda: all(broker.liveness.awake == 0 for broker in world.cluster.brokers.values()))
 
 
@@ -45,7 +45,7 @@ def terms(world: World) -> list[int]:
 
 
 def leaders(world: World) -> dict[str, int]:
-    """Partition -> the running broker that leads it in its highest term and serves."""
+    """Map each partition's name to the running broker that serves it in the highest term."""
     found: dict[str, tuple[int, int]] = {}
     for broker_id, broker in world.cluster.brokers.items():
         for replica in broker.replicas:
@@ -56,7 +56,7 @@ def leaders(world: World) -> dict[str, int]:
 
 
 def count_sent(world: World, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """From here on: frames between brokers by type, and ticks of brokers."""
+    """Return a counter of the brokers' ticks and of the frames that they send, by type, from now on."""
     sent: Counter[str] = Counter()
     send = RpcConnection.send
 
@@ -77,7 +77,7 @@ def count_sent(world: World, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
 
 def replaced(world: World, dead: int, names: set[str], limit_s: float) -> float:
-    """Seconds until others than ``dead`` lead these partitions."""
+    """Return the seconds until brokers other than ``dead`` lead the named partitions."""
     begin = world.loop.time()
 
     def done() -> bool:
@@ -92,7 +92,7 @@ def led_by(world: World, broker_id: int) -> set[str]:
     return {name for name, leader in leaders(world).items() if leader == broker_id}
 
 
-# -- what rest costs -----------------------------------------------------------------------------------------
+# -- the cost of quiesced groups -----------------------------------------------------------------------------
 
 
 def test_idle_partitions_send_nothing_and_only_brokers_heartbeat(
@@ -105,7 +105,7 @@ def test_idle_partitions_send_nothing_and_only_brokers_heartbeat(
     assert set(sent) == {"BrokerHeartbeat"}, sent
     assert 6 * 590 <= sent["BrokerHeartbeat"] <= 6 * 610
     assert ticks <= 3 * 610
-    assert terms(world) == before, "heartbeats of brokers keep followers from campaigning"
+    assert terms(world) == before, "the brokers' heartbeats should keep followers from campaigning"
 
 
 def test_idle_partitions_need_no_housekeeping(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,12 +134,14 @@ def test_a_write_to_a_quiesced_partition_is_not_delayed(world: World) -> None:
     assert world.written(connection, batch(b"x")) == 0
     assert world.loop.time() - begin < 0.05
     world.until(lambda: all(world.replica(broker_id).machine.next_offset == 1 for broker_id in range(3)), 1.0)
-    assert sum(broker.liveness.awake for broker in world.cluster.brokers.values()) == 3, "one group woke"
+    assert sum(broker.liveness.awake for broker in world.cluster.brokers.values()) == 3, (
+        "only the three replicas of the written partition should wake"
+    )
     rest(world)
     assert world.fetched(connection) == [b"x"]
 
 
-# -- deaths --------------------------------------------------------------------------------------------------
+# -- broker failures -----------------------------------------------------------------------------------------
 
 
 def test_a_killed_leader_is_replaced_at_once(world: World) -> None:
@@ -177,7 +179,7 @@ def test_a_silently_failed_leader_is_replaced_within_two_election_timeouts(world
 
 
 def test_brokers_that_stalled_cause_no_elections(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the others said meanwhile lies unread before them."""
+    """The heartbeats that arrive during a stall are still unread when it ends."""
     before = terms(world)
     sent = count_sent(world, monkeypatch)
     for broker_id in range(3):
@@ -187,12 +189,13 @@ def test_brokers_that_stalled_cause_no_elections(world: World, monkeypatch: pyte
         world.loop.resume(broker_name(broker_id))
     world.loop.run_for(10.0)
     assert terms(world) == before
-    assert not sent["RaftMessages"], "nobody woke"
+    assert not sent["RaftMessages"], "no replica should have woken"
 
 
 def test_a_broker_that_receives_nothing_is_not_waited_for(world: World) -> None:
-    """Its heartbeats come, and it is not busy: it will never answer. A replica there that cannot campaign
-    would be waited for without end."""
+    """The broker sends heartbeats and is not busy, but it will never respond. Others must not wait for ever
+    for one of its replicas to campaign.
+    """
     deaf, other = broker_name(0), world.broker(1)
     for sender in (1, 2):
         world.cluster.network.cut(broker_name(sender), deaf, both=False)
@@ -202,7 +205,7 @@ def test_a_broker_that_receives_nothing_is_not_waited_for(world: World) -> None:
 
 
 def test_a_busy_broker_is_waited_for(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has not yet dealt with what came, and says so."""
+    """The broker reports that it has not handled the messages that it received yet."""
     busy, other = world.broker(0), world.broker(1)
     handled_until_ms = busy.now_ms()
     monkeypatch.setattr(busy.liveness._backlog, "handled_until_ms", lambda _now_ms: handled_until_ms)
@@ -212,7 +215,9 @@ def test_a_busy_broker_is_waited_for(world: World, monkeypatch: pytest.MonkeyPat
 
 
 def test_a_pre_vote_is_refused_while_the_leaders_broker_is_heard(world: World) -> None:
-    """Optimised heartbeats must still keep leases fresh (redpanda#30817)."""
+    """Broker-level heartbeats must keep the leases of quiesced groups valid (see
+    redpanda-data/redpanda#30817).
+    """
     world.loop.run_for(20.0)
     before = terms(world)
     leader = world.leader()
@@ -244,7 +249,9 @@ def test_a_leading_replica_out_of_service_on_a_living_broker_is_replaced(world: 
     assert now.pop(replica.name) != leader
     assert now == {name: broker_id for name, broker_id in others.items() if name != replica.name}
     leading = world.replica(leaders(world)[replica.name])
-    assert leading.node.quiet, "nothing can be done for the member that is missing"
+    assert leading.node.quiet, (
+        "the new leader should quiesce, because it can do nothing for the retired member"
+    )
 
 
 def test_a_deleted_replica_is_not_out_of_service(world: World) -> None:
@@ -259,7 +266,9 @@ def test_a_deleted_replica_is_not_out_of_service(world: World) -> None:
 def test_a_leader_that_restarts_before_a_timeout_is_no_longer_treated_as_leader(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody notices that the connections broke; only its new incarnation is heard."""
+    """The other brokers do not notice the broken connections, and see only the heartbeats of a new
+    incarnation.
+    """
     for broker in world.cluster.brokers.values():
         monkeypatch.setattr(broker.peers, "_on_down", lambda broker_id: None)
     leader = world.leader()
@@ -280,7 +289,9 @@ def test_a_leader_that_restarts_before_a_timeout_is_no_longer_treated_as_leader(
 def test_a_leader_does_not_quiesce_if_a_followers_broker_never_sent_heartbeats(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A broker of an older release does not beat: groups with members there go on as they always did."""
+    """A broker of an older release sends no broker heartbeats, so groups with a member on it must stay
+    awake.
+    """
     tell = Peers.tell
 
     def all_but_one(self: Peers, broker_id: int, message: Any) -> None:
@@ -290,7 +301,7 @@ def test_a_leader_does_not_quiesce_if_a_followers_broker_never_sent_heartbeats(
     monkeypatch.setattr(Peers, "tell", all_but_one)
     with World(3, partitions=PARTITIONS, replication=3) as world:
         world.leader()
-        world.loop.run_for(10.0)  # preferred leaders are back in office
+        world.loop.run_for(10.0)  # Wait until the preferred leaders have taken over.
         led = [
             replica
             for broker_id in (0, 1)
@@ -307,7 +318,7 @@ def test_a_leader_does_not_quiesce_if_a_followers_broker_never_sent_heartbeats(
         rest(world)
 
 
-# -- what is heard -------------------------------------------------------------------------------------------
+# -- broker heartbeats ---------------------------------------------------------------------------------------
 
 
 def test_a_client_cannot_send_heartbeats_for_a_broker(world: World) -> None:
@@ -337,7 +348,9 @@ def test_heartbeats_of_an_older_incarnation_are_ignored(world: World) -> None:
 def test_a_broker_sends_heartbeats_before_all_its_replicas_are_open(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first ones may lead by then, and their followers would campaign (found by seed 9000106)."""
+    """The first replicas may already be leaders, and without heartbeats their followers would campaign
+    (simulator seed 9000106).
+    """
     open_all, other = ReplicaManager.open, world.broker(1)
     heard = []
 

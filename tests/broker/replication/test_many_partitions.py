@@ -19,7 +19,7 @@ RECORD_BYTES = 1_040_000
 
 
 class Wide(Host):
-    """A cluster whose broker 2 has missed a large record in each of many partitions, and comes back."""
+    """A cluster in which broker 2 restarts after it has missed a large record in each of many partitions."""
 
     def __init__(self, partitions: int) -> None:
         super().__init__(1, 3)
@@ -47,7 +47,7 @@ class Wide(Host):
         await client.close()
 
     def is_level(self) -> bool:
-        """Whether broker 2 has everything."""
+        """Return whether broker 2 has caught up in every partition."""
         found = [each for each in self.cluster.brokers[2].replicas if isinstance(each, PartitionReplica)]
         level = [each for each in found if each.log.spec.topic == "wide" and each.machine.next_offset == 1]
         return len(level) == self.partitions
@@ -56,7 +56,9 @@ class Wide(Host):
 def test_catch_up_traffic_of_many_partitions_respects_the_frame_size_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """All in one, it took the frame for garbage, closed the connection, and got it again."""
+    """If everything were sent in one frame, the receiver would reject it as too large and close the
+    connection, and the leader would send it again.
+    """
     monkeypatch.setattr(network, "WINDOWS", (1 << 30,))
     garbage: list[object] = []
     monkeypatch.setattr(ServerConnection, "_on_protocol_error", lambda _, error: garbage.append(error))
@@ -67,7 +69,7 @@ def test_catch_up_traffic_of_many_partitions_respects_the_frame_size_limit(
 
 
 def test_entries_in_flight_are_not_resent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It was with every heartbeat: over a slow link the leader's memory filled up."""
+    """If they were resent with every heartbeat, a slow link would fill the leader's memory."""
     monkeypatch.setattr(network, "WINDOWS", (64 << 10,))
     most = 0
     flush = Peers.flush

@@ -59,14 +59,16 @@ MESSAGES = st.one_of(append_requests(), *FLAT)
 
 
 def travel(messages: list[t.Message]) -> tuple[RaftMessages, bytes]:
-    """The frame's header as the receiver decodes it, and its payload."""
+    """Encode messages, and return the frame's header as the receiver decodes it, and the payload."""
     header, buffers = encode_messages(messages)
     decoded = msgspec.msgpack.decode(msgspec.msgpack.encode(header), type=RaftMessages)
     return decoded, b"".join(buffers)
 
 
 def as_plain(message: t.Message) -> Any:
-    """Comparable: an entry's frame is bytes on one side and a view on the other."""
+    """Convert a message for comparison. An entry's frame may be bytes when it is sent, and a view when it is
+    received.
+    """
     if isinstance(message, t.AppendRequest):
         fields = msgspec.structs.asdict(message)
         fields["entries"] = [bytes(entry.frame) for entry in message.entries]
@@ -98,7 +100,9 @@ def test_large_entries_arrive_as_views_of_what_was_received(size: int) -> None:
     assert isinstance(found, t.AppendRequest)
     for entry, sent in zip(found.entries, message.entries, strict=True):
         if size < 4096:
-            assert type(entry.frame) is bytes, "a view takes more than such an entry"
+            assert type(entry.frame) is bytes, (
+                "a small entry should be copied, because a view would use more memory"
+            )
         else:
             assert isinstance(entry.frame, memoryview)
             assert entry.frame.obj is received.obj
@@ -122,7 +126,7 @@ def test_a_small_entry_does_not_keep_its_receive_buffer_alive() -> None:
     few, most = (message.entries[0].frame for message in found if isinstance(message, t.AppendRequest))
     assert type(few) is bytes
     assert isinstance(most, memoryview)
-    assert most.obj is received.obj, "what is most of a frame is not copied"
+    assert most.obj is received.obj, "an entry that fills most of the frame should not be copied"
 
 
 FIRST = t.Entry.create(5, FrameKind.BATCH, 2, 8, 3, b"first")
@@ -160,12 +164,10 @@ def test_corrupted_messages_are_rejected_or_decode_to_valid_ones(
     announced: int,
     damage: list[tuple[int, int]],
 ) -> None:
-    """Whatever comes through is a message whose fields have the types that the core counts on.
+    """Every message that decodes has the field types that the Raft core relies on.
 
-    Args:
-        changes: message, field, and what is there instead.
-        announced: so many more bytes than come.
-        damage: position in the payload, and the byte there instead.
+    ``changes`` lists (message, field, replacement values). ``announced`` is added to the first declared
+    length. ``damage`` lists (position in the payload, replacement byte).
     """
     header, sound = travel(chosen)
     rows, lengths, payload = [list(row) for row in header.messages], list(header.lengths), bytearray(sound)
@@ -242,7 +244,7 @@ def test_hostile_input_is_a_protocol_error(case: str) -> None:
 
 
 def test_fields_of_a_later_release_are_ignored() -> None:
-    """New fields are added at the end: a rolling upgrade sends them to this release."""
+    """Later releases add fields at the end, and send them to this release during a rolling upgrade."""
     sent = t.Heartbeat(1, 2, 3, 4, 5)
     row = [*msgspec.to_builtins(sent), "new", 7]
     (found,) = decode_messages(RaftMessages([row], []), memoryview(b""))

@@ -12,7 +12,8 @@ def run_without_invariants(seed: int, **topic: str) -> Host:
     host = Host(seed, topic=topic)
     host.produce(5)
     host.wait(host.is_equal)
-    host.loop.on_step = None  # the invariants do not expect a disk to go back in time
+    # Disable the simulator's invariant checks, which do not allow a disk to return to an older state.
+    host.loop.on_step = None
     return host
 
 
@@ -39,7 +40,7 @@ def test_an_old_copy_forms_no_majority_with_a_replica_that_is_behind(copied: str
     assert host.leader_id is None
     assert "old snapshot or copy" in str(cluster.brokers[restored].failed.result())
 
-    # The copy stays rejected after its witness has restarted.
+    # The copy stays rejected even when the broker that detected it is no longer running.
     cluster.kill_broker(restored)
     cluster.kill_broker(behind)
     with pytest.raises(DamagedData, match="start the broker with an empty directory"):

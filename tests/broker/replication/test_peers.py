@@ -25,7 +25,7 @@ SECRET = b"s" * 32
 
 
 class Member:
-    """A broker of nothing but links, on a simulated process of its own."""
+    """A minimal broker that has only peer connections, in its own simulated process."""
 
     def __init__(self, world: Links, broker_id: int, incarnation: int = 1) -> None:
         self.name = f"b{broker_id}"
@@ -58,7 +58,7 @@ class Member:
             self.peers.keep(other)
 
     def on_open(self, connection: ServerConnection) -> None:
-        """Nothing to refuse."""
+        """Accept every connection."""
 
     def on_request(
         self, connection: ServerConnection, request: Any, payload: memoryview, reply: Reply
@@ -71,11 +71,11 @@ class Member:
             self.peers.learn(message.brokers)
 
     def on_close(self, connection: ServerConnection, error: Exception | None) -> None:
-        """The dialling side finds out by itself."""
+        """Do nothing, because the side that opened the connection detects its loss."""
 
 
 class Links:
-    """A few members in virtual time."""
+    """A few members on a simulated network."""
 
     def __init__(self, seed: int = 0) -> None:
         self.loop = SimLoop(seed, steps_max=2_000_000)
@@ -85,7 +85,7 @@ class Links:
     @classmethod
     @contextmanager
     def of_two(cls, seed: int = 0) -> Iterator[Links]:
-        """Members 0 and 1; 0 has been told where 1 is."""
+        """Create members 0 and 1. Only member 0 knows the other's address."""
         made = cls(seed)
         try:
             made.add(0)
@@ -117,7 +117,7 @@ class Links:
 
 @pytest.fixture
 def links() -> Iterator[Links]:
-    """Members 0 and 1; 0 has been told where 1 is."""
+    """Return members 0 and 1. Only member 0 knows the other's address."""
     with Links.of_two() as made:
         yield made
 
@@ -137,7 +137,7 @@ def test_a_broker_that_learns_of_a_peer_introduces_itself_and_both_sides_connect
     links.loop.run_until(links.both_up, 5.0)
     assert (zero.heard, one.heard) == (["up 1"], ["up 0"])
     assert one.peers.addresses == zero.peers.addresses == {0: (1, "b0", PORT), 1: (1, "b1", PORT)}
-    assert zero.peers.is_up(0), "a broker always reaches itself"
+    assert zero.peers.is_up(0), "a broker should always count as connected to itself"
     assert not zero.peers.is_up(7)
 
 
@@ -162,7 +162,7 @@ def test_an_on_demand_connection_is_opened_for_a_request_and_closed_when_idle(li
 
     links.loop.run_for(5.0)
     assert not stranger.server.connections
-    assert not zero.peers.is_down(2), "it was not tried"
+    assert not zero.peers.is_down(2), "a peer that was never contacted should not count as down"
     for _ in range(2):
         assert links.run(zero.peers.connect(2, 1.0), "b0").peer.broker_id == 2
         links.loop.run_for(40.0)
@@ -171,7 +171,9 @@ def test_an_on_demand_connection_is_opened_for_a_request_and_closed_when_idle(li
     links.loop.run_for(40.0)
     links.run(sweep(), "b0")
     links.loop.run_until(lambda: not stranger.server.connections, 1.0)
-    assert zero.heard == ["up 1", "up 2"], "a contact stays, and to leave a stranger is no failure"
+    assert zero.heard == ["up 1", "up 2"], (
+        "the permanent link should stay up, and closing the idle one should not count as a failure"
+    )
 
 
 def test_only_the_first_request_waits_for_an_unreachable_on_demand_peer(links):
@@ -251,7 +253,9 @@ def test_a_broken_link_is_reported_once_and_reconnected(seed: int) -> None:
 
 
 def test_sending_into_a_connection_that_has_just_broken_is_dropped_like_any_other(links: Links) -> None:
-    """Between the break and the moment at which the link hears of it; the other peers' messages leave."""
+    """Messages are sent after the connection breaks, but before the link notices. Messages to other peers are
+    still delivered.
+    """
     links.add(2)
     links.learn(0, {2: (1, "b2", PORT)})
     zero = links.members[0]
@@ -279,7 +283,7 @@ def test_sending_into_a_connection_that_has_just_broken_is_dropped_like_any_othe
 def test_a_link_is_not_up_if_its_first_connection_breaks_while_the_second_opens(
     links: Links, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It must not count as up, nor end the dialling for good."""
+    """The link must not count as up, and the broker must keep reconnecting."""
     opened: list[RpcConnection] = []
     real = RpcConnection.open.__func__
 
@@ -296,12 +300,12 @@ def test_a_link_is_not_up_if_its_first_connection_breaks_while_the_second_opens(
     monkeypatch.setattr(RpcConnection, "open", classmethod(open_and_break))
     links.loop.run_until(links.both_up, 5.0)
     assert len(opened) == 4
-    assert opened[1].closed, "the second of the first pair is not left behind"
+    assert opened[1].closed, "the second connection of the failed attempt should be closed"
     assert links.members[0].heard == ["up 1"]
 
 
 async def _turn() -> None:
-    """One turn of the loop."""
+    """Do nothing. As a task, this takes one iteration of the event loop."""
 
 
 @pytest.mark.parametrize(
@@ -310,7 +314,7 @@ async def _turn() -> None:
 def test_an_invalid_address_does_not_crash_the_broker(
     links: Links, address: Address, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The real network raises other errors for those than for one that does not answer."""
+    """For invalid addresses, the real network raises different errors than for unreachable ones."""
     zero = links.members[0]
     links.loop.run_until(links.both_up, 5.0)
     real = RpcConnection.open.__func__
@@ -343,7 +347,7 @@ def test_a_different_broker_at_a_peers_address_is_not_mistaken_for_the_peer(link
 
 def test_hurry_skips_the_reconnect_backoff(links: Links) -> None:
     zero = links.members[0]
-    links.network.for_node("b2", "b2")  # a host on which nobody listens yet
+    links.network.for_node("b2", "b2")  # Create a host on which nothing listens yet.
     links.learn(0, {2: (1, "b2", PORT)})
     links.loop.run_for(20.0)
     links.add(2)
@@ -365,7 +369,7 @@ def test_closing_at_any_moment_leaves_no_connection_behind(steps: int) -> None:
         links.run(links.members[0].peers.close(), "b0")
         links.loop.run_for(2.0)
         mine = [each for each in links.members[1].server.connections if each.peer.broker_id == 0]
-        assert not mine, "the other side still sees it"
+        assert not mine, "the peer still has a connection from the closed broker"
 
 
 def test_a_broker_with_a_different_secret_is_never_up(links: Links) -> None:
@@ -381,7 +385,7 @@ def test_a_broker_with_a_different_secret_is_never_up(links: Links) -> None:
 
 
 def test_a_superseded_incarnation_is_notified_and_stops_connecting(links: Links) -> None:
-    """Two processes run as one broker: the older hears of it from its peers and dials no more."""
+    """Two processes run as the same broker. The older one learns this from a peer, and stops reconnecting."""
     links.loop.run_until(links.both_up, 5)
     links.members[1].server.note_incarnation(0, 2)
     links.loop.run_until(lambda: "StaleIncarnation" in links.members[0].heard, 5)

@@ -9,7 +9,7 @@ from raftlog.broker.replication.scheduler import ReplicaScheduler
 
 
 class Spy:
-    """A broker that notes what its scheduler does, with a disk that is done when a commit begins."""
+    """A fake broker that records its scheduler's actions. Its disk completes each write immediately."""
 
     def __init__(self) -> None:
         self.did: list[str] = []
@@ -31,7 +31,7 @@ class Spy:
 
 
 class Member:
-    """A replica with one thing to store."""
+    """A fake replica that has one write to make."""
 
     def __init__(self, spy: Spy, name: str, *, leads: bool) -> None:
         self.spy = spy
@@ -46,7 +46,7 @@ class Member:
         return self._to_store
 
     def persist_entries(self) -> None:
-        assert self._to_store, "it said that it has something to store"
+        assert self._to_store, "a replica should be asked to persist entries only if it reported some"
         self._to_store = False
         self.spy.stored.append(self)
         self.spy.did.append(f"{self.name} stores")
@@ -56,7 +56,7 @@ class Member:
 
 
 class Answer:
-    """An answer of which a part is settled."""
+    """A fake response, a part of which is ready to be sent."""
 
     def __init__(self, spy: Spy) -> None:
         self.spy = spy
@@ -66,14 +66,17 @@ class Answer:
 
 
 def carried_out(*leads: bool) -> list[str]:
-    """What one turn of the loop does, in which members, leaders or not, have been marked twice."""
+    """Mark each member twice, and return the actions of one iteration of the event loop.
+
+    Each argument says whether one member is a leader.
+    """
 
     async def main() -> list[str]:
         spy = Spy()
         members = [Member(spy, "leader" if each else "follower", leads=each) for each in leads]
         for member in members * 2:
             spy.scheduler.mark(member)  # type: ignore[arg-type]
-        assert not spy.did, "not before the turn ends"
+        assert not spy.did, "nothing should happen before the next iteration of the event loop"
         await asyncio.sleep(0)
         found, spy.did = spy.did, []
         await asyncio.sleep(0)
@@ -113,7 +116,9 @@ def test_partial_responses_are_sent_before_the_sync_or_without_one() -> None:
         spy = Spy()
         spy.scheduler.settle(Answer(spy).send)
         await asyncio.sleep(0)
-        assert spy.did.count("a part leaves") == 1, "though nobody else has anything to do"
+        assert spy.did.count("a part leaves") == 1, (
+            "the partial response should be sent even if no replica is marked"
+        )
         spy.did.clear()
         spy.scheduler.mark(Member(spy, "leader", leads=True))  # type: ignore[arg-type]
         spy.scheduler.settle(Answer(spy).send)
@@ -125,7 +130,7 @@ def test_partial_responses_are_sent_before_the_sync_or_without_one() -> None:
 
 
 def test_a_failed_iteration_counts_as_processed() -> None:
-    """Otherwise the broker would never again say that it has dealt with what it received."""
+    """Otherwise the broker would never again report that it has handled the messages that it received."""
 
     async def main() -> None:
         spy = Spy()

@@ -20,6 +20,6 @@ def test_entries_evicted_from_the_storage_cache_are_dropped_from_the_raft_log() 
             world.cluster.run(broker.store.flush(), node=broker_name(broker_id))
             replica = world.replica(broker_id)
             log, known = replica.log, replica.node._node.log
-            assert log.tail.first_index > 50, "the cache was full"
+            assert log.tail.first_index > 50, "the full cache should have evicted entries"
             assert known.offset >= log.tail.first_index
             assert known.memory_bytes <= broker.store.entries_memory_bytes <= 20_000

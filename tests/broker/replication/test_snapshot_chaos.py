@@ -22,7 +22,7 @@ VALUES = 500
 
 
 class Chaos:
-    """One run under a seed."""
+    """One random run, which the seed determines."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -39,7 +39,7 @@ class Chaos:
         self._cut = False
 
     async def write(self) -> None:
-        """One value after another, each sent until it is acknowledged."""
+        """Send the values in order, and wait for each acknowledgement."""
         host = self.host
         client = host.client("writer")
         config = ProducerConfig(linger_ms=0, compression="none", request_timeout_ms=1000)
@@ -103,7 +103,7 @@ class Chaos:
                 self.counts["installs"] += replica.snapshot_transfer.installed
                 replica.snapshot_transfer.installed = 0
 
-    # -- the accounts ----------------------------------------------------------------------------------------
+    # -- checks ----------------------------------------------------------------------------------------------
 
     def check(self) -> None:
         host = self.host
@@ -121,7 +121,9 @@ class Chaos:
         assert len(set(sums)) == 1
         for replica in replicas:
             assert replica.fault is None
-            assert replica.log.start_offset <= start, "nothing that may be read is missing"
+            assert replica.log.start_offset <= start, (
+                "every replica should have all records from the log start on"
+            )
 
 
 def test_acknowledged_records_survive_faults_and_retention(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,7 +28,9 @@ def host(request: pytest.FixtureRequest) -> Iterator[Host]:
 
 
 def fall_behind(host: Host) -> int:
-    """Stop a follower, write, and drop on the others what it would need; returns its broker id."""
+    """Stop a follower, write more, and make the others drop the entries that it needs. Return its broker
+    id.
+    """
     host.produce(30)
     victim = host.followers()[0]
     host.cluster.kill_broker(victim)
@@ -40,7 +42,7 @@ def fall_behind(host: Host) -> int:
 
 
 def chunks(host: Host) -> list[Message]:
-    """All snapshot messages that brokers queue from now on."""
+    """Return a list that records all snapshot messages that brokers send from now on."""
     seen: list[Message] = []
     for broker in host.cluster.brokers.values():
         peers = broker.peers
@@ -66,7 +68,7 @@ def test_a_follower_too_far_behind_gets_a_snapshot_and_then_frames(host: Host) -
     assert replica.log.start_offset == host.leader.log.start_offset > 0
     host.produce(30)
     host.wait(host.is_equal)
-    # What it took over it can hand on, after a power cut too, and lead with.
+    # The installed snapshot survives a power failure, and the replica can lead with it.
     host.cluster.cut_power(victim, CrashMode.NONE)
     host.cluster.start_broker(victim)
     host.wait(host.is_equal)
@@ -102,7 +104,7 @@ def test_chunks_resume_where_a_connection_broke(host: Host, monkeypatch: pytest.
     total = after[0].total
     assert total > 8 * 20
     again = [message.position for message in after if 0 < message.position <= reached - 20]
-    assert not again, "the first chunk asks where to go on, and that is where it goes on"
+    assert not again, "the transfer should resume at the follower's position instead of restarting"
     data = sum(len(message.snapshot.data) for message in sent())
     assert data < total + 5 * 20
 
@@ -116,7 +118,8 @@ def test_a_snapshot_survives_a_change_of_leader(host: Host, monkeypatch: pytest.
     old = host.leader_id
     assert old is not None
     host.cluster.kill_broker(old)
-    # The victim's vote is needed, and its log is too short to win: the third one must lead, and go on.
+    # The lagging follower must vote, but cannot win. The third replica becomes the leader and continues the
+    # transfer.
     host.wait(lambda: host.leader_id is not None)
     assert host.leader_id not in (old, victim)
     host.wait(lambda: host.replica(victim).node.applied == host.leader.node.last_index)
@@ -165,7 +168,9 @@ def test_a_follower_that_dies_during_a_snapshot_transfer_recovers(
 
 
 def test_a_snapshot_replaces_the_uncommitted_entries_of_a_deposed_leader(host: Host) -> None:
-    """It wrote on while it was cut off, past the index of the snapshot that then replaces it all."""
+    """While it is isolated, the old leader appends entries beyond the index of the snapshot that later
+    replaces its log.
+    """
     host.produce(20)
     old = host.leader_id
     assert old is not None

@@ -19,8 +19,9 @@ from tests.broker.host_kit import TOPIC, Host
 
 @pytest.mark.parametrize("fresh", [1, 30], ids=["its log is longer", "it is shorter"])
 def test_a_replica_that_kept_more_entries_than_the_new_leader_is_replaced(fresh: int) -> None:
-    """It took the leader's entries for those that it has as committed, and acknowledged more than there were:
-    one leader after another halted."""
+    """Such a replica used to mistake the leader's entries for its own committed ones, and acknowledge more
+    than the leader had. Every leader then halted.
+    """
     topic = {"flush": "interval", "flush_interval_ms": 2_000, "unclean_leader_election": True}
     host = Host(24, topic=topic)
     host.produce(3)
@@ -29,7 +30,8 @@ def test_a_replica_that_kept_more_entries_than_the_new_leader_is_replaced(fresh:
     host.wait(host.is_equal)
     keeps, *others = sorted(host.cluster.brokers)
     host.cluster.run(host.cluster.brokers[keeps].store.flush(), node=broker_name(keeps))
-    host.loop.on_step = None  # the watch cannot believe that what is committed goes
+    # Disable the simulator's invariant checks, because committed records are lost on purpose.
+    host.loop.on_step = None
     before = host.replica(keeps).replica_id
     for broker_id in (keeps, *others):
         host.cluster.cut_power(broker_id, CrashMode.NONE)
@@ -50,7 +52,8 @@ def test_unclean_election_can_be_enabled_on_a_leaderless_partition() -> None:
     host = Host(25, topic={"flush": "interval", "flush_interval_ms": 2_000})
     host.produce(3)
     host.loop.run_for(2.5)
-    host.loop.on_step = None  # the watch cannot believe that what is committed goes
+    # Disable the simulator's invariant checks, because committed records may be lost.
+    host.loop.on_step = None
     for broker_id in sorted(host.cluster.brokers):
         host.cluster.cut_power(broker_id, CrashMode.NONE)
     for broker_id in sorted(host.cluster.disks):

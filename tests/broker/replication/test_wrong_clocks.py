@@ -17,17 +17,17 @@ from tests.broker.coordinators.coordination_kit import CoordinatedWorld
 
 SMALL = BrokerConfig(internal_partitions=1, election_timeout_ms=5_000, heartbeat_ms=500)
 HOUSEKEEPING_S = 11.0
-"""In this time every leader has looked twice for what has expired."""
+"""Every leader runs its expiry check at least twice within this time."""
 
 
 def shift(world: CoordinatedWorld, days: float) -> None:
-    """All clocks jump."""
+    """Move the wall clocks of all brokers by ``days``."""
     for broker_id in world.cluster.disks:
         world.loop.adjust_clock(broker_name(broker_id), jump_ms=days * DAY_MS)
 
 
 def lead_anew(world: CoordinatedWorld) -> None:
-    """Restart the brokers one after another, so that each partition has other leaders."""
+    """Restart the brokers one after another, so that every partition changes its leader."""
     for broker_id in list(world.cluster.brokers):
         world.cluster.stop_broker(broker_id)
         world.cluster.start_broker(broker_id)
@@ -36,7 +36,7 @@ def lead_anew(world: CoordinatedWorld) -> None:
 
 
 def rest(world: CoordinatedWorld, days: float) -> None:
-    """No broker runs for some days."""
+    """Stop all brokers for ``days`` days, and restart them."""
     brokers = list(world.cluster.brokers)
     for broker_id in brokers:
         world.cluster.stop_broker(broker_id)
@@ -50,12 +50,12 @@ def rest(world: CoordinatedWorld, days: float) -> None:
 def wrong_for_a_moment(world: CoordinatedWorld) -> None:
     shift(world, 10)
     world.pass_time(HOUSEKEEPING_S)
-    world.commit(1, partition=1)  # time goes on in the log
+    world.commit(1, partition=1)  # Append an entry while the clocks are wrong.
     shift(world, -10)
 
 
 def behind_since_the_start(world: CoordinatedWorld) -> None:
-    """Clocks that were 400 days behind are set right: it is the same as if right ones jump."""
+    """Correcting clocks that were 400 days behind has the same effect as a jump of correct clocks."""
     shift(world, 400)
 
 
@@ -86,7 +86,9 @@ def test_recent_data_does_not_expire_because_of_a_wrong_clock(
         happens(world)
         lead_anew(world)
         assert world.read() == [b"once"]
-        assert world.seek(place, request, (data,))[0].batches[0].base_offset == first, "it is known"
+        assert world.seek(place, request, (data,))[0].batches[0].base_offset == first, (
+            "the producer should still be known, so the batch should be a duplicate"
+        )
         assert world.offsets()[0] == 500
         assert world.transaction().state == "empty"
 
@@ -104,7 +106,7 @@ def test_log_time_advances_when_a_clock_is_set_back() -> None:
 def test_records_expire_despite_repeated_restarts_of_all_brokers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nobody writes anything, so brokers know of the time only what leaders have logged of it."""
+    """No client writes, so the log time survives a restart only because leaders log it periodically."""
     monkeypatch.setattr(replica_module, "LOG_TIME_APPEND_INTERVAL_MS", 5_000)
     with CoordinatedWorld(1, topic_config={"retention_ms": 60_000}, config=SMALL) as world:
         world.seek((world.topic_id, 0), ProduceRequest([ProducePartition(world.topic_id, 0)]), (batch(b"a"),))
@@ -113,8 +115,10 @@ def test_records_expire_despite_repeated_restarts_of_all_brokers(
             rest(world, 1)
             world.pass_time(10)
             starts.append(world.replica(world.leader()).machine.log_start)
-        assert starts[:2] == [0, 0], "one minute has not passed"
+        assert starts[:2] == [0, 0], "no record should expire before the brokers have run for a minute"
         assert starts[-1] == 1
         applied = world.replica(world.leader()).node.applied
         world.pass_time(30)
-        assert world.replica(world.leader()).node.applied == applied, "nothing gets old any more"
+        assert world.replica(world.leader()).node.applied == applied, (
+            "the leader should stop logging the time once nothing can expire"
+        )

@@ -27,7 +27,7 @@ from tests.broker.broker_kit import RAW, World, batch, values_of
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Three brokers, a topic of three partitions that one broker can be asked for."""
+    """Return three brokers with a topic of three partitions."""
     with World(brokers=3, partitions=3) as made:
         yield made
 
@@ -38,7 +38,7 @@ def error_of(found: WireError | None) -> str:
 
 
 def led_by(world: World, broker: int) -> int:
-    """A partition that ``broker`` leads."""
+    """Return a partition that ``broker`` leads."""
     return next(partition for partition in range(3) if world.leader(partition) == broker)
 
 
@@ -71,7 +71,7 @@ def test_a_long_poll_does_not_show_what_is_not_committed(world: World) -> None:
 
 
 def test_a_fetch_ends_where_the_committed_log_ends(world: World) -> None:
-    """Whatever else stands in the leader's log may yet be lost."""
+    """The uncommitted entries in the leader's log may still be lost."""
     leader = world.leader()
     reader, writer = world.dial(leader), world.dial(leader)
     world.written(writer, batch(b"kept"))
@@ -83,7 +83,8 @@ def test_a_fetch_ends_where_the_committed_log_ends(world: World) -> None:
     assert response.partitions[0].committed == 1
     queries = [OffsetQuery(world.topic_id, 0, at) for at in (OFFSET_LATEST, 5_000)]
     answers = world.call(reader, ListOffsetsRequest(queries))[0].answers
-    # another may lead already and have acknowledged more: of an end, this one can say nothing
+    # A new leader may already have acknowledged more records, so the isolated leader cannot report an end
+    # offset.
     assert [answer.error and answer.error.name for answer in answers] == ["NotLeader", "NotLeader"]
     world.until(lambda: all(each.done() for each in doubtful))
     assert all(isinstance(each.exception(), LeadershipLost) for each in doubtful)
@@ -96,7 +97,7 @@ def test_a_long_poll_ends_with_nothing_after_its_time(world: World) -> None:
     response, payload = world.call(reader, world.fetch_request(0, wait_ms=700))
     assert 0.7 <= world.loop.time() - before < 0.8
     assert (response.partitions[0].error, response.partitions[0].committed, len(payload)) == (None, 0, 0)
-    assert not world.replica(leader).readers_waiting, "nobody is left waiting"
+    assert not world.replica(leader).readers_waiting, "the expired poll should no longer be registered"
 
 
 def test_the_wait_time_of_a_fetch_is_capped(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -198,7 +199,9 @@ def test_bytes_max_is_shared_by_the_partitions() -> None:
         assert len(payload) < 5_000
         response, payload = world.call(connection, FetchRequest(0, 1_000, wanted))
         assert [row.length > 0 for row in response.partitions] == [True, False]
-        assert response.partitions[1].committed == 4, "it says that there is more"
+        assert response.partitions[1].committed == 4, (
+            "the committed offset should show that the partition has more records"
+        )
 
 
 def test_a_leader_that_steps_down_completes_its_long_polls(world: World) -> None:
@@ -242,7 +245,7 @@ COUNT = 120
 
 
 def cold_world() -> World:
-    """A broker whose log was rolled through several segments, started anew: memory holds only the end."""
+    """Create a restarted broker whose log has several segments, and is mostly not in memory."""
     world = World(brokers=1, topic_config={"segment_bytes": 64 << 10})
     connection = world.dial(0)
     for number in range(COUNT):
@@ -262,7 +265,9 @@ def value_at(number: int) -> bytes:
 
 def test_records_that_are_only_on_disk_are_read_with_any_size_limit() -> None:
     with cold_world() as world:
-        assert world.replica(0).log.try_read(0, 10, 1 << 20) is None, "not in memory"
+        assert world.replica(0).log.try_read(0, 10, 1 << 20) is None, (
+            "the first records should not be in memory"
+        )
         connection = world.dial(0)
         for bytes_max in (1, 5_000, 1 << 20):
             offset, steps = 0, 0
@@ -286,12 +291,16 @@ def test_damage_in_a_segment_is_an_error_of_that_partition_only() -> None:
         connection = world.dial(0)
         wanted = [FetchPartition(world.topic_id, 0, 20), FetchPartition(other, 0, 0)]
         response, payload = world.call(connection, FetchRequest(0, 1 << 20, wanted))
-        assert error_of(response.partitions[0].error) == "Busy", "it may be repaired"
+        assert error_of(response.partitions[0].error) == "Busy", (
+            "the error should be retriable, because the segment may be repaired"
+        )
         assert response.partitions[1].error is None
         assert not payload
         disk.cached = True
         response, _ = world.call(connection, FetchRequest(0, 1 << 20, wanted))
-        assert error_of(response.partitions[0].error) == "Busy", "found out without waiting"
+        assert error_of(response.partitions[0].error) == "Busy", (
+            "a read from the page cache should report the damage too"
+        )
         assert response.partitions[1].error is None
         assert world.fetched(connection, COUNT - 1) == [value_at(COUNT - 1)]
         assert world.written(connection, batch(b"goes on")) == COUNT
@@ -314,7 +323,7 @@ def test_offsets_by_position_and_by_time() -> None:
 
 
 def test_a_response_never_exceeds_the_frame_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A consumer that asks for more than there is room for gets as much as there is room for."""
+    """A consumer that requests more than fits in a frame gets as much as fits."""
     assert fetch.FETCH_BYTES_MAX + BATCH_BYTES_LIMIT < FRAME_BYTES_MAX
     monkeypatch.setattr(fetch, "FETCH_BYTES_MAX", 5_000)
     with World(brokers=1) as world:

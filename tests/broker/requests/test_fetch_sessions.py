@@ -37,7 +37,7 @@ def world() -> Iterator[World]:
 
 
 class Reader:
-    """A consumer of one session."""
+    """A consumer with one fetch session."""
 
     def __init__(self, world: World, broker: int = 0, session: int = 1) -> None:
         self.world = world
@@ -52,7 +52,7 @@ class Reader:
         forget: Sequence[int] | None = (),
         bytes_max: int = 1 << 20,
     ) -> asyncio.Future[tuple[FetchResponse, memoryview]]:
-        """Send a request that names these (partition, offset)."""
+        """Send a fetch request for the given (partition, offset) pairs, without waiting for the response."""
         rows = [FetchPartition(self.world.topic_id, *place) for place in places]
         first, self.next = self.next, self.next + len(rows)
         forgotten = None if forget is None else list(forget)
@@ -61,12 +61,12 @@ class Reader:
 
 
 def waiting(world: World) -> list[int]:
-    """How many consumers wait at each partition."""
+    """Return the number of waiting consumers of each partition."""
     return [world.replica(0, partition).readers_waiting for partition in range(PARTITIONS)]
 
 
 def remembered(world: World) -> int:
-    """How much room all sessions take."""
+    """Return how much of the partition budget all sessions use."""
     handler: Any = world.broker(0).server.handler
     budget: PartitionBudget = handler._fetches._budget
     return budget.taken
@@ -76,12 +76,12 @@ def test_idle_partitions_are_requested_once_and_omitted_from_responses(world: Wo
     reader, writer = Reader(world), world.dial(0)
     response, payload = world.answer(reader.ask((0, 0), (1, 0), (2, 0), (3, 0), wait_ms=100))
     assert (response.partitions, response.numbers, len(payload)) == ([], [], 0)
-    assert waiting(world) == [1] * PARTITIONS, "they wait on between two polls"
+    assert waiting(world) == [1] * PARTITIONS, "the partitions should stay registered between polls"
     world.written(writer, batch(b"between"), 2)
     response, payload = world.answer(reader.ask())
     assert response.numbers == [2]
     assert values_of(payload) == [b"between"]
-    assert waiting(world) == [1, 1, 0, 1], "it has had its answer"
+    assert waiting(world) == [1, 1, 0, 1], "a partition that was in a response should no longer be registered"
     poll = reader.ask()
     world.written(writer, batch(b"not asked for"), 2)
     world.written(writer, batch(b"news"), 1)
@@ -101,7 +101,7 @@ def test_a_new_request_completes_the_previous_long_poll(world: World) -> None:
     assert not first.done()
     second = reader.ask((1, 0))
     response, payload = world.answer(first)
-    assert response.numbers == [1], "whichever request is answered with it"
+    assert response.numbers == [1], "the new partition's records should complete the previous poll"
     assert values_of(payload) == [b"there"]
     world.written(world.dial(0), batch(b"later"), 0)
     assert world.answer(second)[0].numbers == [0]
@@ -172,7 +172,7 @@ def test_past_the_limit_partitions_are_answered_at_once(
     world.written(world.dial(0), batch(b"a"), 3)
     response, payload = world.answer(reader.ask((3, 0), (2, 0)))
     assert response.numbers == [4, 5]
-    assert values_of(payload) == [b"a"], "all records are still to be had"
+    assert values_of(payload) == [b"a"], "partitions beyond the limit should still be readable"
     assert caplog.text.count("more partitions than fetch sessions can remember") == 1
 
 
@@ -214,7 +214,9 @@ def test_a_request_without_a_session_leaves_nothing_behind(world: World) -> None
 
 
 def test_lost_leadership_is_reported_even_if_the_leader_never_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It leads and has applied everything, so a consumer waits there, and then it loses its office."""
+    """The replica is the leader and has applied everything, so a consumer can wait on it. It is then deposed
+    before it starts serving.
+    """
     with World(brokers=3) as world:
         leader = world.leader()
         replica = world.replica(leader)
@@ -229,7 +231,7 @@ def test_lost_leadership_is_reported_even_if_the_leader_never_served(monkeypatch
 
 
 def test_a_log_start_that_passes_an_open_transaction_is_reported() -> None:
-    """Retention has removed what the consumer of committed records waits for."""
+    """Retention removes the records that a ``read_committed`` consumer is waiting for."""
     with World(brokers=1, topic_config={"retention_ms": 1_000}) as world:
         reader, writer = Reader(world), world.dial(0)
         world.written(writer, batch(b"a", b"b", producer=7, sequence=0, transactional=True))
@@ -245,7 +247,7 @@ def test_a_log_start_that_passes_an_open_transaction_is_reported() -> None:
 
 
 def test_deleted_records_are_reported_to_read_committed_consumers(world: World) -> None:
-    """Although a reader of all records waits at the same partition, for whom there is nothing new."""
+    """A ``read_uncommitted`` consumer waits on the same partition, and nothing changes for it."""
     writer = world.dial(0)
     world.written(writer, batch(b"open", producer=7, sequence=0, transactional=True))
 
@@ -257,7 +259,7 @@ def test_deleted_records_are_reported_to_read_committed_consumers(world: World) 
     world.until(lambda: waiting(world)[0] == 2)
     world.cluster.invariants.groups[world.topic_id, 0].starts.append(
         1 << 62
-    )  # retention says nothing of this
+    )  # Tell the simulator's invariant checks to allow the deletion.
     world.call(writer, DeleteRecordsRequest(world.topic_id, 0, OFFSET_END))
     world.until(of_committed.done, 1.0)
     error = of_committed.result()[0].partitions[0].error

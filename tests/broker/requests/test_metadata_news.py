@@ -29,7 +29,7 @@ def test_a_broker_returns_topics_only_if_something_has_changed() -> None:
 
 
 def test_a_rediscovered_leader_counts_as_a_change() -> None:
-    """A client that asked meanwhile was told that there is none."""
+    """A client that refreshed its metadata in between was told that the partition has no leader."""
     with World(brokers=3) as world:
         leader = world.leader()
         follower = next(each for each in range(3) if each != leader)
@@ -44,7 +44,7 @@ def test_a_rediscovered_leader_counts_as_a_change() -> None:
 
 
 def test_a_leader_whose_broker_is_learned_late_counts_as_a_change() -> None:
-    """A replica knows its leader before it knows on which broker that is."""
+    """A replica can learn its leader's replica id before it learns which broker hosts that replica."""
     with World(brokers=3) as world:
         leader = world.leader()
         follower = next(each for each in range(3) if each != leader)

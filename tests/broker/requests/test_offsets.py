@@ -47,7 +47,7 @@ def test_a_lookup_returns_the_first_record_at_or_after_the_timestamp(
 
 
 def test_records_that_were_removed_are_not_found() -> None:
-    """Their segment may still be there, and their batch in part."""
+    """The segment of a removed record may still exist, and so may the rest of its batch."""
     with World(brokers=1, topic_config={"retention_bytes": 0}) as world:
         connection = world.dial(0)
         for times in ([5_000, 1_000, 1_001], [1_002, 1_003], [6_000]):

@@ -34,7 +34,7 @@ REFUSED = (Operation.WRITE, Resource.TOPIC, SECRET)
 
 @pytest.fixture(scope="module")
 def world() -> Iterator[World]:
-    """With two topics, of which Ann may use one."""
+    """Return a cluster with two topics, of which Ann may use only one."""
     with World(brokers=1) as made:
         made.create(SECRET)
         yield made
@@ -78,7 +78,7 @@ def test_unauthorized_batches_without_acks_are_dropped(world: World, ann: RpcCon
 
 @pytest.mark.parametrize("session", [0, 1])
 def test_a_refused_fetch_counts_once(world: World, ann: RpcConnection, session: int) -> None:
-    """Also if another partition of the request has something to read."""
+    """The denial is counted once even if another partition in the request has records to return."""
     orders, secret = ids(world)
     world.written(trusted := world.dial(0), batch(b"a"))
     audit = world.broker(0).access.audit
@@ -94,7 +94,7 @@ def test_a_refused_fetch_counts_once(world: World, ann: RpcConnection, session: 
 
 
 def test_a_waiting_fetch_ends_when_its_permission_is_revoked(world: World, ann: RpcConnection) -> None:
-    """The session began when it could read the topic."""
+    """The user was allowed to read the topic when the session began."""
     orders, _ = ids(world)
     trusted = world.dial(0)
     wanted = rpc.FetchPartition(orders, 0, end_of(world, orders))
@@ -134,7 +134,7 @@ def test_settings_are_shown_only_to_authorized_users(world: World, ann: RpcConne
 
 
 def test_creating_the_groups_topic_on_first_use_needs_a_permission(world: World, ann: RpcConnection) -> None:
-    """Who asks for the coordinators' topic creates it."""
+    """A metadata request for ``__groups`` would create that topic."""
     _, errors = outcome(world, ann, rpc.MetadataRequest(["__groups"]))
     assert refusals(errors) == [(Operation.DESCRIBE, Resource.GROUP, "*")]
     assert "__groups" not in world.broker(0).metadata.image.topics

@@ -37,13 +37,13 @@ from tests.broker.broker_kit import TOPIC, World, batch, outcome
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Three brokers, a topic of one partition on all of them."""
+    """Return three brokers with a topic of one partition, which is replicated on all of them."""
     with World() as made:
         yield made
 
 
 def numbered(sequence: int, *values: bytes, producer: int = 7, epoch: int = 1) -> bytes:
-    """A batch of an idempotent producer."""
+    """Return a batch of an idempotent producer."""
     return batch(*(values or (b"%d" % sequence,)), producer=producer, epoch=epoch, sequence=sequence)
 
 
@@ -81,7 +81,9 @@ def test_a_follower_says_who_leads_and_writes_nothing(world: World) -> None:
 def test_out_of_order_duplicate_or_fenced_producer(
     world: World, bad: bytes, error: type[RaftlogError]
 ) -> None:
-    """Its own typed error, the log unchanged, and the producer's next batch is taken."""
+    """Each case raises its own error type and leaves the log unchanged. The producer's next batch is
+    accepted.
+    """
     leader = world.leader()
     connection = world.dial(leader)
     for sequence in range(7):
@@ -97,7 +99,7 @@ def test_out_of_order_duplicate_or_fenced_producer(
 
 
 def test_each_of_the_last_five_batches_sent_again_is_answered_with_its_first_offset(world: World) -> None:
-    """Also by the next leader."""
+    """The next leader recognizes the duplicates too."""
     leader = world.leader()
     connection = world.dial(leader)
     for sequence in range(7):
@@ -123,7 +125,9 @@ def test_duplicates_are_detected_after_a_restart_from_a_snapshot() -> None:
         world.until(lambda: all(world.committed(each) == 7 for each in brokers))
         world.flush_all()
         for broker_id in brokers:
-            assert max(world.replica(broker_id).log.snapshots) > 1, "the state stands in a file"
+            assert max(world.replica(broker_id).log.snapshots) > 1, (
+                "the producer's state should be in a snapshot"
+            )
             world.cluster.kill_broker(broker_id)
         world.restart_all()
         connection = world.dial(world.leader())
@@ -133,7 +137,7 @@ def test_duplicates_are_detected_after_a_restart_from_a_snapshot() -> None:
 
 
 def test_duplicates_are_detected_after_uncommitted_batches_are_truncated(world: World) -> None:
-    """Two batches that were never committed go from its log, and from what it knows of the producer."""
+    """Two uncommitted batches are removed from the old leader's log, and from its state of the producer."""
     old = world.leader()
     connection = world.dial(old)
     for sequence in range(7):
@@ -162,7 +166,7 @@ def test_a_duplicate_of_a_batch_in_flight_waits_for_the_original(world: World) -
     follows = world.produce(second, numbered(1, b"twice"))
     world.until(lambda: world.replica(leader).log.end_offset == 2)
     assert not original.done()
-    assert not again.done(), "nobody else has the original: it may yet be lost"
+    assert not again.done(), "the duplicate should get no response while the original is uncommitted"
     world.cluster.network.heal()
     world.until(lambda: original.done() and again.done() and follows.done())
     found = [outcome(task) for task in (original, again, follows)]
@@ -172,8 +176,9 @@ def test_a_duplicate_of_a_batch_in_flight_waits_for_the_original(world: World) -
 
 
 def test_a_leader_that_steps_down_reports_in_flight_batches_as_indeterminate(world: World) -> None:
-    """The original and the duplicate that waits on it; a batch that comes afterwards was certainly not
-    written."""
+    """Both the original and its waiting duplicate are indeterminate. A batch that arrives later is definitely
+    not written.
+    """
     leader = world.leader()
     first, second = world.dial(leader), world.dial(leader)
     world.isolate(leader)
@@ -216,8 +221,9 @@ def test_a_batch_above_the_topics_limit_is_refused() -> None:
 
 
 def test_an_entry_of_a_later_leader_does_not_acknowledge_the_batch_it_replaced(world: World) -> None:
-    """The first word that the old leader hears of the new one may be an entry that is committed, in the place
-    of what was in flight."""
+    """The first message that the old leader receives from the new one may be a committed entry at the index
+    of the batch in flight.
+    """
     old = world.leader()
     connection = world.dial(old)
     world.isolate(old)
@@ -226,7 +232,9 @@ def test_an_entry_of_a_later_leader_does_not_acknowledge_the_batch_it_replaced(w
     for other in {0, 1, 2} - {old}:
         world.cluster.network.break_connections(broker_name(old), broker_name(other))
     world.leader(but=old)
-    assert world.replica(old).staged is not None, "it has not noticed"
+    assert world.replica(old).staged is not None, (
+        "the old leader should not have noticed yet that it was deposed"
+    )
     world.cluster.network.heal()
     world.until(doubtful.done)
     assert isinstance(outcome(doubtful), LeadershipLost)
@@ -234,7 +242,9 @@ def test_an_entry_of_a_later_leader_does_not_acknowledge_the_batch_it_replaced(w
 
 
 def test_a_leader_may_learn_of_its_successor_and_receive_its_entries_at_once(world: World) -> None:
-    """Nothing comes in between, so it still has the state of a leader when it takes over the entries."""
+    """One message does both, so the replica still has its leader state when it appends the successor's
+    entries.
+    """
     old = world.leader()
     connection = world.dial(old)
     world.written(connection, batch(b"both have this"))
@@ -252,7 +262,7 @@ def test_a_leader_may_learn_of_its_successor_and_receive_its_entries_at_once(wor
     entries = successor.node.entries_in_memory(3, successor.node.last_index + 1)
     assert prev is not None
     assert entries is not None
-    assert replica.staged is not None, "it has not noticed"
+    assert replica.staged is not None, "the old leader should not have noticed yet that it was deposed"
     request = AppendRequest(
         replica.replica_id,
         successor.replica_id,
@@ -318,7 +328,9 @@ def test_a_killed_leader_breaks_the_connection_and_the_outcome_is_indeterminate(
 
 
 def test_a_clock_that_is_set_back_does_not_stop_time(world: World) -> None:
-    """Timeouts go by the leader's time (simulator, seed 600376: a transaction was open for an hour)."""
+    """Timeouts use the leader's log time. With simulator seed 600376, a transaction used to stay open for an
+    hour.
+    """
     leader = world.leader()
     connection = world.dial(leader)
     world.written(connection, batch(b"an hour ahead"))
@@ -330,7 +342,9 @@ def test_a_clock_that_is_set_back_does_not_stop_time(world: World) -> None:
         loop.run_for(1.0)
     assert times[0] >= replica.node.last_leader_time_ms
     assert [later - earlier for earlier, later in pairwise(times)] == [1000] * 5
-    assert replica.wall_time_ms(times[0]) == replica.host.wall_ms() - 6_000, "by the clock as it is now"
+    assert replica.wall_time_ms(times[0]) == replica.host.wall_ms() - 6_000, (
+        "log time should be converted with the current wall clock"
+    )
 
 
 @pytest.mark.parametrize("compression", [Compression.NONE, Compression.LZ4])
@@ -345,7 +359,7 @@ def test_records_get_the_time_of_their_append_if_the_topic_says_so(compression: 
             times.append(response.batches[0].timestamp_ms)
             later = world.loop.time() + 0.1
             world.until(lambda later=later: world.loop.time() >= later)  # type: ignore[misc]
-        assert times[0] == times[2] < times[1], "the last one is a duplicate"
+        assert times[0] == times[2] < times[1], "the duplicate should get the timestamp of the original batch"
         _, payload = world.call(connection, world.fetch_request())
         batches = [
             payload[at + FRAME_HEADER_BYTES : at + frame.length]

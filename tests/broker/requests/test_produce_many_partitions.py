@@ -27,7 +27,7 @@ PARTITIONS = 4
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """One broker that leads all partitions of a topic."""
+    """Return one broker that leads all partitions of a topic."""
     with World(1, partitions=PARTITIONS) as made:
         for partition in range(PARTITIONS):
             made.leader(partition)
@@ -35,7 +35,7 @@ def world() -> Iterator[World]:
 
 
 class Asked:
-    """A request that was sent, and what came of it, part by part."""
+    """Sends a produce request, and collects the parts of its response."""
 
     def __init__(
         self, world: World, connection: RpcConnection, to: Sequence[tuple[int, bytes]], acks: int = -1
@@ -64,7 +64,7 @@ class Asked:
 
     @property
     def outcomes(self) -> dict[int, int | type[RaftlogError]]:
-        """Number of the batch -> its offset, or why there is none."""
+        """For each batch's number, its offset or the type of its error."""
         left = dict.fromkeys(range(len(self.batches)))
         found: dict[int, int | type[RaftlogError]] = {}
         for part in self.parts:
@@ -82,7 +82,7 @@ def test_batches_of_many_partitions_come_back_in_one_answer(world: World) -> Non
     world.written(connection, batch(b"before"), 2)
     asked = Asked(world, connection, [(n, batch(b"%d" % n)) for n in range(PARTITIONS)])
     world.until(lambda: asked.over)
-    assert len(asked.parts) == 1, "what is synced together is answered together"
+    assert len(asked.parts) == 1, "batches that are synced together should share one response"
     assert asked.outcomes == {0: 0, 1: 0, 2: 1, 3: 0}
     for n in range(PARTITIONS):
         assert world.fetched(connection, partition=n)[-1] == b"%d" % n
@@ -112,7 +112,9 @@ def test_a_rejected_batch_does_not_affect_the_others(world: World) -> None:
         3: 0,
     }
     errors = world.broker(0).server.errors
-    assert (errors["UnknownReplica"], errors["CorruptBatch"]) == (1, 1), "they count as answered errors"
+    assert (errors["UnknownReplica"], errors["CorruptBatch"]) == (1, 1), (
+        "each rejected batch should be counted as an error"
+    )
     assert world.broker(0).server.in_flight_bytes == 0
 
 
@@ -135,7 +137,9 @@ def test_a_partition_without_a_quorum_does_not_delay_the_results_of_others() -> 
         assert asked.parts[0].numbers == list(range(1, len(led)))
         assert [each.error for each in asked.parts[0].batches] == [None] * (len(led) - 1)
         in_flight = world.broker(leader).server.in_flight_bytes - REQUEST_BYTES
-        assert in_flight < sum(map(len, asked.batches)), "what is answered is not held against the client"
+        assert in_flight < sum(map(len, asked.batches)), (
+            "batches that have their result should no longer count as in flight"
+        )
         world.until(lambda: asked.over)
         assert asked.outcomes[0].__name__ == "LeadershipLost"  # type: ignore[union-attr]
         assert world.broker(leader).server.in_flight_bytes == 0
@@ -155,7 +159,9 @@ def test_lengths_that_do_not_fit_are_refused_and_nothing_is_written(
     with pytest.raises(ProtocolError):
         world.call(connection, ProduceRequest(to, lengths), payload)
     world.tell(connection, ProduceRequest(to, lengths, acks=0), payload)
-    assert world.written(connection, batch(b"first")) == 0, "on the same connection"
+    assert world.written(connection, batch(b"first")) == 0, (
+        "the connection should still work, and nothing should have been written"
+    )
 
 
 def test_unacknowledged_batches_are_written_each_by_itself(world: World) -> None:

@@ -116,7 +116,7 @@ plain = (
     st.none() | st.booleans() | numbers | st.floats() | st.text(max_size=4) | st.lists(numbers, max_size=2)
 )
 topic_ids = st.sampled_from([b"", b"?" * 16, b"topic", b"groups", b"transactions"]) | st.binary(max_size=17)
-"""b"topic" stands for the id of the topic that there is; the others for those of the internal ones."""
+"""Arbitrary topic ids. ``real`` replaces the placeholder ``b"topic"`` with the existing topic's id."""
 places = st.tuples(topic_ids, numbers)
 producers = st.sampled_from([-1, 0, 1, 1000, 2**63 - 1])
 epochs = st.sampled_from([-1, 0, 1, 32_766, 32_767])
@@ -408,7 +408,7 @@ def world() -> Iterator[World]:
 
 
 def real(request: Any, topic_id: bytes) -> Any:
-    """The request with the topic's real id where it is stood for."""
+    """Return the request with the placeholder ``b"topic"`` replaced by the topic's real id."""
     if isinstance(request, FetchRequest):
         return msgspec.structs.replace(
             request, partitions=[real(each, topic_id) for each in request.partitions]
@@ -435,8 +435,9 @@ def test_every_request_type_has_a_hypothesis_strategy() -> None:
 @pytest.mark.parametrize("kind", list(STRATEGIES), ids=lambda kind: kind.__name__)
 @given(data=st.data())
 def test_nonsensical_requests_get_a_response(world: World, kind: type[Any], data: st.DataObject) -> None:
-    """With a response or with a typed error of its own; and the connection stands. What a bug in a handler
-    raises would end the simulation."""
+    """Each request gets a response or a specific error, and the connection stays open. An unexpected
+    exception in a handler would end the simulation.
+    """
     role = data.draw(st.sampled_from(["client", "controller"]))
     connection: RpcConnection = world.dial(0, role)
     try:

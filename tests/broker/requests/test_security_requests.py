@@ -35,7 +35,7 @@ def shared() -> Iterator[World]:
 
 @pytest.fixture
 def world(shared: World) -> Iterator[World]:
-    """Without users and rules."""
+    """Return the shared cluster, and remove all users, ACLs, security settings and quotas afterwards."""
     yield shared
     connection = shared.dial(shared.metadata_leader())
     found = shared.call(connection, DescribeSecurityRequest())[0]
@@ -49,7 +49,7 @@ def world(shared: World) -> Iterator[World]:
 
 
 def dial(world: World, principal: str | None = None) -> RpcConnection:
-    """A connection to the leader; with a principal, as a user who has logged in."""
+    """Connect to the metadata leader. With ``principal``, the connection belongs to that logged-in user."""
     leader = world.metadata_leader()
     known = set(world.broker(leader).server.connections)
     connection = world.dial(leader)
@@ -93,7 +93,7 @@ def test_changes_are_shown_and_are_on_every_broker(world: World) -> None:
 
 
 def test_passwords_can_be_changed_per_mechanism(world: World) -> None:
-    """As Kafka's admin clients change them."""
+    """Kafka's admin clients change passwords in this way."""
     connection, verifiers = dial(world), make_verifiers("secret")
     one: dict[str, Verifier | None] = {SHA_256: verifiers[SHA_256]}
     refuse(world, connection, AlterUserRequest("ann", one, exists=True), UnknownUser, "no user 'ann'")

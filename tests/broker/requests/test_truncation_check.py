@@ -25,7 +25,7 @@ NEXT = 3 + GAP_OFFSETS
 
 
 class Reader:
-    """A consumer that stays while brokers come and go."""
+    """A consumer that keeps running while brokers fail and restart."""
 
     def __init__(self, host: Host, reset: str = "earliest") -> None:
         self.host = host
@@ -47,7 +47,7 @@ class Reader:
         self.host.cluster.run(seek(), node="reader")
 
     def read(self, count: int) -> list[tuple[int, str]]:
-        """(offset, beginning of the value) of the next ``count`` records."""
+        """Return the offset and the number in the value for each of the next ``count`` records."""
         return self.host.cluster.run(self._read(count), node="reader")
 
     async def _read(self, count: int) -> list[tuple[int, str]]:
@@ -62,8 +62,10 @@ class Reader:
 
 
 def shortened(reset: str = "earliest", **topic: Any) -> tuple[Host, Reader]:
-    """Records 0 to 2 are synced, 3 to 7 are read by the reader and lost; the log ends behind a gap that
-    begins at offset 3."""
+    """Create a cluster that has lost records 3 to 7 in a power failure, and a consumer that has read them.
+
+    Records 0 to 2 survive, and are followed by a gap in the offsets.
+    """
     settings = {"flush": "interval", "flush_interval_ms": INTERVAL_MS, "unclean_leader_election": True}
     host = Host(21, topic={**settings, **topic})
     host.produce(3)
@@ -71,7 +73,8 @@ def shortened(reset: str = "earliest", **topic: Any) -> tuple[Host, Reader]:
     host.produce(5)
     reader = Reader(host, reset)
     assert [offset for offset, _ in reader.read(8)] == list(range(8))
-    host.loop.on_step = None  # the watch cannot believe that what is committed goes
+    # Disable the simulator's invariant checks, because committed records are lost on purpose.
+    host.loop.on_step = None
     for broker_id in list(host.cluster.brokers):
         host.cluster.cut_power(broker_id, CrashMode.NONE)
     for broker_id in host.cluster.disks:
@@ -83,7 +86,7 @@ def shortened(reset: str = "earliest", **topic: Any) -> tuple[Host, Reader]:
 
 
 def rename(host: Host, count: int) -> None:
-    """Acknowledge ``count`` records of other values."""
+    """Write ``count`` records whose values differ from those of the lost ones."""
     host.produce(count, size=4001)
 
 
@@ -128,7 +131,7 @@ def test_a_consumer_waiting_at_a_truncated_end_is_notified_immediately() -> None
 
 
 def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records() -> None:
-    """As programs do that keep their positions in a database, without terms."""
+    """Programs that keep their offsets in a database resume in this way, without a term."""
     host, reader = shortened("none")
     reader.seek(8)
     rename(host, 10)
@@ -141,7 +144,7 @@ def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records() -> Non
 
 
 def check(host: Host, offset: int, term: int) -> int | None:
-    """The offset that LogTruncated names; None: all is as it was read."""
+    """Run the truncation check. Return the offset from LogTruncated, or None if the log was not truncated."""
     replica = host.leader
     wanted = FetchPartition(replica.log.spec.topic_id, 0, offset, term)
 
@@ -154,12 +157,14 @@ def check(host: Host, offset: int, term: int) -> int | None:
 
     found = host.cluster.run(ask())
     suspect = truncation_check.may_be_truncated(replica, wanted)
-    assert suspect or found is None, "the quick look may suspect too much, never too little"
+    assert suspect or found is None, "may_be_truncated missed a truncation that the full check found"
     return found
 
 
 def test_divergence_is_found_for_every_offset_and_term_in_memory_and_on_disk() -> None:
-    """Records of two terms in small segments, compared with all that a consumer can have read."""
+    """The log has records of two terms in small segments, and is checked against various consumer
+    positions.
+    """
     settings = {"flush": "interval", "flush_interval_ms": INTERVAL_MS, "unclean_leader_election": True}
     host = Host(24, topic=settings)
     host.produce(30)
@@ -179,7 +184,9 @@ def test_divergence_is_found_for_every_offset_and_term_in_memory_and_on_disk() -
             host.cluster.run(host.cluster.brokers[leader].store.flush(), node=f"broker-{leader}")
             log = host.leader.log
             log.tail.evict(log.flushed_index)
-            assert log.term_before(30) is None, "the segment holds both terms"
+            assert log.term_before(30) is None, (
+                "the term should be unknown without a read, because this segment holds both terms"
+            )
             assert log.term_before(1) == first
             assert log.term_before(60) == second
         for offset in (1, 15, 29, 30):
@@ -187,7 +194,7 @@ def test_divergence_is_found_for_every_offset_and_term_in_memory_and_on_disk() -
         for offset in (31, 45, 60, 61, 99):
             assert check(host, offset, first) == 30
             assert check(host, offset, second) == (None if offset <= 60 else 60)
-        assert check(host, 20, second) == 19, "of that term there is nothing below 30"
+        assert check(host, 20, second) == 19, "a position below 30 should not match the second term"
         assert check(host, 45, first + second) == 44
     host.close()
 
