@@ -81,7 +81,7 @@ def test_a_truncated_object_is_read_up_to_its_end(
     asyncio.run(main())
 
 
-# -- writes under a condition --------------------------------------------------------------------------------
+# -- conditional writes --------------------------------------------------------------------------------------
 
 
 def test_an_upload_is_retried_after_a_conflict(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
@@ -221,7 +221,7 @@ def test_a_versioned_bucket_is_noticed(s3: S3, s3_bucket: ObjectStoreBucket) -> 
     assert s3_bucket.keeps_versions
 
 
-# -- a store or a line in trouble ----------------------------------------------------------------------------
+# -- store and network failures ------------------------------------------------------------------------------
 
 
 def test_a_slow_down_response_causes_a_backoff(bucket: ObjectStoreBucket, store: Store) -> None:

@@ -193,7 +193,7 @@ def test_a_node_that_is_away_for_a_moment_is_not_replaced_by_another() -> None:
     assert decide(state, seen(state, {0, 1}, away_since_ms=500), 1000, POLICY) == []
 
 
-# -- brokers that go -----------------------------------------------------------------------------------------
+# -- lost and draining brokers -------------------------------------------------------------------------------
 
 
 def test_brokers_of_a_node_that_is_to_go_drain() -> None:

@@ -471,7 +471,7 @@ class Cluster:
     def terms_of(self, replica: int) -> list[int]:
         return [entry.term for entry in self.log_of(replica)]
 
-    # -- all together ----------------------------------------------------------------------------------------
+    # -- the whole group -------------------------------------------------------------------------------------
 
     def isolate(self, *replicas: int) -> None:
         """Disconnect the given replicas from all others, in both directions. They still reach each other."""
@@ -508,7 +508,7 @@ class Cluster:
                     self.deliver(message)
             if not busy:
                 return
-        raise AssertionError("it never comes to rest")
+        raise AssertionError("the group did not settle within 10,000 rounds")
 
     def advance(self, ms: int, **settle: Any) -> None:
         """Advance the clock by ``ms``, and let the group settle at every deadline on the way."""

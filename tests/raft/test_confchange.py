@@ -34,7 +34,7 @@ def change(cluster: Cluster, node: RawNode, voters: list[int], learners: list[in
     cluster.settle()
 
 
-# -- from one configuration to another -----------------------------------------------------------------------
+# -- transitions between configurations ----------------------------------------------------------------------
 
 
 def test_learners_change_in_one_step() -> None:
@@ -70,7 +70,7 @@ def test_impossible_configurations_are_refused(voters: list[int], learners: list
         enter(THREE, voters, learners)
 
 
-# -- in a group ----------------------------------------------------------------------------------------------
+# -- changes in a running group ------------------------------------------------------------------------------
 
 
 def test_a_replica_joins_as_learner_then_votes() -> None:

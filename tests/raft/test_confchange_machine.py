@@ -52,7 +52,7 @@ class Membership(RuleBasedStateMachine):
         """The highest commit index that any replica has had."""
         self.met: set[tuple[ConfState, ConfState]] = set()
 
-    # -- what is done to the group
+    # -- actions
 
     @rule(
         voters=st.sampled_from(VOTERS),
@@ -142,7 +142,7 @@ class Membership(RuleBasedStateMachine):
         nodes = self.group.nodes.values()
         return [node for node in nodes if node.role is Role.LEADER and node.id not in self.group.down]
 
-    # -- what is promised
+    # -- invariants
 
     @invariant()
     def one_change_is_pending(self) -> None:

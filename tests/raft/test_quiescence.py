@@ -53,10 +53,10 @@ def time_to_lead(cluster: Cluster, old: int, limit_ms: int = 10_000) -> int:
         cluster.advance(10)
         if any(node.role is Role.LEADER and node.id != old for node in cluster.nodes.values()):
             return cluster.now - begin
-    raise AssertionError("nobody leads")
+    raise AssertionError("no new leader was elected within the time limit")
 
 
-# -- going quiet ---------------------------------------------------------------------------------------------
+# -- quiescing -----------------------------------------------------------------------------------------------
 
 
 def test_an_idle_group_sends_nothing_for_ten_minutes() -> None:
@@ -419,7 +419,7 @@ def test_a_quiesced_follower_campaigns_when_told_to() -> None:
     assert cluster.leader().id == 2
 
 
-# -- no death goes unnoticed ---------------------------------------------------------------------------------
+# -- failure detection ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("first", range(0, 60, 20))

@@ -128,7 +128,7 @@ def test_figure_8_d_the_old_entry_is_overwritten() -> None:
     assert cluster.terms_of(1) == [1, 3, 5]
 
 
-# -- where logs meet -----------------------------------------------------------------------------------------
+# -- finding where two logs match ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -336,7 +336,7 @@ def test_log_time_never_goes_backwards(cluster: Cluster) -> None:
     )
 
 
-# -- news of commits -----------------------------------------------------------------------------------------
+# -- announcing commits --------------------------------------------------------------------------------------
 
 
 def test_a_commit_is_announced_immediately_in_one_small_message_without_a_response() -> None:
@@ -392,7 +392,7 @@ def test_a_restarted_follower_learns_the_commit_without_new_entries() -> None:
     assert cluster.nodes[2].applied == 2
 
 
-# -- losses --------------------------------------------------------------------------------------------------
+# -- lost messages and connections ---------------------------------------------------------------------------
 
 
 def test_lost_entries_are_noticed_and_sent_again() -> None:

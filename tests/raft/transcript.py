@@ -81,7 +81,7 @@ def play(text: str) -> str:
     return "\n\n".join(played) + "\n"
 
 
-# -- words ---------------------------------------------------------------------------------------------------
+# -- formatting ----------------------------------------------------------------------------------------------
 
 
 def conf_words(conf: ConfState) -> str:
@@ -318,7 +318,7 @@ class Stage:
     def peer_restored_(self, replica: str, peer: str) -> None:
         self.group.nodes[int(replica)].peer_restored(int(peer), self.group.now)
 
-    # -- what hosts, disks and network do
+    # -- hosts, disks and the network
 
     def process_ready_(self, *replicas: str) -> None:
         for replica in self._each(replicas):
@@ -389,7 +389,7 @@ class Stage:
     def heal_(self) -> None:
         self.group.heal()
 
-    # -- looking
+    # -- inspection
 
     def status_(self, *replicas: str) -> None:
         for replica in self._each(replicas):

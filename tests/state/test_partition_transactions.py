@@ -105,7 +105,7 @@ def test_the_log_start_may_pass_an_open_transaction_and_readers_stay_before_it(g
     assert group.state.aborted_in(4, 7) == [(A, 0, 6)]
 
 
-# -- what is hidden ------------------------------------------------------------------------------------------
+# -- aborted records -----------------------------------------------------------------------------------------
 
 
 def test_an_aborted_range_hides_a_producer_from_its_first_offset_to_its_marker(group: Group) -> None:
@@ -171,7 +171,7 @@ def test_the_search_for_ranges_stops_where_no_other_can_overlap() -> None:
     assert len(looked_at) < 25
 
 
-# -- what ends, and what comes late --------------------------------------------------------------------------
+# -- markers and late messages -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("written", [True, False], ids=["with data", "without data"])

@@ -278,7 +278,7 @@ def test_unsynced_writes_of_a_killed_process_survive_while_the_replica_is_damage
     run(main())
 
 
-# -- what is refused -----------------------------------------------------------------------------------------
+# -- rejected patches ----------------------------------------------------------------------------------------
 
 
 async def diverged(disk: SimDisk, upto: int) -> BrokerStore:
@@ -451,7 +451,7 @@ def test_a_crash_in_the_middle_of_a_repair_is_harmless(name: str) -> None:
     run(main())
 
 
-# -- a sleeping replica in the journal -----------------------------------------------------------------------
+# -- a damaged replica's entries in the journal --------------------------------------------------------------
 
 
 def test_the_journal_preserves_a_damaged_replicas_state_across_files() -> None:

@@ -134,7 +134,7 @@ def test_a_corrupted_boundary_snapshot_is_detected_when_it_is_sent() -> None:
     run(main())
 
 
-# -- what the operator is told -------------------------------------------------------------------------------
+# -- damage reports ------------------------------------------------------------------------------------------
 
 
 def test_verify_distinguishes_repairable_from_fatal_damage() -> None:
