@@ -64,6 +64,10 @@ FIRST_CALL_TIMEOUT_S: Final = 100.0
 importing Ray and raftlog is slow.
 """
 PING_TIMEOUT_S: Final = 5.0
+FAILED_AGAIN: Final = " (the previous attempt failed too)"
+"""The suffix of a broker's start error from its second failure on. A first attempt can fail merely because
+the broker's previous process has not released its folder yet.
+"""
 _PROGRESS_CPU_MIN_S: Final = 1.5
 """The CPU time that a starting broker must use between two progress checks to count as making progress.
 
@@ -688,12 +692,14 @@ class RayBrokerProcesses:
                 return
             info = await self._start_and_wait(broker_id, actor)
         except (RayError, RaftlogError, TimeoutError) as error:
+            is_repeated = broker_id in self._brokers_that_failed_to_start
             # an unschedulable actor only means that its node died
             if not isinstance(error, ActorUnschedulableError):
                 self._brokers_that_failed_to_start.add(broker_id)
             if not isinstance(error, RayActorError):
                 ray.kill(actor)
-            self.start_errors[broker_id] = why = str(error) or _timeout_message(node_id)
+            why = str(error) or _timeout_message(node_id)
+            self.start_errors[broker_id] = why + FAILED_AGAIN if is_repeated else why
             self._log("broker_not_started", broker_id, f"failed to start: {why}")
             await asyncio.sleep(_RETRY_S)
             return

@@ -20,7 +20,7 @@ from ray.exceptions import RayError
 
 from raftlog.actors import launch
 from raftlog.actors.broker import BrokerInfo
-from raftlog.actors.broker_processes import CALL_TIMEOUT_S, ClusterSpec
+from raftlog.actors.broker_processes import CALL_TIMEOUT_S, FAILED_AGAIN, ClusterSpec
 from raftlog.actors.data_dirs import resolve_data_dir
 from raftlog.actors.label_selectors import excluded_node_ids
 from raftlog.actors.options import Actor, restart_lock_options
@@ -36,10 +36,6 @@ from raftlog.errors import Busy, ConfigError, NotRunning, RaftlogError, RequestT
 
 _POLL_S: Final = 0.5
 _DESCRIBE_TIMEOUT_S: Final = 10.0
-_FAILED_START_S: Final = 10.0
-"""How long a broker may keep failing to start before its new options are blamed. A first attempt can fail
-because the previous process has not released its port or its folder yet.
-"""
 
 
 class _RestartLock:
@@ -178,9 +174,12 @@ class RollingRestart:
             == BrokerConfig.model_validate(spec.config).model_dump()
         )
 
-    def _replace_metadata_actor(self, spec: ClusterSpec) -> None:
+    def _replace_metadata_actor(self, spec: ClusterSpec, failing_broker: int | None = None) -> None:
         ray.kill(launch.metadata_actor(self._name))
         launch.wait_until_name_is_free(self._name)
+        if failing_broker is not None:  # Its latest actor has the options with which it cannot start.
+            with contextlib.suppress(NotRunning):
+                ray.kill(launch.broker_actor(self._name, failing_broker))
         actor = launch.create_metadata_actor(spec)
         with waiting_for("the new metadata actor to find the brokers"):
             origin = launch.call_actor(actor, "origin", timeout=launch.START_TIMEOUT_S)
@@ -214,15 +213,12 @@ class RollingRestart:
         return process
 
     def _wait_for_new_process(self, broker_id: int, before: BrokerInfo | str) -> str:
-        deadline, failing_since = time.monotonic() + self._timeout_s, None
+        deadline = time.monotonic() + self._timeout_s
         with waiting_for(f"broker {broker_id} to start"):
             while not isinstance(process := self._process_of(broker_id), BrokerInfo) or process == before:
-                now = time.monotonic()
-                if isinstance(process, str) and not process.startswith("starting"):
-                    failing_since = failing_since or now
-                    if now - failing_since >= _FAILED_START_S:
-                        return process
-                if now >= deadline:
+                if isinstance(process, str) and process.endswith(FAILED_AGAIN):
+                    return process.removesuffix(FAILED_AGAIN)
+                if time.monotonic() >= deadline:
                     raise RequestTimeout(
                         f"broker {broker_id} has not started within {self._timeout_s:g} s, so no further "
                         "broker was restarted",
@@ -240,7 +236,8 @@ class RollingRestart:
                 recover_only=True,
                 overrides_brokers=True,
                 asked_by=uuid.uuid4().hex,
-            )
+            ),
+            failing_broker=broker_id,
         )
         still_fails = self._wait_for_new_process(broker_id, "")
         outcome = "It does not start with the previous ones either" if still_fails else "It is running again"
