@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import logging
-import os
-import re
-import socket
 import time
 import uuid
-from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -18,7 +13,6 @@ import ray
 from ray.exceptions import (
     ActorDiedError,
     ActorUnavailableError,
-    AuthenticationError,
     GetTimeoutError,
     RayActorError,
     RayError,
@@ -29,11 +23,12 @@ from raftlog.actors.label_selectors import check_selector
 from raftlog.actors.metadata import MetadataActor
 from raftlog.actors.options import NAMESPACE, Actor, metadata_name, metadata_options
 from raftlog.actors.origin import Origin
-from raftlog.actors.ray_internals import ray_private
+from raftlog.actors.ray_connection import attach_or_start_ray, last_line, started_own_ray
+from raftlog.actors.ray_connection import attach_ray as attach_ray
+from raftlog.actors.ray_connection import ray_address as ray_address
 from raftlog.actors.start_directory import choose_directory
 from raftlog.actors.waiting import waiting_for
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
-from raftlog.client.admin.readiness import is_of_this_machine
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.compat.growing_struct import all_or_nothing
@@ -44,13 +39,11 @@ from raftlog.errors import (
     ConfigError,
     DataDirLocked,
     DataNotFound,
-    NoRay,
     NotRunning,
     RaftlogError,
     RequestTimeout,
 )
 from raftlog.kafka import check_installed
-from raftlog.util.raylets import check_sockets
 from raftlog.util.units import number_in
 
 if TYPE_CHECKING:
@@ -70,17 +63,6 @@ _REPLACED_RETRIES: Final = 3
 _MEMORY_MIN: Final = 1 << 20
 """The smallest reservation of memory. A smaller number was probably meant in another unit than bytes."""
 _LOOPBACK: Final = "127.0.0.1"
-_HEAD_TIMEOUT_S: Final = 20.0
-"""How long to wait for the head node of a Ray cluster, which may be restarting."""
-_RESPONSE_TIMEOUT_S: Final = 5.0
-"""The timeout for connecting to Ray's head node, and for its first response."""
-_HTTP2_SETTINGS: Final = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
-"""An empty SETTINGS frame, which is a valid first frame for both sides of an HTTP/2 connection (RFC 9113,
-section 3.4).
-"""
-_HTTP2_HELLO: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _HTTP2_SETTINGS
-_HOST_AND_PORT: Final = re.compile(r"[^/]+:\d+")
-"""Matches a RAY_ADDRESS of the form "host:port", as opposed to "auto" or a URL."""
 
 _origins: dict[str, Origin] = {}
 """Maps a cluster name to how that cluster was started (bootstrapped, recovered, restored or adopted).
@@ -158,7 +140,7 @@ def cluster_spec(options: StartOptions) -> tuple[ClusterSpec, str]:
     selector = check_selector(options.label_selector or {})
     cpus, memory = _check_reservation(options)
     if not ray.is_initialized():
-        _init_ray()
+        attach_or_start_ray()
     data_dir, default_dir, is_usual = choose_directory(options, environment)
     spec = ClusterSpec(
         name=options.name,
@@ -166,7 +148,7 @@ def cluster_spec(options: StartOptions) -> tuple[ClusterSpec, str]:
         data_dir=data_dir,
         ephemeral=options.ephemeral,
         config={"log_format": environment.log_format, "log_level": environment.log_level} | settings,
-        host=_LOOPBACK if _started_own_ray() else None,
+        host=_LOOPBACK if started_own_ray() else None,
         brokers_per_node=options.brokers_per_node,
         replace_after_s=options.replace_after,
         is_usual=is_usual,
@@ -599,158 +581,3 @@ def wait_until_name_is_free(name: str) -> None:
             return
         time.sleep(_POLL_S)
     logger.warning("the killed metadata actor of cluster %r is still registered with Ray", name)
-
-
-def _init_ray() -> None:
-    """Attach to the Ray cluster at RAY_ADDRESS or on this machine. If neither exists, start a local one.
-
-    Raises:
-        NoRay: The Ray cluster at RAY_ADDRESS did not respond.
-    """
-    try:
-        _attach()
-    except NoRay:
-        if os.environ.get("RAY_ADDRESS"):
-            raise
-    else:
-        return
-    logger.info("no Ray cluster found: starting a local one")  # outside `except`, so errors do not chain
-    with waiting_for("a local Ray cluster to start"):
-        ray.init(address="local", include_dashboard=False)
-
-
-def attach_ray(log_to_driver: bool = True) -> None:
-    """Attach to the Ray cluster at RAY_ADDRESS or on this machine, without ever starting one.
-
-    Args:
-        log_to_driver: Show the output of tasks and actors, including the user's own.
-
-    Raises:
-        NoRay: No Ray cluster is running, or it did not respond.
-    """
-    if not ray.is_initialized():
-        _attach(logging_level=logging.WARNING, log_to_driver=log_to_driver)
-        if not log_to_driver:
-            atexit.register(ray.shutdown)  # Ray's own handler first waits 0.5 s for the output of actors
-
-
-def ray_address() -> str | None:
-    """Return the address of the Ray cluster to which this process is attached, or None if it is not
-    attached.
-    """
-    if not ray.is_initialized():
-        return None
-    address: str = ray.get_runtime_context().gcs_address
-    return address
-
-
-def _wait_for_ray_head(address: str, description: str, timeout_s: float) -> None:
-    """Wait briefly for the head node of a Ray cluster to accept connections, in case it is restarting.
-
-    If nothing listens at the address, Ray itself would retry silently for many minutes, and Ctrl-C would not
-    interrupt it.
-
-    Args:
-        address: The head node's address, as "host:port".
-        description: How to describe the address in messages.
-        timeout_s: How long to keep trying.
-
-    Raises:
-        NoRay: Nothing accepts connections at the address.
-    """
-    host, _, port = address.rpartition(":")
-    end = time.monotonic() + timeout_s
-    with waiting_for(f"the Ray cluster at {description}"):
-        while True:
-            try:
-                with socket.create_connection(
-                    (host.strip("[]"), int(port)), timeout=_RESPONSE_TIMEOUT_S
-                ) as connection:
-                    _check_grpc(connection)
-                return
-            except OSError as error:
-                if time.monotonic() >= end:
-                    raise NoRay(f"no Ray cluster responds at {description}: {error}") from error
-            time.sleep(_POLL_S)
-
-
-def _check_grpc(connection: socket.socket) -> None:
-    """Raise OSError if the server does not speak gRPC. Ray's default port is also Redis's, so another program
-    may be listening.
-    """
-    if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
-        return
-    connection.sendall(_HTTP2_HELLO)
-    answer = connection.recv(len(_HTTP2_SETTINGS), socket.MSG_WAITALL)
-    if answer[3:4] != _HTTP2_SETTINGS[3:4]:
-        raise ConnectionError("a program other than Ray is listening on that port")
-
-
-def _wait_for_recorded_ray_address() -> str | None:
-    """Find the address to which Ray will connect. If it comes from Ray's file, wait until it responds.
-
-    Ray keeps the address of its last cluster in a file, which remains after Ray is killed or the machine
-    reboots.
-
-    Returns:
-        The address to which Ray will connect, or None if there is none.
-
-    Raises:
-        NoRay: The most recently used Ray cluster did not respond.
-    """
-    try:
-        from ray._private.services import find_bootstrap_address, find_gcs_addresses
-
-        local_addresses: Collection[str] = find_gcs_addresses()
-        recorded: str | None = find_bootstrap_address(None)
-    except (ImportError, TypeError):  # Ray has no public API for this; without it, ray.init may take long
-        return None
-    if len(local_addresses) == 1:
-        return next(iter(local_addresses))
-    if recorded and _HOST_AND_PORT.fullmatch(recorded):
-        was_local = not local_addresses and is_of_this_machine(recorded)
-        description = f"{recorded}, the address that Ray last used on this machine"
-        _wait_for_ray_head(recorded, description, 0.0 if was_local else _HEAD_TIMEOUT_S)
-    return recorded
-
-
-def _attach(**settings: Any) -> None:
-    check_sockets()
-    env_address = os.environ.get("RAY_ADDRESS")
-    address_in_use = env_address or _wait_for_recorded_ray_address()
-    if env_address and _HOST_AND_PORT.fullmatch(env_address):
-        _wait_for_ray_head(env_address, f"RAY_ADDRESS={env_address}", _HEAD_TIMEOUT_S)
-    try:
-        with waiting_for("a response from Ray" + (f" at RAY_ADDRESS={env_address}" if env_address else "")):
-            ray.init(address="auto", **settings)
-    # AuthenticationError is a ConnectionError only from Ray 2.61 on
-    except (ConnectionError, AuthenticationError) as error:
-        if not address_in_use:
-            raise NoRay("no Ray cluster is running on this machine") from error
-        where = f"RAY_ADDRESS={env_address}" if env_address else address_in_use
-        if isinstance(error, AuthenticationError):
-            raise NoRay(
-                f"the Ray cluster at {where} requires a valid authentication token: "
-                f"{last_line(error.message)}",
-                hint="set RAY_AUTH_MODE=token, and copy the head's ~/.ray/auth_token or set RAY_AUTH_TOKEN",
-            ) from error
-        raise NoRay(
-            f"the Ray cluster at {where} did not respond, or rejected this process's token: "
-            f"{last_line(error)}"
-        ) from error
-
-
-def last_line(error: BaseException | str) -> str:
-    """Return the last line of an error message, because Ray Client puts its server's traceback before it."""
-    return next((line.strip() for line in reversed(str(error).splitlines()) if line.strip()), repr(error))
-
-
-def _started_own_ray() -> bool:
-    """Return whether this process has started its own local Ray cluster.
-
-    Such a cluster has no other machines, so its brokers can bind to the loopback address. Ray has no public
-    API for this. If the answer cannot be determined, the result is False, and brokers bind to their node's
-    address.
-    """
-    node = ray_private("worker", "_global_node")
-    return node is not None and bool(node.is_head())

@@ -24,6 +24,7 @@ from raftlog.actors.broker_processes import CALL_TIMEOUT_S, FAILED_AGAIN, Cluste
 from raftlog.actors.data_dirs import resolve_data_dir
 from raftlog.actors.label_selectors import excluded_node_ids
 from raftlog.actors.options import Actor, restart_lock_options
+from raftlog.actors.ray_connection import last_line
 from raftlog.actors.start_records import dropped_options_warning
 from raftlog.actors.waiting import waiting_for
 from raftlog.client.admin.descriptions import ClusterDescription
@@ -243,7 +244,7 @@ class RollingRestart:
         outcome = "It does not start with the previous ones either" if still_fails else "It is running again"
         others = f"; brokers {', '.join(map(str, restarted))} have the new options" if restarted else ""
         raise ConfigError(
-            f"broker {broker_id} did not start with the new options: {launch.last_line(error)}. {outcome}",
+            f"broker {broker_id} did not start with the new options: {last_line(error)}. {outcome}",
             hint=f"correct the cause and run the restart again{others}",
         )
 

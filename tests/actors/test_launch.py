@@ -20,7 +20,7 @@ import ray
 from ray._private import services
 
 import raftlog
-from raftlog.actors import launch, waiting
+from raftlog.actors import launch, ray_connection, waiting
 from raftlog.actors.metadata import MetadataActor
 from raftlog.cli import session
 from raftlog.cli.advice import format_error_for_shell
@@ -91,7 +91,7 @@ def test_a_ray_address_at_which_nothing_listens(
     init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ray itself would retry silently for many minutes."""
-    monkeypatch.setattr(launch, "_HEAD_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(ray_connection, "_HEAD_TIMEOUT_S", 0.01)
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{silent.getsockname()[1]}"
@@ -105,7 +105,7 @@ def test_a_ray_address_at_which_nothing_listens(
             with pytest.raises(NoRay, match="a program other than Ray is listening"):
                 raftlog.start()
             assert not init_calls
-        with answering(silent, launch._HTTP2_SETTINGS), pytest.raises(NoRay, match="did not respond"):
+        with answering(silent, ray_connection._HTTP2_SETTINGS), pytest.raises(NoRay, match="did not respond"):
             raftlog.start()
     assert init_calls
 
@@ -163,7 +163,7 @@ def test_the_ray_that_ran_last_was_on_another_machine(
 ) -> None:
     """A remote head node may be restarting, so raftlog waits for it and tells the user."""
     monkeypatch.setattr(waiting, "FIRST_S", 0.001)
-    monkeypatch.setattr(launch, "is_of_this_machine", lambda _: False)
+    monkeypatch.setattr(ray_connection, "is_of_this_machine", lambda _: False)
     (tmp_path / "ray").mkdir()
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
@@ -181,7 +181,10 @@ def test_the_ray_that_ran_last_was_on_another_machine(
             waits = others.submit(raftlog.connect, "nobody")
             assert is_told.wait(60)
             silent.listen()  # the head node is back
-            with answering(silent, launch._HTTP2_SETTINGS), pytest.raises(NoRay, match="did not respond"):
+            with (
+                answering(silent, ray_connection._HTTP2_SETTINGS),
+                pytest.raises(NoRay, match="did not respond"),
+            ):
                 waits.result()
     assert said[0] == (
         f"waiting for the Ray cluster at {address}, the address that Ray last used on this machine"
@@ -248,7 +251,7 @@ def test_a_server_of_grpc_is_taken_for_ray() -> None:
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         try:
-            launch._wait_for_ray_head(f"127.0.0.1:{port}", "here", 0.0)
+            ray_connection._wait_for_ray_head(f"127.0.0.1:{port}", "here", 0.0)
         finally:
             server.stop(None).wait()
 
@@ -262,7 +265,7 @@ def test_a_missing_token_raises_no_ray(
         message = "Token authentication is enabled but no authentication token was found"
 
     monkeypatch.setenv("RAY_ADDRESS", "ray://127.0.0.1:1")
-    monkeypatch.setattr(launch, "AuthenticationError", OlderError)
+    monkeypatch.setattr(ray_connection, "AuthenticationError", OlderError)
     monkeypatch.setattr(ray, "init", MagicMock(side_effect=OlderError()))
     with pytest.raises(NoRay, match=r"no authentication token was found .*auth_token"):
         launch.attach_ray()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import ray
 
-from raftlog.actors import launch, logs
+from raftlog.actors import logs, ray_connection
 from raftlog.actors.ray_internals import ray_private
 
 
@@ -17,5 +17,5 @@ def test_the_installed_ray_has_what_is_used() -> None:
 def test_missing_private_names_raise_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(ray, "_private")
     assert ray_private("state", "state", "get_draining_nodes") is None
-    assert not launch._started_own_ray()
+    assert not ray_connection.started_own_ray()
     assert logs._folder() is None

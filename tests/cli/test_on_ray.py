@@ -123,14 +123,16 @@ def test_commands_without_ray_explain_how_to_start_it(monkeypatch: pytest.Monkey
     monkeypatch.setattr("raftlog.cli.session._real_stdout", None)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setattr(
-        "raftlog.actors.launch._wait_for_recorded_ray_address", lambda: None
+        "raftlog.actors.ray_connection._wait_for_recorded_ray_address", lambda: None
     )  # this module's may still run
     for command in (["start"], ["status"], ["shutdown"]):
         result = CliRunner().invoke(app, command)
         assert result.exit_code == 1
         assert result.stderr.startswith("error: no Ray cluster is running on this machine")
         assert "ray start --head" in result.stderr
-    monkeypatch.setattr("raftlog.actors.launch._check_grpc", lambda _: None)  # the listener passes for a head
+    monkeypatch.setattr(
+        "raftlog.actors.ray_connection._check_grpc", lambda _: None
+    )  # the listener passes for a head
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         monkeypatch.setenv("RAY_ADDRESS", address)
@@ -138,7 +140,7 @@ def test_commands_without_ray_explain_how_to_start_it(monkeypatch: pytest.Monkey
             result = CliRunner().invoke(app, command)
             assert f"RAY_ADDRESS={address} did not respond" in result.stderr
             assert "no Ray here" in result.stderr
-    monkeypatch.setattr("raftlog.actors.launch._HEAD_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("raftlog.actors.ray_connection._HEAD_TIMEOUT_S", 0.1)
     for command in (["start"], ["status"]):
         result = CliRunner().invoke(app, command)
         assert f"no Ray cluster responds at RAY_ADDRESS={address}" in result.stderr
