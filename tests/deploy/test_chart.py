@@ -9,6 +9,9 @@ import sys
 import pytest
 import yaml
 
+from raftlog.client.cluster.start_options import StartOptions
+from raftlog.client.connect import checked_options
+from raftlog.config import BrokerConfig
 from tests.deploy.fake_kuberay import reconcile
 from tools.make_kuberay import DEPLOY, find_helm, render
 
@@ -81,6 +84,16 @@ def test_the_values_reach_the_options_file_and_the_setup_job():
     }
     volumes = {name: json.dumps(each["template"]["spec"]["volumes"]) for name, each in groups(found).items()}
     assert [name for name, text in volumes.items() if '"mine"' in text] == ["headgroup"]
+
+
+@needs_helm
+def test_raftlog_accepts_the_options_before_and_after_the_kafka_port_opens(tmp_path):
+    found = objects(kafka={"enabled": True}, options={"config": {"kafka_advertised": "broker-{broker_id}"}})
+    options, path = found["ConfigMap", "raftlog-setup"]["data"]["options.yaml"], tmp_path / "options.yaml"
+    for text, port in ((reconcile.without_kafka_port(options), None), (options, 9092)):
+        path.write_text(text)
+        config = checked_options(StartOptions(options_file=path)).config
+        assert BrokerConfig.model_validate(config).kafka_port == port
 
 
 @needs_helm

@@ -102,7 +102,8 @@ def without_kafka_port(options: str) -> str:
     """Return an options file like this one, but with the Kafka port closed."""
     parsed = yaml.safe_load(options)
     for part in (parsed, parsed.get("config") or {}):
-        part.pop("kafka_port", None)
+        for key in ("kafka_port", "kafka_host", "kafka_advertised"):  # The last two need the first.
+            part.pop(key, None)
     return str(yaml.safe_dump(parsed))
 
 
