@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
@@ -21,6 +22,7 @@ from raftlog.telemetry.visible import visible
 
 if TYPE_CHECKING:
     from raftlog.client.admin.health import Health
+    from raftlog.client.log import Log
 
 WAITING_FOR_BROKERS: Final = "all brokers to respond"
 EXIT_FAILING: Final = 3
@@ -81,13 +83,13 @@ def health(
     certificate has expired, or the archive is far behind. It is 4 if everything works but something needs
     attention, and 1 if there is no cluster or no broker responds.
     """
-    from raftlog.client.admin.health import check
-
     if ready:
         if probe:
             raise typer.BadParameter("--ready and --probe are mutually exclusive")
         _report_readiness(ctx, cluster, as_json)
         return
+    from raftlog.client.admin.health import check
+
     with connected(ctx, cluster, explain=False) as log:
         with waiting_for(WAITING_FOR_BROKERS):
             found = check(log, lag_max, DESCRIBE_TIMEOUT_S)
@@ -107,10 +109,23 @@ def health(
         raise typer.Exit(code)
 
 
+def _find_local_fault(log: Log, stored: Mapping[int, str | None]) -> str:
+    from raftlog.client.admin.health import look_at
+    from raftlog.client.admin.readiness import why_not_ready
+
+    with waiting_for(WAITING_FOR_BROKERS):
+        why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S), stored=stored)
+    until = time.monotonic() + ELECTION_S
+    while why and time.monotonic() < until:  # Retry, because a busy follower can lag briefly.
+        time.sleep(RETRY_INTERVAL_S)
+        why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S), stored=stored)
+    return why
+
+
 def _report_readiness(ctx: typer.Context, cluster: str, as_json: bool) -> None:
     from raftlog.cli.ready import check_readiness
 
-    found = check_readiness(ctx, cluster)
+    found = check_readiness(ctx, cluster, _find_local_fault)
     if as_json:
         print_json({"ready": found.is_ready, "says": found.says})
     else:

@@ -8,19 +8,17 @@ why no broker runs.
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import typer
 
 from raftlog.cli.advice import format_error_for_shell
-from raftlog.cli.health import DESCRIBE_TIMEOUT_S, ELECTION_S, RETRY_INTERVAL_S, WAITING_FOR_BROKERS
-from raftlog.cli.session import responds, session, waiting_for
-from raftlog.client.admin.health import look_at
-from raftlog.client.admin.readiness import is_of_this_machine, why_not_ready
+from raftlog.cli.session import responds, session
+from raftlog.client.admin.readiness import is_of_this_machine
 from raftlog.client.cluster.connections import Bootstrap
+from raftlog.client.cluster.options_file import configured_data_dir
 from raftlog.client.log import Log
 from raftlog.environment import Environment
 from raftlog.errors import DamagedData, IncompatibleVersion, NotRunning
@@ -41,8 +39,16 @@ class Readiness(NamedTuple):
     says: str
 
 
-def check_readiness(ctx: typer.Context, cluster: str) -> Readiness:
+def check_readiness(
+    ctx: typer.Context, cluster: str, find_fault: Callable[[Log, Mapping[int, str | None]], str]
+) -> Readiness:
     """Check whether the brokers of this machine are running and in sync.
+
+    Args:
+        ctx: The command's context.
+        cluster: The cluster's name.
+        find_fault: Asks a running cluster why this machine is not ready, and returns "" if it is. The second
+            argument is ``stored`` of :func:`raftlog.client.admin.readiness.why_not_ready`.
 
     Raises:
         RaftlogError: Ray, the metadata actor or all brokers do not respond.
@@ -63,12 +69,7 @@ def check_readiness(ctx: typer.Context, cluster: str) -> Readiness:
         raise
     cluster_ids = {each: identity.cluster_id if identity else None for each, identity in stored.items()}
     with log:
-        with waiting_for(WAITING_FOR_BROKERS):
-            why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S), stored=cluster_ids)
-        until = time.monotonic() + ELECTION_S
-        while why and time.monotonic() < until:  # Retry, because a busy follower can lag briefly.
-            time.sleep(RETRY_INTERVAL_S)
-            why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S), stored=cluster_ids)
+        why = find_fault(log, cluster_ids)
     return Readiness(not why, f"not ready: {why}" if why else "ready")
 
 
@@ -93,7 +94,7 @@ def _stored_brokers(cluster: str) -> dict[int, Identity | None]:
 
     The identity is None if its file cannot be read.
     """
-    data_dir = Environment.read().data_dir
+    data_dir = configured_data_dir(cluster)
     if data_dir is None:
         return {}
     found: dict[int, Identity | None] = {}

@@ -32,7 +32,7 @@ try:
 finally:
     print(*sys.modules, sep="\\n", file=sys.stderr)
 """
-SLOW = {"aiohttp", "cryptography", "ray", "raftlog.broker", "raftlog.config", "urllib.request"}
+SLOW = {"aiohttp", "aiokafka", "cryptography", "ray", "raftlog.broker", "raftlog.config", "urllib.request"}
 """Modules that only other commands need. ``raftlog.config`` is slow because it builds pydantic models.
 
 pydantic itself is not listed, because Typer imports it to validate the arguments of every command.

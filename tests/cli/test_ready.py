@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 from waiting import until_passes
 
-from raftlog.cli import ready
+from raftlog.cli import health, ready
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.admin.descriptions import BrokerDescription, ClusterDescription
@@ -26,7 +26,7 @@ ABSENT = NotRunning("no raftlog cluster 'local' on this Ray cluster", is_absent=
 def volume(tmp_path, monkeypatch):
     """Return the pod's data directory, which is empty at first."""
     monkeypatch.setenv("RAFTLOG_DATA_DIR", str(tmp_path / "volume"))
-    monkeypatch.setattr(ready, "ELECTION_S", 0)
+    monkeypatch.setattr(health, "ELECTION_S", 0)
     monkeypatch.setattr(ready, "raylets", lambda: [SimpleNamespace(age_s=ready.GRACE_S + 1)])
     return tmp_path / "volume"
 
@@ -68,6 +68,15 @@ def test_volume_with_a_stopped_broker_is_ready_only_while_its_node_is_new(stoppe
     code, says = probe(ABSENT)
     assert code == 0
     assert says.startswith("ready for another 60 s")
+
+
+def test_data_directory_may_come_from_the_options_file(stopped, volume, monkeypatch) -> None:
+    options = volume.with_name("options.yaml")
+    options.write_text(f"cluster: local\ndata_dir: {volume}\n")
+    monkeypatch.delenv("RAFTLOG_DATA_DIR")
+    assert probe(ABSENT)[0] == 0
+    monkeypatch.setenv("RAFTLOG_OPTIONS", str(options))
+    assert probe(ABSENT)[0] == 4
 
 
 def test_damaged_identity_file_still_counts_as_a_broker(stopped, volume) -> None:

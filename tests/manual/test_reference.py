@@ -15,7 +15,7 @@ from tools.reference.permission_needs import NEEDS
 from tools.reference.permissions import ALLOWS
 
 NAMED = re.compile(r"\b(_?RAFTLOG_[A-Z_]*[A-Z])\b|(?:environ(?:\.\w+\(|\[)|getenv\(|envvar=)\s*\"(\w+)\"")
-NEAR_ENVIRON = re.compile(r"\"([A-Z][A-Z0-9]*(?:_[A-Z0-9]+)+)\"")
+NEAR_ENVIRON = re.compile(r"(?<!sysconf\()\"([A-Z][A-Z0-9]*(?:_[A-Z0-9]+)+)\"")
 
 
 @pytest.mark.filterwarnings("ignore::pydantic.PydanticDeprecatedSince20")  # when ray.serve is imported

@@ -35,6 +35,12 @@ _FOREIGN: Final = {
         "RAY_CLUSTER_NAMESPACE",
     ): "KubeRay sets these. The metadata actor uses them to detect the autoscaler, and to read the minimum "
     "size of each worker group from the RayCluster object.",
+    (
+        "KUBERNETES_SERVICE_HOST",
+        "RAY_CLOUD_INSTANCE_ID",
+        "RAY_NODE_TYPE_NAME",
+    ): "Kubernetes and KubeRay set these. A broker reads its pod and worker group from them, which "
+    "`raftlog status` shows.",
     ("AWS_ALLOW_HTTP", "AWS_UNSIGNED_PAYLOAD"): "The first allows connections to an S3 store without TLS. "
     "The second leaves the body of each request out of its signature. The object store's client library also "
     "reads other variables, such as those for credentials.",

@@ -20,7 +20,6 @@ from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import ConfigError, PermissionDenied, UnknownGroup, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, TopicRow
 from raftlog.record.batch import BatchHeader
-from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.state_records import NO_STATE, PROGRESS_KEY, STATE_SUFFIX
 from raftlog.record.task_records import RESULTS_SUFFIX
@@ -120,6 +119,8 @@ async def _holds_state_of(cluster: ClusterClient, name: str, source: TopicRow, t
 
 async def _recent_progress(cluster: ClusterClient, view: PartitionView, timeout: float) -> _Progress | None:
     """Return the last progress record near the end of a partition, or None if there is none."""
+    from raftlog.record.codec import decode_batch  # Imported late, because most commands need no codec.
+
     finder, found = OffsetFinder(cluster, timeout=timeout), None
     end = await finder.find(view, OFFSET_LATEST)
     offset = max(await finder.find(view, OFFSET_EARLIEST), end - _TAIL_OFFSETS)
