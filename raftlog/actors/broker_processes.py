@@ -75,6 +75,12 @@ A broker that uses less, and recovers no replica either, is considered stuck. Fo
 worker uses about 0.4 s between two checks.
 """
 _RETRY_S: Final = 0.5
+_FINISH_WAIT_S: Final = 4.0
+"""How long a shutdown waits for active clients before it is rejected. A Ray task that has just ended needs up
+to two seconds to report that it has finished.
+"""
+_GROUPS_TIMEOUT_S: Final = 60.0
+"""How long the bootstrap of a cluster waits for Kubernetes' API."""
 _PROBE_RETRY_S: Final = 2.0
 _AUTOSCALED_RETRY_S: Final = 900.0
 """How long to wait before inspecting an autoscaled node again, after it was found unable to run a broker.
@@ -304,6 +310,10 @@ class RayBrokerProcesses:
             for node_id in known.keys() - self._nodes.keys():
                 del known[node_id]
         busy = {each for each in self._background_task_keys if isinstance(each, int)}
+        # A broker that joins on a temporary node keeps that node for good. While the groups are uncertain,
+        # the controller therefore acts as during a join: it restarts brokers, but adds and drains none.
+        uncertainty = self._groups.uncertainty
+        undecided = [each for each, disks in self._brokers_on_node.items() if uncertainty and not disks]
         return ObservedProcesses(
             {
                 node_id: self._nodes[node_id].to_controller_node(disks, draining.get(node_id))
@@ -311,9 +321,10 @@ class RayBrokerProcesses:
             },
             frozenset(self.running.keys() | busy),
             frozenset(self.gone),
-            any(isinstance(each, RayNode) for each in self._background_task_keys),
+            bool(uncertainty) or any(isinstance(each, RayNode) for each in self._background_task_keys),
             frozenset(busy - self._brokers_that_failed_to_start),
-            dict.fromkeys(without_cpus, "the node offers no CPUs")
+            dict.fromkeys(undecided, uncertainty)
+            | dict.fromkeys(without_cpus, "the node offers no CPUs")
             | dict.fromkeys(self.excluded_node_ids, "the node does not match the cluster's label selector")
             | self._unusable_reasons,
         )
@@ -333,6 +344,25 @@ class RayBrokerProcesses:
         except Exception as error:  # Ray raises many kinds of errors while its control store (GCS) is down
             raise Busy(f"cannot list the nodes of the Ray cluster: {error}") from error
         return {each: msgspec.structs.replace(node, group=groups[each]) for each, node in nodes.items()}
+
+    async def with_certain_groups(self, nodes: dict[str, RayNode]) -> dict[str, RayNode]:
+        """Wait until the groups in a result of :meth:`list_nodes` are certain, and return them updated.
+
+        Raises:
+            Busy: Ray or Kubernetes' API does not respond.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _GROUPS_TIMEOUT_S
+        while self._groups.uncertainty:
+            if loop.time() >= deadline:
+                raise Busy(
+                    f"cannot choose the nodes for the brokers: {self._groups.uncertainty}",
+                    hint="try again; if the RayCluster has no autoscaler, remove no-monitor from the head's "
+                    "rayStartParams",
+                )
+            await asyncio.sleep(_RETRY_S)
+            nodes = nodes | await self.list_nodes()
+        return nodes
 
     async def start(self, action: StartBroker) -> None:
         """Start a broker in the background."""
@@ -786,15 +816,19 @@ class RayBrokerProcesses:
 
     # -- stopping --------------------------------------------------------------------------------------------
 
-    async def check_no_clients(self, ignore: tuple[str, ...]) -> None:
-        """Raise ClusterInUse if clients are connected, except those in ``ignore``."""
-        clients = sorted(set(await self._clients()) - set(ignore))
-        if clients:
-            raise ClusterInUse(
-                f"cluster {self.spec.name!r} is in use by {len(clients)} clients: "
-                f"{', '.join(map(_describe_client, clients))}",
-                clients=clients,
-            )
+    async def check_no_clients(self, ignore: tuple[str, ...], wait_s: float = _FINISH_WAIT_S) -> None:
+        """Raise ClusterInUse if clients other than those in ``ignore`` are still active after ``wait_s``."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + wait_s
+        while clients := sorted(set(await self._clients()) - set(ignore)):
+            if loop.time() >= deadline:
+                raise ClusterInUse(
+                    f"cluster {self.spec.name!r} is in use by {len(clients)} "
+                    f"client{'s' * (len(clients) > 1)} that produced or consumed in the last minute: "
+                    f"{', '.join(map(_describe_client, clients))}",
+                    clients=clients,
+                )
+            await asyncio.sleep(_RETRY_S)
 
     async def _clients(self) -> list[str]:
         found: list[str] = []

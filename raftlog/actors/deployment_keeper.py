@@ -17,7 +17,7 @@ from raftlog.actors.options import NAMESPACE, Actor, supervisor_name, supervisor
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.controller.controller import Controller
 from raftlog.deployment.declaration import needs_upgrade
-from raftlog.errors import ClusterInUse, DeploymentsUnavailable, NotRunning, RaftlogError
+from raftlog.errors import DeploymentsUnavailable, NotRunning, RaftlogError
 from raftlog.state.metadata_commands import SetDeployment
 
 logger = logging.getLogger("raftlog.actors")
@@ -25,7 +25,8 @@ logger = logging.getLogger("raftlog.actors")
 _CHECK_INTERVAL_S: Final = 2.0
 _CALL_TIMEOUT_S: Final = 60.0
 _STOP_TIMEOUT_S: Final = 120.0
-_DISCONNECT_POLLS: Final = 20
+_DISCONNECT_S: Final = 10.0
+"""How long Ray gets to end the actors of the stopped programs, which are clients too."""
 _POLL_S: Final = 0.5
 
 
@@ -85,7 +86,7 @@ class DeploymentKeeper:
             actor = await self._find()
             try:
                 if actor is not None and await self._stop_programs(actor, force) and not force:
-                    await self._wait_for_disconnects(ignore)
+                    await self._processes.check_no_clients(ignore, wait_s=_DISCONNECT_S)
                 yield
             except BaseException:
                 self._checked = None  # if this call fails, the next check repeats it
@@ -151,11 +152,3 @@ class DeploymentKeeper:
             return await asyncio.to_thread(ray.get_actor, supervisor_name(self._cluster), NAMESPACE)
         except ValueError:
             return None
-
-    async def _wait_for_disconnects(self, ignore: tuple[str, ...]) -> None:
-        """Give Ray a few seconds to end the actors of the stopped programs, which are clients too."""
-        for _ in range(_DISCONNECT_POLLS):
-            with suppress(ClusterInUse):
-                await self._processes.check_no_clients(ignore)
-                return
-            await asyncio.sleep(_POLL_S)

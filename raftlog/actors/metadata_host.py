@@ -56,6 +56,7 @@ from raftlog.actors.deployment_keeper import DeploymentKeeper
 from raftlog.actors.label_selectors import format_selector
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
+from raftlog.actors.node_drain import sigterm_warning
 from raftlog.actors.options import Actor, metadata_name, probe_options
 from raftlog.actors.origin import Origin
 from raftlog.actors.start_records import dropped_options_warning, read_newest
@@ -249,7 +250,7 @@ class ClusterHost:
             ignore: The ids of clients whose connections do not prevent the stop, such as the caller's own.
 
         Raises:
-            ClusterInUse: Clients are connected. The error's ``clients`` detail lists them.
+            ClusterInUse: Clients are producing or consuming. The error's ``clients`` detail lists them.
         """
         async with self._stopping:
             if not self._is_stopped:
@@ -397,6 +398,9 @@ class ClusterHost:
             await processes.stop()
             raise
         user_warnings += archive.warnings + await self._broker_nodes.after_start()
+        # ``host`` is set if the program has started its own Ray, which has no node to drain.
+        if processes.spec.host is None and (old_ray := sigterm_warning(ray.__version__)):
+            user_warnings.append(old_ray)
         for warning in user_warnings:
             logger.warning("cluster %s: %s", processes.spec.name, warning)
         others = other_clusters_data_dirs(processes.plan.cluster_id, known)
@@ -428,6 +432,9 @@ class ClusterHost:
 
     async def _plan(self, nodes: dict[str, RayNode], probes: list[NodeProbe]) -> ClusterPlan:
         logs = await self._processes.read_logs(probes)
+        may_bootstrap = self._is_user_requested_start and not self._processes.spec.recover_only
+        if may_bootstrap and not any(probe.identities for probe in probes):
+            nodes = await self._processes.with_certain_groups(nodes)  # only a bootstrap chooses nodes
         nodes = {probe.node_id: nodes[probe.node_id] for probe in probes}  # drop nodes that have died
         has_archive = self._find_archive() is not None
         return plan_cluster(
@@ -436,7 +443,7 @@ class ClusterHost:
             probes,
             logs,
             has_archive=has_archive,
-            may_bootstrap=self._is_user_requested_start and not self._processes.spec.recover_only,
+            may_bootstrap=may_bootstrap,
         )
 
     async def _compare_with_last_start(self, plan: ClusterPlan) -> list[str]:

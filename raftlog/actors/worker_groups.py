@@ -13,6 +13,7 @@ import logging
 import math
 import os
 from collections.abc import Mapping
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +29,8 @@ _REFRESH_S: Final = 15.0
 """The interval at which the autoscaler's worker groups are reread, to notice changes of their minimum
 sizes.
 """
+_RETRY_S: Final = 2.0
+"""The backoff after a failed request to Kubernetes' API, while a new node is waiting for the answer."""
 _NAMESPACE_FILE: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 
@@ -38,65 +41,136 @@ class _NodeType(msgspec.Struct):
 class _AutoscalerConfig(msgspec.Struct):
     available_node_types: dict[str, _NodeType] = {}
 
+    def min_nodes_by_group(self) -> dict[str, int]:
+        return {name: each.min_workers for name, each in self.available_node_types.items()}
+
 
 class WorkerGroups:
-    """Caches which of the Ray autoscaler's worker groups each node belongs to."""
+    """Caches which of the Ray autoscaler's worker groups each node belongs to.
+
+    On KubeRay, the groups' minimum sizes come from Kubernetes' API, which may take minutes to respond. They
+    are therefore read in the background, and callers must check :attr:`uncertainty` before they add a broker.
+    """
 
     def __init__(self) -> None:
-        self._groups: dict[str, WorkerGroup | None] = {}
+        self._node_types: dict[str, str] = {}
         self._min_nodes_by_group: dict[str, int] | None = None
         self._last_read_time = -math.inf
+        self._kubernetes_read: asyncio.Task[None] | None = None
+        self._kubernetes_read_ended = -math.inf
+        self._kubernetes_error = ""
+        """Why the last request to Kubernetes' API failed, if a later one may succeed."""
+        self._nodes_at_last_answer: frozenset[str] = frozenset()
+        """The nodes that existed when Kubernetes' API last answered. A newer node may be in a newer group."""
+        self._has_newer_nodes = False
+
+    @property
+    def uncertainty(self) -> str:
+        """The reason why the last result of :meth:`groups_by_node` may be wrong, or "" if it is reliable."""
+        if not self._has_newer_nodes:
+            return ""
+        failure = f" (its last request failed: {self._kubernetes_error})" if self._kubernetes_error else ""
+        return (
+            f"raftlog is waiting for Kubernetes' API, to learn which nodes the autoscaler may remove{failure}"
+        )
 
     async def groups_by_node(self, hosts: Mapping[str, str]) -> Mapping[str, WorkerGroup | None]:
-        """Return the worker group of each node, by node id. The group is None if no autoscaler manages the
-        node.
+        """Return the worker group of each node, by node id, without waiting for Kubernetes' API. The group is
+        None if no autoscaler manages the node.
 
         Args:
             hosts: The IP address of each node to look up, by node id.
         """
-        now = asyncio.get_running_loop().time()
-        if hosts.keys() - self._groups.keys() or now - self._last_read_time >= _REFRESH_S:
-            self._groups, self._last_read_time = await asyncio.to_thread(self._read, hosts), now
-        return self._groups
-
-    def _read(self, hosts: Mapping[str, str]) -> dict[str, WorkerGroup | None]:
-        try:
-            config = _autoscaler_config()
-        except Exception as error:  # noqa: BLE001 - Ray's private code and Kubernetes' client raise many kinds
-            logger.warning(
-                "cannot read the autoscaler's configuration (%s); %s",
-                error,
-                "assuming that its worker groups may shrink to zero"
-                if self._min_nodes_by_group is None
-                else "using the previous one",
+        loop = asyncio.get_running_loop()
+        is_kuberay = _is_kuberay_autoscaled()
+        if hosts.keys() - self._node_types.keys() or loop.time() - self._last_read_time >= _REFRESH_S:
+            is_autoscaled = is_kuberay or await asyncio.to_thread(self._read_monitor_config)
+            self._node_types = (
+                await asyncio.to_thread(_node_types, hosts) if is_autoscaled else dict.fromkeys(hosts, "")
             )
-        else:
-            if config is None:
-                return dict.fromkeys(hosts)
-            self._min_nodes_by_group = {
-                name: each.min_workers for name, each in config.available_node_types.items()
-            }
-        types, minimums = _node_types(hosts), self._min_nodes_by_group
+            self._last_read_time = loop.time()
+        if is_kuberay:
+            self._has_newer_nodes = not hosts.keys() <= self._nodes_at_last_answer
+            self._read_kubernetes_if_due(frozenset(hosts))
+        minimums = self._min_nodes_by_group
         groups: dict[str, WorkerGroup | None] = dict.fromkeys(hosts)
         head = ray.get_runtime_context().get_node_id()  # the autoscaler never removes the head
-        for node_id, name in types.items():
+        for node_id in hosts:
+            name = self._node_types.get(node_id)
             if node_id != head and name and (minimums is None or name in minimums):
                 groups[node_id] = WorkerGroup(name, (minimums or {}).get(name, 0))
         return groups
 
+    def _read_monitor_config(self) -> bool:
+        """Read the configuration file of ``ray up``'s autoscaler. Return False if there is no autoscaler."""
+        try:
+            config = _monitor_config()
+        except Exception as error:  # noqa: BLE001 - Ray's private code and the YAML parser raise many kinds
+            self._warn_of_assumption(error)
+            return True
+        if config is not None:
+            self._min_nodes_by_group = config.min_nodes_by_group()
+        return config is not None
 
-def _autoscaler_config() -> _AutoscalerConfig | None:
-    """Return the configuration of this Ray cluster's autoscaler, or None if it has no autoscaler."""
-    # KubeRay disables the monitor exactly when it runs the autoscaler in a container of its own.
-    if "--no-monitor" in os.environ.get("KUBERAY_GEN_RAY_START_CMD", ""):
-        # KubeRay sets this variable only in the autoscaler's container. Ray reads it on import, and before
-        # 2.58 falls back to the deprecated API version v1alpha1.
-        os.environ.setdefault("KUBERAY_CRD_VER", "v1")
-        from ray.autoscaler._private.kuberay.autoscaling_config import AutoscalingConfigProducer
+    def _read_kubernetes_if_due(self, node_ids: frozenset[str]) -> None:
+        if self._kubernetes_read is not None and not self._kubernetes_read.done():
+            return
+        loop = asyncio.get_running_loop()
+        pause_s = _REFRESH_S if not self._has_newer_nodes else _RETRY_S if self._kubernetes_error else 0
+        if loop.time() - self._kubernetes_read_ended >= pause_s:
+            self._kubernetes_read = loop.create_task(self._read_kubernetes(node_ids))
 
-        namespace = os.environ.get("RAY_CLUSTER_NAMESPACE") or _NAMESPACE_FILE.read_text().strip()
-        read = AutoscalingConfigProducer(os.environ["RAY_CLUSTER_NAME"], namespace)
-        return msgspec.convert(read(), _AutoscalerConfig)
+    async def _read_kubernetes(self, node_ids: frozenset[str]) -> None:
+        try:
+            self._min_nodes_by_group = (await asyncio.to_thread(_kuberay_config)).min_nodes_by_group()
+        except Exception as error:  # noqa: BLE001 - Ray's private code and Kubernetes' client raise many kinds
+            if _is_outage(error):
+                logger.warning("cannot read the autoscaler's configuration (%s); trying again", error)
+                self._kubernetes_error = str(error)
+                return
+            self._warn_of_assumption(error)  # Waiting would not help, and no broker could ever join.
+        finally:
+            self._kubernetes_read_ended = asyncio.get_running_loop().time()
+        self._kubernetes_error, self._nodes_at_last_answer = "", node_ids
+
+    def _warn_of_assumption(self, error: Exception) -> None:
+        logger.warning(
+            "cannot read the autoscaler's configuration (%s); %s",
+            error,
+            "assuming that its worker groups may shrink to zero"
+            if self._min_nodes_by_group is None
+            else "using the previous one",
+        )
+
+
+def _is_outage(error: Exception) -> bool:
+    """Return whether a request to Kubernetes' API failed for a reason that usually passes."""
+    status = getattr(getattr(error, "response", None), "status_code", None)
+    if status is not None:
+        return status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
+    # The errors of ``requests`` are OSErrors. A missing file means that the pod has no service account.
+    return isinstance(error, OSError) and not isinstance(error, FileNotFoundError | PermissionError)
+
+
+def _is_kuberay_autoscaled() -> bool:
+    # KubeRay disables the monitor when it runs the autoscaler in a container of its own.
+    return "--no-monitor" in os.environ.get("KUBERAY_GEN_RAY_START_CMD", "")
+
+
+def _kuberay_config() -> _AutoscalerConfig:
+    """Fetch the autoscaler's configuration from the RayCluster object. This may block for minutes."""
+    # KubeRay sets this variable only in the autoscaler's container. Ray reads it on import, and before 2.58
+    # falls back to the deprecated API version v1alpha1.
+    os.environ.setdefault("KUBERAY_CRD_VER", "v1")
+    from ray.autoscaler._private.kuberay.autoscaling_config import AutoscalingConfigProducer
+
+    namespace = os.environ.get("RAY_CLUSTER_NAMESPACE") or _NAMESPACE_FILE.read_text().strip()
+    read = AutoscalingConfigProducer(os.environ["RAY_CLUSTER_NAME"], namespace)
+    return msgspec.convert(read(), _AutoscalerConfig)
+
+
+def _monitor_config() -> _AutoscalerConfig | None:
+    """Return the configuration of the autoscaler that ``ray up`` has started, or None if there is none."""
     path = _monitor_config_path(ray.get_runtime_context().gcs_address)
     # Decoding YAML needs PyYAML, which Ray requires.
     return None if path is None else msgspec.yaml.decode(path.read_bytes(), type=_AutoscalerConfig)

@@ -8,6 +8,8 @@ from raftlog.actors import broker_processes, metadata_host, reservations, start_
 
 
 class NoAutoscaler:
+    uncertainty = ""
+
     async def groups_by_node(self, hosts):
         return dict.fromkeys(hosts)
 

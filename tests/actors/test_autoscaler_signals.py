@@ -7,9 +7,12 @@ from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
+import requests
 
 from raftlog.actors import broker_processes, node_drain, worker_groups
+from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
 from raftlog.controller.sizing import WorkerGroup
+from raftlog.errors import Busy
 from simulator.environment.loop import SimLoop
 
 
@@ -49,30 +52,133 @@ def test_the_configuration_is_that_of_this_clusters_monitor(tmp_path):
     assert worker_groups._monitor_config_path("127.0.0.1:8000", tmp_path) is None
 
 
-def test_kuberays_minimum_comes_from_the_raycluster_and_survives_a_failed_request(monkeypatch, caplog):
-    from ray.autoscaler._private.kuberay import autoscaling_config
+class KubeRay:
+    """A metadata actor on KubeRay, in virtual time. Kubernetes' API gives ``response`` after ``delay_s``."""
 
-    responses = [OSError("down"), {"available_node_types": {"cpus": {"min_workers": 2}}}, OSError("down")]
+    def __init__(self, monkeypatch):
+        from ray.autoscaler._private.kuberay import autoscaling_config
 
-    def read():
-        if isinstance(response := responses.pop(0), Exception):
-            raise response
-        return response
+        self.response = {"available_node_types": {"cpus": {"min_workers": 2}}}
+        self.delay_s, self.requests = 0.1, 0
+        self.types = {"head": "cpus", "a": "cpus", "by hand": ""}
+        environ = {
+            "KUBERAY_GEN_RAY_START_CMD": "ray start --head --no-monitor",
+            "RAY_CLUSTER_NAME": "ray",
+            "RAY_CLUSTER_NAMESPACE": "default",
+        }
+        monkeypatch.setattr(worker_groups, "os", SimpleNamespace(environ=environ))
+        monkeypatch.setattr(autoscaling_config, "AutoscalingConfigProducer", lambda *_: self._respond)
+        monkeypatch.setattr(worker_groups, "_node_types", lambda _: dict(self.types))
+        head = SimpleNamespace(get_node_id=lambda: "head")
+        monkeypatch.setattr(worker_groups.ray, "get_runtime_context", lambda: head)
+        monkeypatch.setattr(asyncio, "to_thread", self._to_thread)
+        monkeypatch.setattr(broker_processes, "WorkerGroups", worker_groups.WorkerGroups)
+        monkeypatch.setattr(broker_processes, "draining_nodes", dict)
+        monkeypatch.setattr(broker_processes, "_workers_without_cpus", list)
+        monkeypatch.setattr(
+            broker_processes, "alive_nodes", lambda: {each: RayNode(each, "", "") for each in self.types}
+        )
+        self.processes = RayBrokerProcesses(ClusterSpec("c", None, "/d"), lambda: None)
 
-    monkeypatch.setenv("KUBERAY_GEN_RAY_START_CMD", "ray start --head --no-monitor")
-    monkeypatch.setenv("RAY_CLUSTER_NAME", "ray")
-    monkeypatch.setattr(worker_groups.os, "environ", dict(worker_groups.os.environ))
-    monkeypatch.setenv("RAY_CLUSTER_NAMESPACE", "default")
-    monkeypatch.setattr(autoscaling_config, "AutoscalingConfigProducer", lambda *_: read)
-    monkeypatch.setattr(worker_groups, "_node_types", lambda _: {"head": "cpus", "a": "cpus", "by hand": ""})
-    head = SimpleNamespace(get_node_id=lambda: "head")
-    monkeypatch.setattr(worker_groups.ray, "get_runtime_context", lambda: head)
-    groups, hosts = worker_groups.WorkerGroups(), dict.fromkeys(["head", "a", "by hand"], "")
-    assert groups._read(hosts)["a"] == WorkerGroup("cpus", 0)
-    assert "cannot read the autoscaler's configuration" in caplog.text
-    for _ in range(2):
-        assert groups._read(hosts) == {"head": None, "a": WorkerGroup("cpus", 2), "by hand": None}
+    async def _to_thread(self, function, *arguments):
+        if function is worker_groups._kuberay_config:
+            await asyncio.sleep(self.delay_s)
+        return function(*arguments)
+
+    def _respond(self):
+        self.requests += 1
+        if isinstance(self.response, Exception):
+            raise self.response
+        return self.response
+
+    async def nodes_for_bootstrap(self):
+        return await self.processes.with_certain_groups(await self.processes.list_nodes())
+
+    async def observe_for(self, seconds):
+        """Run one reconcile pass per second, check that none of them waits, and return the last result."""
+        loop = asyncio.get_running_loop()
+        for node_id in self.types:
+            self.processes._brokers_on_node.setdefault(node_id, set())
+        for _ in range(seconds):
+            await asyncio.sleep(1)
+            began = loop.time()
+            observed = await self.processes.observe()
+            assert loop.time() == began
+        return observed
+
+
+@pytest.fixture
+def kuberay(monkeypatch):
+    return KubeRay(monkeypatch)
+
+
+@pytest.fixture
+def run():
+    with closing(SimLoop(1)) as loop:
+        yield loop.run_until_complete
+
+
+def http_error(status):
+    return requests.HTTPError(f"status {status}", response=SimpleNamespace(status_code=status))
+
+
+def groups_of(observed):
+    return {node_id: node.group for node_id, node in observed.nodes.items()}
+
+
+def test_kuberays_minimum_comes_from_the_raycluster_and_survives_an_outage(kuberay, run):
+    expected = {"head": None, "a": WorkerGroup("cpus", 2), "by hand": None}
+    observed = run(kuberay.observe_for(2))
+    assert (groups_of(observed), observed.is_joining) == (expected, False)
     assert worker_groups.os.environ["KUBERAY_CRD_VER"] == "v1"
+    kuberay.response, kuberay.delay_s = http_error(503), 20
+    observed = run(kuberay.observe_for(100))
+    assert (groups_of(observed), observed.is_joining) == (expected, False)
+    assert kuberay.requests <= 4, "the pause counts from the end of a request"
+
+
+@pytest.mark.parametrize("error", [http_error(503), requests.ConnectionError("refused")])
+def test_no_broker_joins_until_kubernetes_has_answered(kuberay, run, error):
+    answer, kuberay.response = kuberay.response, error
+    kuberay.processes.record_broker_data(1, "a")
+    observed = run(kuberay.observe_for(30))
+    assert observed.is_joining
+    assert observed.nodes["a"].disks == {1}, "the controller can still start the broker there"
+    assert str(error) in observed.unusable["by hand"]
+    assert "a" not in observed.unusable
+    kuberay.response = answer
+    observed = run(kuberay.observe_for(5))
+    assert (observed.is_joining, observed.unusable) == (False, {})
+
+
+def test_node_of_a_new_group_is_not_taken_for_a_permanent_one(kuberay, run):
+    run(kuberay.observe_for(2))
+    kuberay.types["b"], kuberay.delay_s = "gpus", 10
+    kuberay.response["available_node_types"]["gpus"] = {"min_workers": 0}
+    assert run(kuberay.observe_for(5)).is_joining
+    observed = run(kuberay.observe_for(10))
+    assert (observed.is_joining, observed.nodes["b"].group) == (False, WorkerGroup("gpus", 0))
+
+
+def test_head_that_may_not_read_the_raycluster_still_gets_brokers(kuberay, run, caplog):
+    kuberay.response = http_error(403)
+    nodes = run(kuberay.nodes_for_bootstrap())
+    assert nodes["a"].group == WorkerGroup("cpus", 0)
+    assert "assuming that its worker groups may shrink to zero" in caplog.text
+
+
+def test_bootstrap_waits_for_kubernetes_and_does_not_guess(kuberay, run):
+    kuberay.delay_s = 100
+    with pytest.raises(Busy, match="waiting for Kubernetes' API"):
+        run(kuberay.nodes_for_bootstrap())
+    assert run(kuberay.nodes_for_bootstrap())["a"].group == WorkerGroup("cpus", 2)
+
+
+@pytest.mark.parametrize(
+    ("version", "warns"), [("2.54.1", True), ("2.56.0", True), ("2.57.0", False), ("3.0.0.dev0", False)]
+)
+def test_user_is_told_if_ray_does_not_drain_on_sigterm(version, warns):
+    assert (f"Ray {version} kills" in node_drain.sigterm_warning(version)) == warns
 
 
 def test_a_node_that_outlives_its_deadline_no_longer_counts_as_stopping(monkeypatch):
