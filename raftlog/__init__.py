@@ -381,11 +381,11 @@ def shutdown(name: str = "default", force: bool = False) -> None:
 
     Args:
         name: the cluster's name.
-        force: stop the cluster even if other processes are connected.
+        force: stop the cluster even if other processes are producing or consuming.
 
     Raises:
         NotRunning: there is no such cluster.
-        ClusterInUse: other processes are connected. The message names them.
+        ClusterInUse: other processes are producing or consuming. The message names them.
     """
     from raftlog.client import connect as clusters
 

@@ -232,7 +232,7 @@ class AlreadyRunning(RaftlogError):
 
 
 class ClusterInUse(RaftlogError):
-    """``shutdown`` was rejected because clients are connected. Details: clients."""
+    """``shutdown`` was rejected because clients are producing or consuming. Details: clients."""
 
     hint = "close them, or pass force=True"
 

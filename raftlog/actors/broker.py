@@ -351,7 +351,7 @@ class BrokerHost:
     async def keep_clients_out(self, is_out: bool) -> None:
         """Reject new clients while the cluster is being saved to the archive, or accept them again."""
         assert self._broker is not None, "the broker must be running"
-        self._broker.is_saving_for_shutdown = is_out
+        self._broker.keep_clients_out(is_out)
 
     async def save_groups(self) -> tuple[Tail, int]:
         """Save every Raft group that this broker leads to the archive.
@@ -486,10 +486,10 @@ class BrokerHost:
         return str(error), isinstance(error, ForeignDataDir)
 
     async def clients(self) -> list[str]:
-        """Return the ids of the connected clients."""
+        """Return the ids of the clients that prevent a shutdown."""
         if self._broker is None:
             return []
-        return self._broker.client_ids()
+        return self._broker.clients_preventing_shutdown()
 
     async def exchange(self, message: bytes) -> bytes:
         """Carry the bytes of a client connection, for clients that cannot reach the broker's port.

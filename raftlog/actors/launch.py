@@ -453,7 +453,7 @@ def stop(name: str = "default", force: bool = False, ignore: tuple[str, ...] = (
 
     Raises:
         NotRunning: No cluster with this name is running.
-        ClusterInUse: Clients are connected.
+        ClusterInUse: Clients are producing or consuming.
     """
     attach_ray()
     actor = metadata_actor(name)

@@ -190,7 +190,9 @@ def directory_of(named: Path) -> str:
 def shutdown(
     ctx: typer.Context,
     cluster: ClusterOption = "default",
-    force: Annotated[bool, flag_option("--force", help="Shut down even if clients are connected.")] = False,
+    force: Annotated[
+        bool, flag_option("--force", help="Shut down even if clients are producing or consuming.")
+    ] = False,
 ) -> None:
     """Stop a cluster's brokers. Unless the cluster is ephemeral, its data is kept for the next `raftlog
     start`. The cluster does not start by itself until then, even if Ray restarts.

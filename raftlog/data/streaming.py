@@ -105,6 +105,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._followed = read_group_tables(self._log, self._group, list(self._positions))
         self._ends = {each.name: each.end for each in spans} if self._until == "end" else None
         """The offsets at which the stream stops if ``until="end"`` was given, and otherwise None."""
+        self._active_readers = self._runtime.cluster.activity.readers
+        """While the stream is in this set, it prevents ``raftlog shutdown``, however long a batch takes."""
 
     def stop(self) -> None:
         """Stop the stream, and interrupt any wait for the next batch. The current batch is not affected.
@@ -112,6 +114,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         This method may be called from any thread.
         """
         self._stopped.set()
+        self._active_readers.discard(self)
         waiting = self._waiting
         if waiting is not None:
             waiting.cancel()
@@ -129,9 +132,11 @@ class DatasetStream(Iterator[ray.data.Dataset]):
 
     def _next_batch(self) -> ray.data.Dataset:
         streams_in_batch.discard(self)
+        self._active_readers.add(self)
         self._commit_previous()
         unread = self._wait_for_batch()
         if unread is None:
+            self._active_readers.discard(self)
             raise StopIteration
         # Infer types from all unread records, so that the types do not depend on where this batch ends.
         typed = None if self._typing is None else self._typing.of(self._log, unread, self._isolation)

@@ -32,6 +32,7 @@ from raftlog.kafka.errors import refuse
 from raftlog.kafka.lengths import check_lengths, skip_header_tags
 from raftlog.kafka.partial_frame import PartialFrame
 from raftlog.kafka.session import Session
+from raftlog.net.activity import ACTIVE_S
 from raftlog.net.budget import REQUEST_BYTES
 from raftlog.net.frames import FRAME_BYTES_MAX, Buffer, thread_inbox
 from raftlog.net.read_pauses import OVER_BROKER_BUDGET, OVER_CONNECTION_BUDGET, RESPONSES_UNREAD, ReadPauses
@@ -71,6 +72,11 @@ the connection closed before it reads the response would not report the reason.
 """
 _LOGIN_BYTES_MAX: Final = 1 << 16
 """The maximum size of a raw SASL token."""
+_WORK_APIS: Final = frozenset(
+    {"produce", "fetch", "offset_commit", "join_group", "heartbeat", "consumer_group_heartbeat"}
+    | {"share_fetch", "share_acknowledge", "share_group_heartbeat", "txn_offset_commit", "end_txn"}
+)
+"""The requests with which Kafka clients produce and consume."""
 
 
 class _Call:
@@ -130,6 +136,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._held_bytes = 0
         self._pauses: ReadPauses
         self._closed = False
+        self._active_until_s = 0.0
         self._accepted_before_ready = not port.is_open
         self._session: Session
         self.buffered_bytes = 0
@@ -154,6 +161,16 @@ class KafkaConnection(asyncio.BufferedProtocol):
     def client_id(self) -> str:
         """The client id and the client's host, as "id@host"."""
         return f"{self._session.client_id or 'kafka'}@{self._session.host}"
+
+    @property
+    def closed(self) -> bool:
+        """Whether the connection is closed or closing."""
+        return self._closed
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the client has recently produced or consumed. See :mod:`raftlog.net.activity`."""
+        return self._loop.time() < self._active_until_s
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -299,6 +316,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._enqueue(_Call(api, version, correlation, frame[position:], len(frame) + REQUEST_BYTES))
 
     def _enqueue(self, call: _Call) -> None:
+        if call.api.name in _WORK_APIS:
+            self._active_until_s = self.last_active_s + ACTIVE_S
         self._waiting_calls.append(call)
         self._held_bytes += call.size
         self._budget.used += call.size

@@ -17,6 +17,7 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
+from raftlog.net.activity import WORK_APIS
 from raftlog.net.catalogue import REQUESTS
 from raftlog.net.frames import UNDECODABLE, Buffer, Frame, Kind, encode_head
 from raftlog.net.handshake import (
@@ -54,6 +55,7 @@ class RpcConnection(FrameStream):
     Attributes:
         peer: The server's identity, as authenticated by the handshake.
         rpc_version: The RPC version that was negotiated in the handshake.
+        has_sent_work: Becomes True whenever a request that produces or consumes is sent. The owner resets it.
     """
 
     __slots__ = (
@@ -68,6 +70,7 @@ class RpcConnection(FrameStream):
         "_pending",
         "_proof_task",
         "_ready",
+        "has_sent_work",
         "peer",
         "rpc_version",
     )
@@ -97,6 +100,7 @@ class RpcConnection(FrameStream):
         self._pending: dict[int, Answered[Any]] = {}
         self._correlation = 0
         self.rpc_version = 0
+        self.has_sent_work = False
         self.peer: Hello
 
     @classmethod
@@ -171,6 +175,11 @@ class RpcConnection(FrameStream):
     def closed(self) -> bool:
         """Whether the connection is closed or closing."""
         return self._closing
+
+    @property
+    def has_requests_in_flight(self) -> bool:
+        """Whether any request is waiting for its response."""
+        return bool(self._pending)
 
     def __repr__(self) -> str:
         return f"<RpcConnection to {getattr(self, 'peer', None) or '?'} at {self._address}>"
@@ -310,6 +319,8 @@ class RpcConnection(FrameStream):
         head = encode_head(_REQUEST, request.api, self.rpc_version, correlation, request, size)
         skip_batching = not self._pending
         self._pending[correlation] = answered
+        if request.api in WORK_APIS:
+            self.has_sent_work = True
         self._write(head, payload, size, skip_batching=skip_batching)
 
     async def call(
@@ -347,6 +358,8 @@ class RpcConnection(FrameStream):
             raise self._lost_error(sent=False)
         size = sum(map(len, payload)) if payload else 0
         head = encode_head(_ONE_WAY, message.api, self.rpc_version, 0, message, size)
+        if message.api in WORK_APIS:
+            self.has_sent_work = True
         self._write(head, payload, size, skip_batching=skip_batching)
 
     @property

@@ -349,6 +349,8 @@ class MetadataRequest(Request[MetadataResponse], frozen=True):
     """
     without_brokers: bool = False
     """True if the response need not list the brokers, because the client gets them from another broker."""
+    activity: int = 0
+    """FINISHED or STILL_READING (``raftlog.net.activity``), or 0 if the client has nothing to report."""
 
     api = 13
     response = MetadataResponse

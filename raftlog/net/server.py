@@ -25,6 +25,7 @@ from raftlog.errors import (
     TlsRequired,
 )
 from raftlog.net import reachability
+from raftlog.net.activity import ACTIVE_S, FINISHED, STILL_READING, WORK_APIS
 from raftlog.net.budget import REQUEST_BYTES, Budget
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
 from raftlog.net.frames import LOGIN_BYTES_MAX, PREFIX_BYTES, UNDECODABLE, Buffer, Frame, Kind, encode_head
@@ -184,6 +185,7 @@ class ServerConnection(FrameStream):
     """
 
     __slots__ = (
+        "_active_until_s",
         "_attempt",
         "_handler",
         "_handshake",
@@ -209,6 +211,7 @@ class ServerConnection(FrameStream):
         self._handler = server.handler
         self._handshake = Handshake(server.local, server.secret, "client", server.runtime.random)
         self._is_open = False
+        self._active_until_s = 0.0
         self._attempt: Attempt | None = None
         self._logging_in: asyncio.Task[None]
         self._pauses: ReadPauses
@@ -245,6 +248,18 @@ class ServerConnection(FrameStream):
         knows the cluster's secret, which is not limited.
         """
         return None if self.client.is_trusted else self._read_permits
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the peer is producing or consuming. See :mod:`raftlog.net.activity`."""
+        return self._loop.time() < self._active_until_s
+
+    def note_activity(self, activity: int) -> None:
+        """Apply the client's own report of whether it is active."""
+        if activity == FINISHED:
+            self._active_until_s = 0.0
+        elif activity == STILL_READING:
+            self._active_until_s = self._loop.time() + ACTIVE_S
 
     def enable_keepalive(self) -> None:
         """Enable TCP keepalive, so that :attr:`is_reachable` can tell whether the peer's machine responds."""
@@ -413,6 +428,8 @@ class ServerConnection(FrameStream):
             raise ProtocolError(
                 f"received a frame of rpc version {version}, but version {self.rpc_version} was negotiated"
             )
+        if api in WORK_APIS:
+            self._active_until_s = self._loop.time() + ACTIVE_S
         quotas = self._server.quotas
         began = quotas.clock() if quotas.is_set else None
         if len(header) > HEADER_BYTES_MAX and not self.client.is_trusted:

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -98,7 +99,7 @@ def test_missing_packages_are_named_before_anything_starts(monkeypatch: pytest.M
 
 
 def test_kafka_clients_are_named_as_users_of_a_cluster(launch: Any) -> None:
-    """`raftlog shutdown` must not stop a cluster while Kafka clients are connected."""
+    """`raftlog shutdown` must not stop a cluster while Kafka clients are consuming, but ignores idle ones."""
 
     async def connect() -> list[str]:
         host = broker.BrokerHost(launch(kafka_port=0))
@@ -110,6 +111,14 @@ def test_kafka_clients_are_named_as_users_of_a_cluster(launch: Any) -> None:
         assert await asyncio.to_thread(until, lambda: listener.is_open), "it knows the metadata"
         client = await asyncio.to_thread(Client, "{}:{}".format(*host._broker.kafka.address))
         await asyncio.to_thread(client.ask, "api_versions", 0)
+        assert await host.clients() == []
+        await asyncio.to_thread(client.ask, "fetch", 4, max_wait=timedelta(0), min_bytes=0, topics=())
+        idle = await asyncio.to_thread(Client, "{}:{}".format(*host._broker.kafka.address))
+        await asyncio.to_thread(idle.ask, "api_versions", 0)
+        await host.keep_clients_out(True)
+        assert [each.is_active for each in listener.connections if not each.closed] == [True]
+        idle.close()
+        await host.keep_clients_out(False)
         clients = await host.clients()
         client.close()
         await host.stop()

@@ -116,6 +116,30 @@ def test_data_of_another_cluster_is_refused(ray_session: None, tmp_path: Path) -
     raftlog.shutdown("first")
 
 
+def test_idle_ray_workers_do_not_prevent_a_shutdown(ray_session: None, tmp_path: Path) -> None:
+    """Ray keeps the workers of finished tasks, with their connections."""
+    options = {"brokers": 1, "archive": str(tmp_path / "archive")}
+    (tmp_path / "archive").mkdir()
+
+    @ray.remote
+    def produce() -> None:
+        with raftlog.connect("idle").producer() as producer:
+            producer.send("copies", b"last")
+
+    with raftlog.start("idle", data_dir=str(tmp_path / "first"), **options) as log:
+        log.create_topic("orders", partitions=2)
+        log.create_topic("copies")
+        with log.producer() as producer:
+            for _ in range(100):
+                producer.send("orders", b"x")
+        raftlog.write_topic(raftlog.read_topic("orders", log=log, columns=["value"]), "copies", log=log)
+        ray.get(produce.remote(), timeout=PATIENCE_S)
+        raftlog.shutdown("idle")
+    with raftlog.start("idle", data_dir=str(tmp_path / "second"), **options) as log:
+        assert log.describe_topic("copies").partitions[0].records == 101
+    raftlog.shutdown("idle")
+
+
 def test_a_cluster_in_use_is_not_stopped(ray_session: None) -> None:
     with raftlog.start("in-use", brokers=1, ephemeral=True) as log:
         log.create_topic("t")
@@ -128,8 +152,13 @@ def test_a_cluster_in_use_is_not_stopped(ray_session: None) -> None:
         def topics(self) -> list[str]:
             return self._log.topics()
 
-    user = User.remote()
-    assert ray.get(user.topics.remote(), timeout=PATIENCE_S) == ["t"]
+        def produce(self) -> None:
+            self._producer = self._log.producer()
+            self._producer.send("t", b"x").result()
+
+    idle, user = User.remote(), User.remote()
+    assert ray.get(idle.topics.remote(), timeout=PATIENCE_S) == ["t"]
+    ray.get(user.produce.remote(), timeout=PATIENCE_S)
     with pytest.raises(ClusterInUse) as caught:
         raftlog.shutdown("in-use")
     assert len(caught.value.clients) == 1

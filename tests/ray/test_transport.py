@@ -150,11 +150,14 @@ def test_asyncio_api_works_over_the_actor_transport(
 def test_brokers_count_clients_of_the_actor_transport(
     log: raftlog.Log, cluster_name: str, through_actors: raftlog.Log
 ) -> None:
-    through_actors.topics()
+    log.create_topic("counted")
+    producer = through_actors.producer()
+    producer.send("counted", b"x").result()
     brokers: Callable[[], Any] = lambda: through_actors.describe_cluster().brokers  # noqa: E731
     ids = {
         client
         for broker in brokers()
         for client in ray.get(broker_actor(cluster_name, broker.id).clients.remote(), timeout=PATIENCE_S)
     }
+    producer.close()
     assert len(ids) == 1, "this process"

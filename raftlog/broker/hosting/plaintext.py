@@ -27,8 +27,11 @@ class KafkaPort(Protocol):
 
     address: tuple[str, int]
 
-    def client_ids(self) -> Iterable[str]:
-        """Return the client ids of the connected clients."""
+    def client_ids(self, *, only_active: bool = False) -> Iterable[str]:
+        """Return the client ids of the connected clients, or only of those that produce or consume."""
+
+    def close_inactive(self) -> None:
+        """Close the connections of the clients that neither produce nor consume."""
 
     def close_plaintext(self) -> None:
         """Close the connections that do not use TLS."""

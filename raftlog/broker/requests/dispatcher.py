@@ -180,6 +180,8 @@ class RequestDispatcher:
     def on_request(
         self, connection: ServerConnection, request: rpc.Request[Any], payload: memoryview, reply: Reply
     ) -> None:
+        if type(request) is rpc.MetadataRequest:
+            connection.note_activity(request.activity)
         if not connection.client.is_trusted:
             self._serve_user(connection, request, payload, reply)
             return

@@ -11,13 +11,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence, Sized
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
+from raftlog.client.cluster.activity_reporter import ActivityReporter
 from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.connections import Bootstrap, Connections
 from raftlog.client.cluster.dependents import Dependents
@@ -138,6 +139,10 @@ class ClusterClient:
         self.producers: dict[OpenProducer, None] = {}
         """The producers that are not closed."""
         self.dependents: Final = Dependents()
+        self.activity: Final = ActivityReporter(
+            self.connections, partial(_has_any, self.producers, self.dependents)
+        )
+        """Tells the brokers when this client is idle. It is started only in clients that users create."""
         self.metadata_age_s = METADATA_AGE_S
         self.last_error: RaftlogError | None = None
         """The most recent error from a failed attempt to reach any broker."""
@@ -722,6 +727,7 @@ class ClusterClient:
         if self.producers:
             await asyncio.gather(*(producer.leave(LEAVE_S) for producer in list(self.producers)))
         self._closed = True
+        self.activity.close()
         if self._age_timer is not None:
             self._age_timer.cancel()
         tasks = list(self._tasks)
@@ -730,6 +736,10 @@ class ClusterClient:
         await self.connections.close()
         if tasks:
             await asyncio.wait(tasks)
+
+
+def _has_any(*handles: Sized) -> bool:
+    return any(map(len, handles))
 
 
 def raise_if_denied(answer: MetadataResponse, topic: str) -> None:

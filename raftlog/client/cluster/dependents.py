@@ -36,6 +36,9 @@ class Dependents:
         value is None until closing starts.
         """
 
+    def __len__(self) -> int:
+        return len(self._cores)
+
     def add(self, core: Core) -> None:
         """Register a core (the object behind a queue, run or consumer) to be closed before the connections.
         Thread-safe.

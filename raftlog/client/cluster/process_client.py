@@ -152,6 +152,7 @@ def process_client(bootstrap: Bootstrap) -> ClusterClient:
         process_pool(bootstrap.cluster_id),
     )
     client.suggestions = Suggestions()
+    client.activity.start()
     return client
 
 

@@ -25,7 +25,7 @@ async def save_groups(archive: Archive, replicas: ReplicaTable) -> Tail:
     """Archive all records of the partitions that this broker leads, and upload a snapshot of each Raft group
     that it leads.
 
-    Clients should have disconnected first, because changes that they make in the meantime may be missed.
+    Clients must be kept out first, because changes that they make in the meantime may be missed.
 
     A group is left out if its leader moves during the call, or has only just moved. The caller must therefore
     check that the files of all brokers together cover every group, and repeat the call if they do not.
