@@ -3,7 +3,7 @@
 # PYTHON: the interpreter to build .venv from (3.11 or newer).
 # SEEDS:  how many seeds `make simulate` runs.
 # SEED, MINUTES: the seed and the duration of `make world`.
-# PLATFORM_SEEDS: which sequences `make platform` runs, such as "17 18".
+# KUBERNETES: `make test-all KUBERNETES=no` leaves out `make kubernetes`, which needs root.
 # INPUTS: how many additional inputs `make fuzz` gives each parser.
 # RAY:    `make test RAY=no` leaves out the tests that start a real Ray cluster.
 # JARS:   a folder with Jepsen's jars, where Maven does not reach Clojars. `make test-all JEPSEN=no` leaves Jepsen out.
@@ -17,11 +17,11 @@
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 RAY    ?= yes
 JEPSEN ?= yes
+KUBERNETES ?= yes
 SEEDS  ?= 500
 SEED   ?= 1
 MINUTES ?= 15
 INPUTS ?= 5000
-PLATFORM_SEEDS ?= 1 2 3 4 5
 # These are common names in the environment, so only the command line sets them.
 KEEP   := no
 ONLY   :=
@@ -45,7 +45,7 @@ PYTEST := $(BIN)/python -m pytest -q
 STATIC := types core lint imports deps docs
 IN_PARTS := -p tools.all_tests.pytest_parts --part=$(PART)
 ALL_TESTS := $(BIN)/python -m tools.all_tests --ray $(RAY) --jepsen $(JEPSEN) --keep $(KEEP) --only "$(ONLY)" \
-  --seeds $(SEEDS) --seed $(SEED) --minutes $(MINUTES) --inputs $(INPUTS) --platform-seeds $(PLATFORM_SEEDS)
+  --seeds $(SEEDS) --seed $(SEED) --minutes $(MINUTES) --inputs $(INPUTS) --kubernetes $(KUBERNETES)
 RUN_JEPSEN := $(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS))
 # Many functions of Ray start one if none runs, and that one would ask clouds' metadata addresses.
 NO_RAY := RAY_ENABLE_AUTO_CONNECT=0
@@ -60,7 +60,7 @@ unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world platform maintenance autoscaler kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world platform kubernetes kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 help:  ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -161,20 +161,15 @@ ifeq ($(RAY),yes)
 	@$(PYTEST) -m ray --ignore=tests/platform $(IN_PARTS) $(TESTS)
 endif
 
-platform: $(READY)  ## Test node maintenance as Kubernetes does it (PLATFORM_SEEDS=), and Ray's autoscaler
-	@$(MAKE) maintenance autoscaler
-
-maintenance: $(READY)
-ifeq ($(RAY),yes)
-	$(SAY) "pytest: maintenance as platforms do it"
-	@PLATFORM_SEEDS="$(PLATFORM_SEEDS)" $(PYTEST) -s -m ray tests/platform/test_maintenance.py
-endif
-
-autoscaler: $(READY)
+platform: $(READY)  ## Test with Ray's autoscalers v1 and v2, on fake nodes
 ifeq ($(RAY),yes)
 	$(SAY) "pytest: Ray's autoscaler"
-	@$(PYTEST) -s -m ray tests/platform --ignore=tests/platform/test_maintenance.py
+	@$(PYTEST) -s -m ray tests/platform
 endif
+
+kubernetes: $(READY)  ## Install, break and upgrade the Helm chart on a real Kubernetes (needs root; ARGS=)
+	$(SAY) "pytest: on a real Kubernetes"
+	@$(NO_RAY) $(PYTEST) -s -m kubernetes tests/kubernetes $(ARGS)
 
 # Two environments, because the extra `tables` needs a newer Ray than the others.
 $(LOWEST)/.ready: pyproject.toml | $(READY)
@@ -257,6 +252,9 @@ release-needs: $(BENCH)
 	@$(STEP) needs
 ifeq ($(JEPSEN),yes)
 	@$(RUN_JEPSEN) --prepare
+endif
+ifeq ($(RAY) $(KUBERNETES),yes yes)
+	@$(BIN)/python -m tests.kubernetes prepare
 endif
 
 release: surface  ## Run all tests and benchmarks, build the packages and create a tag, without publishing anything (URL=)

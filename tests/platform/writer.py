@@ -39,12 +39,6 @@ class Writer:
         self._thread = ThreadPoolExecutor(1)
         self._writing = self._thread.submit(self._write)
 
-    def reconnect(self) -> None:
-        """Look up the brokers again. A client outside Ray has to when all of their ports have changed."""
-        previous, self.log = self.log, self._connect()
-        with contextlib.suppress(RaftlogError):  # records in flight fail, and do not count as acknowledged
-            previous.close()
-
     def wait_for_progress(self) -> None:
         """Wait until every partition has acknowledged another record."""
         before = len(self._acknowledged)

@@ -36,7 +36,8 @@ PUBLIC = (
 """What users import, or read because they import it."""
 
 LEFT_OVER = re.compile(r"\b(TODO|FIXME|XXX|HACK|NotImplementedError|breakpoint\(\))")
-MACHINE_PATH = re.compile(r"(?<![\w.~}/])/(work|root|home|Users|mnt)/\w")
+MACHINE_PATH = re.compile(r"(?<![\w.~}/])/(work|root|home(?!/ray/)|Users|mnt)/\w")
+"""Matches paths of a developer's machine. The home directory in Ray's container images is not one."""
 
 
 def breaches(paths: list[Path], pattern: re.Pattern[str]) -> Iterator[str]:

@@ -16,10 +16,10 @@ from tools.all_tests.pieces import Settings, list_pieces
 from tools.all_tests.results import ROOT, Piece, read_tree
 from tools.all_tests.runner import Runner
 
-SETTINGS = Settings(ray=True, jepsen=True, seeds=60, seed=1, minutes="15", inputs=10, platform_seeds=[1, 2])
+SETTINGS = Settings(ray=True, jepsen=True, kubernetes=True, seeds=60, seed=1, minutes="15", inputs=10)
 ESTIMATES = {
     "unit": {"tests/broker/test_a.py": 300, "tests/broker/queues/test_b.py": 300, "tests/test_c.py": 1},
-    "ray": {"tests/ray/test_d.py": 40, "tests/platform/test_maintenance.py": 200},
+    "ray": {"tests/ray/test_d.py": 40, "tests/platform/test_autoscaler.py": 200},
 }
 
 
@@ -153,7 +153,12 @@ def test_the_pieces_cover_all_folders_and_seeds_with_targets_that_exist() -> Non
 
 def test_ray_and_jepsen_can_be_left_out() -> None:
     pieces = list_pieces(replace(SETTINGS, ray=False, jepsen=False), ESTIMATES)
-    assert not [each for each in pieces if each.name.startswith(("ray", "platform", "jepsen"))]
+    assert not [each for each in pieces if each.name.startswith(("ray", "platform", "kubernetes", "jepsen"))]
+
+
+def test_kubernetes_can_be_left_out() -> None:
+    without = list_pieces(replace(SETTINGS, kubernetes=False), ESTIMATES)
+    assert [each.name for each in list_pieces(SETTINGS, ESTIMATES) if each not in without] == ["kubernetes"]
 
 
 @pytest.mark.parametrize("parts", [1, 2, 3, 7])

@@ -14,23 +14,22 @@ from tools.all_tests.runner import EXIT_INTERRUPTED, Runner
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tools.all_tests", description=__doc__)
-    for name in ("--ray", "--jepsen", "--keep"):
+    for name in ("--ray", "--jepsen", "--kubernetes", "--keep"):
         parser.add_argument(name, choices=("yes", "no"), required=True)
     for name in ("--seeds", "--seed", "--inputs"):
         parser.add_argument(name, type=int, required=True)
     parser.add_argument("--minutes", required=True)
-    parser.add_argument("--platform-seeds", type=int, nargs="+", required=True)
     parser.add_argument("--only", default="", help="patterns for the names of pieces, such as 'ray-* world'")
     parser.add_argument("--summary", action="store_true", help="run nothing, and print only the summary")
     given = parser.parse_args()
     settings = Settings(
         ray=given.ray == "yes",
         jepsen=given.jepsen == "yes",
+        kubernetes=given.kubernetes == "yes",
         seeds=given.seeds,
         seed=given.seed,
         minutes=given.minutes,
         inputs=given.inputs,
-        platform_seeds=given.platform_seeds,
     )
     # Treat all of these like Ctrl-C, so that the running piece cleans up and leaves no processes behind.
     signal.signal(signal.SIGINT, signal.default_int_handler)

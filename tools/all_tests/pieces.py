@@ -7,7 +7,7 @@ import math
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -35,11 +35,11 @@ class Settings:
 
     ray: bool
     jepsen: bool
+    kubernetes: bool
     seeds: int
     seed: int
     minutes: str
     inputs: int
-    platform_seeds: Sequence[int]
 
 
 def estimate_tests(tree: str) -> Estimates:
@@ -73,10 +73,10 @@ def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     pieces += [_make(name, name) for name in ("lowest-others", "lowest-tables")]
     pieces.append(_make("world", "world", SEED=settings.seed, MINUTES=settings.minutes))
     if settings.ray:
-        pieces += [
-            _make(f"platform-{seed}", "maintenance", PLATFORM_SEEDS=seed) for seed in settings.platform_seeds
-        ]
-        pieces.append(_make("platform-autoscaler", "autoscaler"))
+        pieces.append(_make("platform", "platform"))
+        if settings.kubernetes:
+            # This is one long piece, because its scenarios share the rig and an installation.
+            pieces.append(_make("kubernetes", "kubernetes"))
     pieces += [_make(f"kafka-apps-{name}", "kafka-apps", ARGS=name) for name in KAFKA_APPLICATIONS]
     if settings.jepsen:
         pieces += [_make(name, name) for name in ("jepsen-plain", "jepsen-tls")]

@@ -1,0 +1,213 @@
+"""Builds the container images with buildah, and imports them into containerd. No registry is involved.
+
+The raftlog images come from the project's unchanged Dockerfile. Their base image, Redis and the pause
+container are stand-ins that are built from ``files/images``.
+
+Each build is cached under a digest of its inputs. After a change to raftlog's source, the Dockerfile runs on
+an image that already has the dependencies, and the nodes import only the one small layer that results.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.metadata
+import io
+import json
+import subprocess
+import tarfile
+import tempfile
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+
+from tests.kubernetes.rig.cache import CACHE, DEBIAN, FILES, PYTHON, ROOT, RigError, locked, run, say
+from tools.release.earlier import RELEASES
+
+RAY = importlib.metadata.version("ray")
+VERSION = importlib.metadata.version("raftlog")
+EARLIER_VERSION = "1.1.0"
+EARLIER_RAY = "2.60.0"
+"""The version of Ray in the Dockerfile of the earlier release."""
+
+CURRENT = f"raftlog:{VERSION}"
+CURRENT_ON_EARLIER_RAY = f"raftlog:{VERSION}-ray{EARLIER_RAY}"
+EARLIER = f"raftlog:{EARLIER_VERSION}"
+
+_DOCKERFILE = "deploy/kuberay/Dockerfile"
+_SOURCES = ("pyproject.toml", "README.md", "LICENSE", "raftlog", "deploy/pipeline.py", _DOCKERFILE)
+_RECIPES = FILES / "images"
+_STORAGE = CACHE / "buildah"
+_LAYOUT = CACHE / "images"
+"""The finished images, in the OCI image layout."""
+_CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
+_REF_NAME = "org.opencontainers.image.ref.name"
+
+
+def build(*, for_upgrades: bool = False) -> None:
+    """Bring the images up to date with the working tree.
+
+    Args:
+        for_upgrades: Also build the earlier release, and the working tree on the earlier release's Ray.
+    """
+    with locked("images"):
+        debian = _build("debian", _RECIPES / "debian.Dockerfile", DEBIAN)
+        base = _build("ray", _RECIPES / "ray.Dockerfile", PYTHON, base=debian, ray=RAY)
+        _export(_build_pause(), "pause:rig")
+        _export(_build("redis", _RECIPES / "redis.Dockerfile", _RECIPES, base=debian), "redis:7.4")
+        _export(_build_raftlog("current", base, RAY, _read_working_tree()), CURRENT)
+        if for_upgrades:
+            base = _build(
+                "other-ray", _RECIPES / "other-ray.Dockerfile", _RECIPES, base=base, ray=EARLIER_RAY
+            )
+            _export(
+                _build_raftlog("on-other-ray", base, EARLIER_RAY, _read_working_tree()),
+                CURRENT_ON_EARLIER_RAY,
+            )
+            _export(_build_raftlog("earlier", base, EARLIER_RAY, read_earlier_release(*_SOURCES)), EARLIER)
+        _delete_unused_blobs()
+
+
+def import_into(ctr: Sequence[object]) -> None:
+    """Import the images that a containerd lacks, without the layers that it already has.
+
+    Args:
+        ctr: The command that runs ``ctr`` against that containerd.
+    """
+    ctr = [*ctr, "--namespace", "k8s.io"]
+    with locked("images"), tempfile.TemporaryFile(dir=CACHE) as file:
+        rows = [line.split() for line in run(*ctr, "images", "list").splitlines()]
+        present = {(row[0], row[2]) for row in rows}
+        images = [
+            image | {"annotations": {"io.containerd.image.name": name}}
+            for image in _exported()
+            if (name := f"docker.io/library/{image['annotations'][_REF_NAME]}", image["digest"])
+            not in present
+        ]
+        if not images:
+            return
+        missing = _blobs_of(images) - set(run(*ctr, "content", "list", "--quiet").split())
+        with tarfile.open(fileobj=file, mode="w") as archive:
+            index = json.dumps({"schemaVersion": 2, "manifests": images}).encode()
+            entry = tarfile.TarInfo("index.json")
+            entry.size = len(index)
+            archive.addfile(entry, io.BytesIO(index))
+            for path in [_LAYOUT / "oci-layout", *map(_blob, missing)]:
+                archive.add(path, path.relative_to(_LAYOUT))
+        file.seek(0)
+        run(*ctr, "images", "import", "-", stdin=file)
+
+
+def read_earlier_release(*paths: str) -> dict[str, bytes]:
+    """Return the contents of the earlier release's files in ``paths``, by name."""
+    command = ["git", "-C", ROOT, "archive", RELEASES[EARLIER_VERSION], *paths]
+    done = subprocess.run(command, capture_output=True, check=False)
+    if done.returncode:
+        raise RigError(
+            f"The upgrade needs release {EARLIER_VERSION} in Git's history: {done.stderr.decode()}"
+        )
+    with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
+        return {entry.name: archive.extractfile(entry).read() for entry in archive if entry.isfile()}
+
+
+def _read_working_tree() -> dict[str, bytes]:
+    paths = [path for source in _SOURCES for path in (ROOT / source, *(ROOT / source).rglob("*"))]
+    return {
+        str(path.relative_to(ROOT)): path.read_bytes()
+        for path in paths
+        if path.is_file() and "__pycache__" not in path.parts
+    }
+
+
+def _build_pause() -> str:
+    with tempfile.TemporaryDirectory() as context:
+        run("gcc", "-static", "-o", Path(context, "pause"), _RECIPES / "pause.c")
+        source = (_RECIPES / "pause.c").read_text()
+        return _build("pause", _RECIPES / "pause.Dockerfile", Path(context), inputs=source)
+
+
+def _build_raftlog(name: str, base: str, ray: str, files: dict[str, bytes]) -> str:
+    """Run the project's Dockerfile on ``files``, and return the image."""
+    project = tomllib.loads(files["pyproject.toml"].decode())["project"]
+    requirements = project["dependencies"], project["optional-dependencies"]
+    with tempfile.TemporaryDirectory() as folder:
+        context = Path(folder)
+        for path, content in files.items():
+            (context / path).parent.mkdir(parents=True, exist_ok=True)
+            (context / path).write_bytes(content)
+        dockerfile = context / _DOCKERFILE
+        first = _build(f"{name}-first-build", dockerfile, context, base=base, ray=ray, inputs=requirements)
+        dependencies = _build(
+            f"{name}-dependencies", _RECIPES / "dependencies.Dockerfile", context, base=first
+        )
+        return _build(name, dockerfile, context, base=dependencies, ray=ray, inputs=sorted(files.items()))
+
+
+def _build(
+    name: str, dockerfile: Path, context: Path, *, base: str = "", ray: str = "", inputs: object = None
+) -> str:
+    """Return the image for a Dockerfile, and build it unless it is cached.
+
+    Args:
+        name: The image's name in the cache, which keeps one image of each name.
+        dockerfile: The instructions.
+        context: The folder that COPY reads from.
+        base: The image that replaces the one in the FROM line.
+        ray: The value of the build argument RAY_VERSION.
+        inputs: Whatever in ``context`` should cause a new build when it changes.
+    """
+    instructions = [line for line in dockerfile.read_text().splitlines() if line and line[0] != "#"]
+    digest = hashlib.sha256(repr((instructions, base, ray, inputs)).encode()).hexdigest()[:16]
+    image = f"localhost/{name}:{digest}"
+    cached = _buildah("images", "--format", "{{.Name}}:{{.Tag}}").split()
+    if image not in cached:
+        say(f"building the image {name}")
+        options = ["--from", base] if base else []
+        options += ["--build-arg", f"RAY_VERSION={ray}"] if ray else []
+        # pip must trust the same certificate authorities as this machine, which may be behind a proxy.
+        options += ["--volume", f"{_CERTIFICATES}:{_CERTIFICATES}:ro"]
+        _buildah(
+            "build", "--isolation=chroot", "--pull-never", *options, "-f", dockerfile, "-t", image, context
+        )
+        for outdated in cached:
+            if outdated.startswith(f"localhost/{name}:"):
+                _buildah("rmi", outdated)
+    return image
+
+
+def _export(image: str, name: str) -> None:
+    """Copy an image from buildah's storage to the layout, under the name by which pods refer to it."""
+    # Without compression, skopeo recognizes the layers that the layout already has, and skips them.
+    source = f"containers-storage:[overlay@{_STORAGE}/root+{_STORAGE}/run]{image}"
+    options = ["--quiet", "--dest-oci-accept-uncompressed-layers"]
+    run("unshare", "--mount", "skopeo", "copy", *options, source, f"oci:{_LAYOUT}:{name}")
+
+
+def _buildah(*arguments: object) -> str:
+    storage = ["--root", _STORAGE / "root", "--runroot", _STORAGE / "run", "--storage-driver=overlay"]
+    # In a mount namespace of its own, buildah cannot leave any mount behind.
+    return run("unshare", "--mount", "buildah", *storage, *arguments)
+
+
+def _exported() -> list[dict]:
+    """Return the descriptors of the layout's images, except those that a newer build has replaced."""
+    images = json.loads((_LAYOUT / "index.json").read_text())["manifests"]
+    return [image for image in images if _REF_NAME in image.get("annotations", {})]
+
+
+def _blob(digest: str) -> Path:
+    return _LAYOUT / "blobs" / digest.replace(":", "/")
+
+
+def _blobs_of(images: Sequence[dict]) -> set[str]:
+    digests = set()
+    for image in images:
+        manifest = json.loads(_blob(image["digest"]).read_text())
+        digests |= {part["digest"] for part in (image, manifest["config"], *manifest["layers"])}
+    return digests
+
+
+def _delete_unused_blobs() -> None:
+    images = _exported()
+    (_LAYOUT / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": images}))
+    for path in set(_LAYOUT.glob("blobs/*/*")) - set(map(_blob, _blobs_of(images))):
+        path.unlink()

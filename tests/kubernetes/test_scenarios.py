@@ -1,0 +1,212 @@
+"""What operators and outages do to raftlog on a real Kubernetes, while two producers write.
+
+After each ``step``, the cluster must become healthy without further help, and must have every acknowledged
+record once. Unless the step has an outage, no write may fail either. A scenario continues with the
+installation of the one before it, but can also run alone.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.kubernetes import earlier_release, installation, producers, rig, volumes
+from tests.kubernetes.installation import RAY_PODS, broker_pods, head_pod, helm, on_head, raftlog, step
+from tests.kubernetes.rig import images, machines
+from tests.kubernetes.rig.cache import ROOT
+from tests.kubernetes.rig.kubectl import Pod, emptied_volumes, get, kubectl, pods, ready_nodes
+from tests.kubernetes.rig.machines import STEADY_NODE, until
+
+pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(3600)]
+
+
+def test_1_installation_and_a_ray_job(nothing_installed):
+    with step("helm install"):
+        installation.install()
+        assert installation.why_not_healthy() == ""
+    with step("run the example RayJob"):
+        output = installation.run_job((ROOT / "deploy/kuberay/rayjob.yaml").read_text())
+        assert "1000 orders, 1000 invoices" in output
+
+
+def test_2_deleted_pods(installed):
+    with step("delete a broker's pod"):
+        kubectl("delete", "pod", broker_pods()[0].name)
+
+    before = uids(broker_pods())
+    with step("delete the head's pod"):
+        # While all nodes are cordoned, the new head cannot start.
+        kubectl("cordon", *machines.NODES)
+        kubectl("delete", "pod", head_pod().name)
+        producers.wait_for_progress()
+        kubectl("uncordon", *machines.NODES)
+    assert uids(broker_pods()) == before
+
+    with step("delete Redis with its data", has_outage=True):
+        kubectl("delete", "pvc/data-raftlog-redis-0", "pod/raftlog-redis-0")
+        until("a new Redis is ready", lambda: any(pod.is_ready for pod in pods("app=raftlog-redis")))
+    # A head that has outlived Redis still has its state in memory. Only the next head finds out what is lost.
+    with step("delete the head's pod after the loss of Redis's data", has_outage=True):
+        kubectl("delete", "pod", head_pod().name)
+
+
+def test_3_drained_nodes_and_power_cuts(installed):
+    node = node_with_a_broker()
+    with step(f"kubectl drain {node}"):
+        kubectl("drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=10m")
+    assert node not in {pod.node for pod in pods(RAY_PODS)}
+    kubectl("uncordon", node)
+
+    node = node_with_a_broker()
+    with step(f"{node} loses power and returns"):
+        cut_power(node)
+        machines.set_power(node, is_on=True)
+        until(f"{node} is ready", lambda: node in ready_nodes())
+
+    node = head_pod().node if head_pod().node != STEADY_NODE else node_with_a_broker()
+    with step(f"{node} loses power and is deleted, as a cloud would do it"):
+        cut_power(node)
+        kubectl("delete", "node", node)
+    machines.set_power(node, is_on=True)
+    until(f"{node} has joined again", lambda: node in ready_nodes())
+
+
+def test_4_recreated_ray_cluster(installed):
+    manifest = machines.run("helm", "get", "manifest", "raftlog")
+    with step("delete and recreate the RayCluster", has_outage=True):
+        delete_ray_cluster()
+        assert len(volumes.brokers_that_stopped_cleanly()) == 3
+        kubectl("apply", "-f", "-", input=manifest)
+
+    with step("recreate the RayCluster on empty volumes, and then on the old ones", has_outage=True):
+        delete_ray_cluster()
+        with emptied_volumes(f"raftlog-data-{number}" for number in range(3)) as folders:
+            kubectl("apply", "-f", "-", input=manifest)
+            until("each broker's pod says why it is not ready", lambda: len(pods_that_say("empty")) == 3)
+            assert not any(pod.is_ready for pod in broker_pods())
+            delete_ray_cluster()
+            assert [path for folder in folders for path in folder.rglob("*") if path.is_file()] == []
+        helm("upgrade")
+
+    with step("helm uninstall, and helm install on the volumes that remain", has_outage=True):
+        installation.uninstall()
+        assert pods(RAY_PODS) == []
+        helm("install")
+
+
+def test_5_four_brokers_and_back(installed):
+    before = uids(broker_pods())
+    with step("helm upgrade to four brokers", brokers=4, moves_replicas=True):
+        helm("upgrade", brokers={"count": 4})
+        until("all four brokers have replicas", lambda: len(brokers_with_replicas()) == 4, every_s=5)
+    with step("helm upgrade back to three brokers", moves_replicas=True):
+        helm("upgrade")
+        assert brokers_with_replicas() == {pod.name for pod in broker_pods()}
+    assert uids(broker_pods()) == before
+
+
+def test_7_an_autoscaled_pool(installed):
+    group = {"minReplicas": 0, "maxReplicas": 2, "labels": {"purpose": "pool"}}
+    group["resources"] = {
+        "requests": {"cpu": "100m", "memory": "256Mi"},
+        "limits": {"cpu": "1", "memory": "4Gi"},
+    }
+    with step("helm upgrade adds an autoscaled worker group"):
+        helm("upgrade", workerGroups={"pool": group}, autoscalerOptions={"idleTimeoutSeconds": 10})
+    assert pods("ray.io/group=pool") == []
+
+    tasks = [f"task-{number}" for number in range(100)]
+    with step("records arrive, and the pool's worker gets a new pod"):
+        installation.create_topic("tasks")
+        installation.create_topic("results")
+        installation.submit_job("pool")
+        raftlog("produce", "tasks", input="\n".join(tasks))
+        (pod,) = until("the autoscaler adds a pod", lambda: pods("ray.io/group=pool"))
+        until("all tasks are done", lambda: len(producers.read("results")) >= len(tasks), every_s=5)
+
+    with step("the pool is idle for five minutes, and the pod is removed"):
+        until("the autoscaler removes the pod", lambda: not pods("ray.io/group=pool"), every_s=5)
+    assert installation.job_status("pool")["jobStatus"] == "RUNNING"
+    assert sorted(each.value for each in producers.read("results")) == sorted(
+        f"{each} {pod.name}" for each in tasks
+    )
+    kubectl("delete", "rayjob", "pool")
+
+
+def test_6_upgrades_of_raftlog_and_ray(nothing_installed):
+    """This scenario follows the seventh, because it cannot use the others' installation."""
+    rig.load(for_upgrades=True)
+    earlier_release.install()
+
+    with step(f"upgrade from {images.EARLIER_VERSION} and its manifest to the chart"):
+        values = {"image": images.CURRENT_ON_EARLIER_RAY, "rayVersion": images.EARLIER_RAY}
+        helm("install", "--take-ownership", "--force-conflicts", **values)
+        raftlog("upgrade")
+    assert {pod.image for pod in pods(RAY_PODS)} == {images.CURRENT_ON_EARLIER_RAY}
+    assert ray_version() == images.EARLIER_RAY
+
+    with step(f"upgrade Ray to {images.RAY}", has_outage=True):
+        helm("upgrade")
+    assert {pod.image for pod in pods(RAY_PODS)} == {images.CURRENT}
+    assert ray_version() == images.RAY
+
+
+def test_rocksdb_and_drains_by_ray(nothing_installed):
+    """Covers the other store for the head's state, and the drains that Ray itself announces."""
+    installation.install(head={"faultTolerance": "rocksdb"})
+    with step("delete the head's pod"):
+        kubectl("delete", "pod", head_pod().name)
+    with step("Ray drains a node with a deadline, which announces a restart"):
+        drain_and_replace_a_pod("--deadline-remaining-seconds=300")
+    with step("Ray drains a node for good, but the pod's volume returns", moves_replicas=True):
+        drain_and_replace_a_pod()
+    with step("delete all pods at once", has_outage=True):
+        kubectl("delete", "pods", "--selector", RAY_PODS)
+
+
+def drain_and_replace_a_pod(*options: str) -> None:
+    broker = installation.brokers()[0]
+    reason = ("--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=maintenance")
+    on_head("ray", "drain-node", f"--node-id={broker['node_id']}", *reason, *options)
+
+    def has_handed_over() -> bool:
+        (now,) = [each for each in installation.brokers() if each["id"] == broker["id"]]
+        return now["state"] != "alive" and now["leaders"] == 0
+
+    until(f"broker {broker['id']} is draining, and leads no partition", has_handed_over)
+    kubectl("delete", "pod", broker["pod"], "--ignore-not-found")
+
+
+def uids(some_pods: list[Pod]) -> set[str]:
+    return {pod.uid for pod in some_pods}
+
+
+def node_with_a_broker() -> str:
+    return min(pod.node for pod in broker_pods() if pod.node != STEADY_NODE)
+
+
+def cut_power(node: str) -> None:
+    """Turn a node off, and wait until Kubernetes has noticed. Writes must continue without the node."""
+    machines.set_power(node, is_on=False)
+    producers.wait_for_progress()
+    until(f"Kubernetes notices that {node} is gone", lambda: node not in ready_nodes())
+
+
+def delete_ray_cluster() -> None:
+    kubectl("delete", "raycluster", "raftlog", "--timeout=10m")
+    until("the RayCluster's pods have ended", lambda: not pods(RAY_PODS))
+
+
+def pods_that_say(word: str) -> set[str]:
+    """Return the brokers' pods whose events have a failed readiness probe with this word in its output."""
+    failures = get("events", "--field-selector=reason=Unhealthy")
+    saying = {event["involvedObject"]["name"] for event in failures if word in event["message"]}
+    return saying & {pod.name for pod in broker_pods()}
+
+
+def brokers_with_replicas() -> set[str]:
+    """Return the pods of the brokers that have replicas."""
+    return {broker["pod"] for broker in installation.brokers() if broker["replicas"]}
+
+
+def ray_version() -> str:
+    return on_head("ray", "--version").split()[-1]
