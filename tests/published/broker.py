@@ -46,7 +46,7 @@ EXIT_REMOVED = 5
 
 
 def slow_down(sync: Callable[[int], None], delay_file: Path) -> Callable[[int], None]:
-    """A sync that takes as much longer as the file says."""
+    """Wrap a sync function so that it is delayed by about the number of milliseconds in the file."""
     pause = time.sleep
 
     def slow(fd: int) -> None:
@@ -59,7 +59,9 @@ def slow_down(sync: Callable[[int], None], delay_file: Path) -> Callable[[int], 
 
 
 def set_wall_clock(offset_file: Path) -> None:
-    """From now on Python's wall clock is ahead by as many seconds as the file says. Brokers have no other."""
+    """Shift Python's wall clock forward by the number of seconds in the file. Brokers read no other wall
+    clock.
+    """
     real, real_ns = time.time, time.time_ns
 
     def ahead_s() -> float:
@@ -77,7 +79,8 @@ async def serve(data: Path, place: BrokerPlace, config: BrokerConfig) -> int:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
     broker = await start_broker(real_runtime(), RealDisk(data), config=config, place=place)
     if config.kafka_port is not None:
-        from raftlog.kafka.listener import start_listener  # takes as long to import as all the rest
+        # Import this late, because it takes as long as all other imports together.
+        from raftlog.kafka.listener import start_listener
 
         await start_listener(broker)
     gc.collect()
@@ -94,7 +97,7 @@ async def serve(data: Path, place: BrokerPlace, config: BrokerConfig) -> int:
     if broker.failed.done():
         error = broker.failed.result()
         print("the broker has failed:", error, flush=True)
-        # as the metadata actor ends it
+        # Exit without cleanup, as when the metadata actor kills a failed broker.
         os._exit(EXIT_REMOVED if isinstance(error, ForeignDataDir) else EXIT_FAILED)
     telling.cancel()
     logging.info("the broker stops")
@@ -112,14 +115,14 @@ def main(
     config: dict[str, Any],
     epoch_max: int | None = None,
 ) -> int:
-    """Run a broker until it is stopped, or fails.
+    """Run a broker until it is stopped or fails, and return the exit code.
 
     Args:
-        host: on which it runs.
-        address, port: where it listens there.
-        delay_file: holds how many milliseconds longer its syncs take.
-        config: settings of :class:`raftlog.config.BrokerConfig`.
-        epoch_max: the last epoch of a transactional producer, if not as many as there are.
+        host: The host on which the broker runs.
+        address, port: Where the broker listens.
+        delay_file: A file that holds the extra latency of each sync, in milliseconds.
+        config: Settings of :class:`raftlog.config.BrokerConfig`.
+        epoch_max: A lower limit for the epochs of transactional producers, or None for the default.
     """
     host.enter()
     set_wall_clock(Path(host.clock))
@@ -127,7 +130,9 @@ def main(
     os.fdatasync = slow_down(os.fdatasync, delay_file)  # type: ignore[assignment]
     os.fsync = slow_down(os.fsync, delay_file)  # type: ignore[assignment]
     if epoch_max is not None:
-        assert epoch_max < transaction_coordinator.EPOCH_MAX, "this is where coordinators look it up"
+        assert epoch_max < transaction_coordinator.EPOCH_MAX, (
+            "epoch_max must be below the EPOCH_MAX that it replaces"
+        )
         transaction_coordinator.EPOCH_MAX = epoch_max  # type: ignore[misc]
     place = BrokerPlace(host=address, port=port, node_id=host.name)
     try:
@@ -137,7 +142,7 @@ def main(
         return EXIT_REFUSED
 
 
-if __name__ == "__main__":  # of another release, see tests.published.processes.run_release
+if __name__ == "__main__":  # Brokers of other releases start here. See tests.published.processes.run_release.
     place, data, address, port, delay_file, config, epochs = json.loads(sys.argv[1])
     known = {name: value for name, value in config.items() if name in BrokerConfig.model_fields}
     sys.exit(main(Place(**place), Path(data), address, port, Path(delay_file), known, epochs))

@@ -18,30 +18,32 @@ Play = Callable[["Cluster"], None]
 
 @dataclass(frozen=True, kw_only=True)
 class Case:
-    """A failure, and how it is rebuilt here."""
+    """A failure scenario, and the cluster that is needed to reproduce it."""
 
     published: Publication | None = None
-    """None if it is our own."""
+    """The report of the failure in another system, or None if the case is our own."""
     holds: str
-    """What must hold here."""
+    """The guarantee that the case checks."""
     minutes: float
-    """About how long it takes on two cores."""
+    """The approximate duration on two cores."""
     rounds: int = 1
-    """How often its faults come, without ``--rounds``."""
+    """How many times the faults are injected, unless ``--rounds`` is given."""
     brokers: int = 3
-    """On hosts of their own. 0: the case starts a cluster by itself."""
+    """The number of brokers, each on its own host. If 0, the case starts its own cluster."""
     topic: Mapping[str, Any] = field(default_factory=dict)
     """Settings of the topic ``t``."""
     config: Mapping[str, Any] = field(default_factory=dict)
     """Settings of the brokers."""
     disk: Callable[[Path], Disk] = Disk
-    """Makes a broker's disk and mounts it at a folder."""
+    """Creates a broker's disk and mounts it at a folder."""
     clock_h: float = 0
-    """By how many hours all wall clocks are ahead from the beginning."""
+    """The initial offset of all wall clocks, in hours."""
     needs: Mapping[str, str] = field(default_factory=dict)
-    """Commands beside those of :mod:`tests.published.needs`, and their packages."""
+    """The programs that the case needs in addition to those in :mod:`tests.published.needs`, with their
+    Debian packages.
+    """
     in_test_all: bool = False
-    """`make test-all` runs it."""
+    """Whether `make test-all` runs the case."""
     name: str = ""
     play: Play | None = None
 
@@ -51,7 +53,7 @@ CASES: dict[str, Case] = {}
 
 
 def case(name: str, **fields: Any) -> Callable[[Play], Play]:
-    """Enter a function as a case. What it does stands in its docstring."""
+    """Register a function as a case. Its docstring becomes the case's description in README.md."""
 
     def enter(play: Play) -> Play:
         assert name not in CASES

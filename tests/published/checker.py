@@ -36,24 +36,24 @@ from itertools import pairwise
 from tests.published.history import Event
 
 Place = tuple[int, int]
-"""Partition and offset."""
+"""A partition and an offset."""
 LOST = "lost"
 DOUBLED = "doubled"
 SHOWN = 5
-"""How many examples an anomaly names."""
+"""The maximum number of examples that are shown for an anomaly."""
 
 
 @dataclass
 class Findings:
-    """What a run did, and what was wrong."""
+    """The statistics and anomalies of a run."""
 
     acknowledged: int = 0
     transactions: int = 0
-    """Those that committed."""
+    """The number of committed transactions."""
     gap_s: float = 0.0
     """The longest time in which a partition acknowledged nothing."""
     anomalies: Counter[str] = field(default_factory=Counter)
-    """Anomaly -> how often, in the last read that has most of them."""
+    """The count of each anomaly, taken from the last read in which it occurs most often."""
     examples: list[str] = field(default_factory=list)
 
     def add(self, anomaly: str, found: Sequence[object], where: str = "") -> None:
@@ -63,7 +63,7 @@ class Findings:
             self.examples.append(f"{anomaly}: {len(found)}{' ' + where if where else ''}: {some}")
 
     def add_all(self, other: Findings) -> None:
-        """What another check has found."""
+        """Merge the findings of another check into these."""
         self.acknowledged += other.acknowledged
         self.transactions += other.transactions
         self.gap_s = max(self.gap_s, other.gap_s)
@@ -73,7 +73,7 @@ class Findings:
 
 @dataclass
 class LastRead:
-    """All that a topic held at the end, for one leader."""
+    """The contents of a topic at the end of a run, as read from one leader."""
 
     name: str
     values: dict[Place, str] = field(default_factory=dict)
@@ -97,13 +97,13 @@ def check(
     topic: str = "t",
     starts: Mapping[int, int] | None = None,
 ) -> Findings:
-    """Examine one topic.
+    """Check one topic for anomalies.
 
     Args:
-        events: of all clients, in the order of their times (:func:`~tests.published.history.merge`).
-        last: a name for each last read -> its events.
-        topic: others are left out.
-        starts: partition -> where it begins, if retention has removed what was before.
+        events: The events of all clients, in time order (see :func:`~tests.published.history.merge`).
+        last: The events of each last read, by name.
+        topic: The topic to check. Events of other topics are ignored.
+        starts: The start offset of each partition, if retention has removed earlier records.
     """
     found = Findings()
     starts = starts or {}
@@ -122,7 +122,7 @@ def check(
 
 
 def _above(starts: Mapping[int, int], events: Iterable[Event]) -> Iterator[Event]:
-    """Leave out what retention has removed."""
+    """Drop the records and acknowledgements below each partition's start offset."""
     for event in events:
         if starts and "records" in event:
             kept = [each for each in event["records"] if each[1] >= starts.get(each[0], 0)]
@@ -136,12 +136,12 @@ def _is_doubtful(event: Event) -> bool:
 
 
 def _is_placed(event: Event) -> bool:
-    """Whether it is an acknowledgement with an offset."""
+    """Return whether an event is an acknowledgement with a known offset."""
     return event["kind"] == "acknowledged" and event["offset"] is not None
 
 
 def _check_places(found: Findings, events: Sequence[Event], reads: Sequence[LastRead]) -> None:
-    """Each place holds one value, whoever saw it."""
+    """Check that all clients saw the same value at each offset."""
     known: dict[Place, str] = {}
     differing = []
     for who, place, value in _all_seen(events, reads):
@@ -185,7 +185,7 @@ def _check_writes(found: Findings, events: Sequence[Event], reads: Sequence[Last
 
 
 def _check_transactions(found: Findings, events: Sequence[Event], reads: Sequence[LastRead]) -> None:
-    """All of a transaction or nothing, as its writer was told."""
+    """Check that each transaction is visible entirely or not at all, in line with its reported outcome."""
     outcome: dict[str, str] = {}
     for event in events:
         if event["kind"] in ("began", "committing", "committed", "aborted"):
@@ -212,7 +212,7 @@ def _check_transactions(found: Findings, events: Sequence[Event], reads: Sequenc
 def _check_readers(
     found: Findings, events: Sequence[Event], read: LastRead, starts: Mapping[int, int]
 ) -> None:
-    """Whoever read along saw all committed records in their order, and nothing that is gone."""
+    """Check that each reader saw all committed records in order, and no record that has since disappeared."""
     vanished, skipped, back = [], [], []
     position: dict[tuple[str, int], int] = {}
     uncommitted: dict[str, bool] = {}
@@ -229,7 +229,7 @@ def _check_readers(
             if (partition, offset) not in read.values and not may_be_gone:
                 vanished.append(f"{value} at {partition}/{offset}, read by {who}")
             if "group" in event:
-                continue  # its partitions come and go: see _check_groups
+                continue  # A member's partitions change, so _check_groups checks it instead.
             before = position.get((who, partition), starts.get(partition, 0) - 1)
             position[who, partition] = offset
             if offset <= before:
@@ -244,7 +244,7 @@ def _check_readers(
 
 
 def _check_groups(found: Findings, events: Sequence[Event], read: LastRead, topic: str) -> None:
-    """What is before a group's position was handed to a member."""
+    """Check that every record before a group's committed offset was delivered to a member."""
     processed: dict[str, set[Place]] = defaultdict(set)
     position: dict[tuple[str, int], int] = {}
     for event in events:
@@ -263,7 +263,11 @@ def _check_groups(found: Findings, events: Sequence[Event], read: LastRead, topi
 
 
 def _check_positions(found: Findings, events: Sequence[Event]) -> None:
-    """Committed positions stay, and never go back: not below what anybody saw or was told before he asked."""
+    """Check that committed offsets neither disappear nor go back.
+
+    Each query must return at least the offsets that were acknowledged before it began, and those that earlier
+    queries returned.
+    """
     least: dict[tuple[str, str], int] = {}
     told: deque[Event] = deque()
     back, forgotten = [], []
@@ -294,7 +298,7 @@ def _raise(least: dict[tuple[str, str], int], event: Event) -> None:
 
 
 def check_copies(source: Iterable[Event], target: Iterable[Event]) -> Findings:
-    """Whether a topic holds each record of another one once, by what they contain."""
+    """Check that the target topic contains each value of the source topic exactly once."""
     found = Findings()
     wanted = Counter(LastRead.of("source", source).values.values())
     copied = Counter(LastRead.of("target", target).values.values())

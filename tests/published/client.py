@@ -24,29 +24,33 @@ from tests.published.history import History
 
 @dataclass(frozen=True)
 class Client:
-    """What each role gets."""
+    """The context that is passed to each role function."""
 
     name: str
     log: Log
     history: History
     over: threading.Event
-    """Set when it should end."""
+    """Set when the client should stop."""
 
 
 Access = Bootstrap | Mapping[str, str]
-"""How a program that knows the cluster's secret reaches it; or for a user, what
-:func:`raftlog.connect` takes."""
+"""Either the connection details with the cluster's secret, or the arguments of :func:`raftlog.connect` for a
+user.
+"""
 
 
 def main(role: str, name: str, history: Path, access: Access, arguments: Mapping[str, Any]) -> int:
-    """Play a role: ``MODULE.FUNCTION`` of this package, or of another one with its full name."""
+    """Run a role, which is given as ``MODULE.FUNCTION``. The module is either in this package or fully
+    qualified.
+    """
     module, function = role.rsplit(".", 1)
     play = getattr(
         importlib.import_module(module if "." in module else f"tests.published.{module}"), function
     )
     over = threading.Event()
-    # On another thread: the signal may come while the role is in a call of the event, which holds its lock.
+    # Set the event on another thread, because the signal may interrupt the role while it holds the event's
+    # lock.
     signal.signal(signal.SIGTERM, lambda *_: _thread.start_new_thread(over.set, ()))
     log = Log(access) if isinstance(access, Bootstrap) else raftlog.connect(**access)  # type: ignore[arg-type]
     play(Client(name, log, History(history), over), **arguments)
-    os._exit(0)  # its connections end as those of a program that is killed
+    os._exit(0)  # Drop the connections abruptly, as a killed program does.

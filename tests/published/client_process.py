@@ -32,7 +32,7 @@ class ClientProcess:
         return self.path.read_bytes().count(f'"kind":"{kind}"'.encode())
 
     def wait_for(self, more: int, kind: str = "acknowledged", within: float = PATIENCE_S) -> bool:
-        """Until it has noted so many more events of a kind."""
+        """Wait until the client has recorded ``more`` further events of a kind. Return False on a timeout."""
         wanted = self.count(kind) + more
         return until(lambda: self.count(kind) >= wanted, within)
 
@@ -41,14 +41,14 @@ class ClientProcess:
         return self.process.runs
 
     def end(self) -> None:
-        """Tell it to end by itself."""
+        """Ask the client to stop, without waiting for it."""
         self.process.send_signal(signal.SIGTERM)
 
     def stop(self, within: float = PATIENCE_S) -> None:
-        """Let it end by itself, and wait for that.
+        """Ask the client to stop, and wait until it has exited.
 
         Raises:
-            RuntimeError: it does not.
+            RuntimeError: The client did not exit in time, and was killed.
         """
         self.end()
         if not self.process.wait(within):

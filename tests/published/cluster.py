@@ -25,13 +25,13 @@ LAST_READER: Final = "plain_clients.last_reader"
 
 
 class Cluster(Machines):
-    """Founded when it is made.
+    """A cluster for one run of a case. The constructor bootstraps the brokers' disks.
 
     Args:
-        case: its settings.
-        folder: for histories and the brokers' logs.
-        seed: of all that a case draws at random.
-        rounds: how often a case's faults come.
+        case: The case, which provides the cluster's settings.
+        folder: The folder for histories and broker logs.
+        seed: The seed for the case's random choices.
+        rounds: How many times the case injects its faults.
     """
 
     def __init__(self, case: Case, folder: Path, seed: int, rounds: int) -> None:
@@ -40,25 +40,27 @@ class Cluster(Machines):
         self.random = random.Random(seed)
         self.clients: list[ClientProcess] = []
         self.failures: list[str] = []
-        """Broken promises that are no anomalies of histories."""
+        """The violated guarantees that are not anomalies in the histories."""
         self.remarks: list[str] = []
-        """What else is worth knowing of this run."""
+        """Further facts about the run, for the table of results."""
         self.away: set[int] = set()
-        """Brokers that may stay behind until the end, because they refuse to start."""
+        """The brokers that failed to start, and are therefore allowed to lag until the end."""
         self.findings = Findings()
         has_kafka = "kafka_port" in case.config
         import_before(*(("raftlog.kafka.listener", "tests.published.kafka_clients") if has_kafka else ()))
         make_switch()
-        if case.brokers:  # otherwise see adopt()
+        if case.brokers:  # A case with 0 brokers calls adopt() instead.
             self.found(NAME, case.brokers)
 
     def expect(self, holds: bool, otherwise: str) -> None:
-        """A promise of the case. The run goes on if it is broken."""
+        """Record a failure with the message ``otherwise`` unless the condition holds. The run continues
+        either way.
+        """
         if not holds:
             self.failures.append(otherwise)
             self.say("BROKEN:", otherwise)
 
-    # -- life ------------------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------------------
 
     def adopt(self, log: Log) -> None:
         """Use a cluster that the case has started by itself, without hosts."""
@@ -80,7 +82,7 @@ class Cluster(Machines):
         )
 
     def close(self) -> None:
-        """End everything."""
+        """Kill all clients and brokers, and remove the disks."""
         for client in self.clients:
             client.kill()
         if self.hosts:
@@ -92,12 +94,13 @@ class Cluster(Machines):
     def client(
         self, role: str, name: str, login: Mapping[str, str] | None = None, **arguments: Any
     ) -> ClientProcess:
-        """Start one.
+        """Start a client process.
 
         Args:
-            role: a function of a module of clients; ``arguments`` are its own.
-            name: of the client, unique.
-            login: what :func:`raftlog.connect` takes, for a user; otherwise it knows the cluster's secret.
+            role: The client function as ``MODULE.FUNCTION``. It receives ``arguments``.
+            name: A unique name for the client.
+            login: The arguments of :func:`raftlog.connect` for a user. If None, the client uses the cluster's
+                secret.
         """
         process = ClientProcess(self.folder, role, name, login or self.bootstrap, arguments)
         self.clients.append(process)
@@ -114,16 +117,17 @@ class Cluster(Machines):
         return self.client("transaction_clients.transactions", name, **arguments)
 
     def members(self, count: int = 1, **arguments: Any) -> list[ClientProcess]:
-        """Members of a group, and somebody who watches its positions."""
+        """Start the members of a group, and a client that watches the group's committed offsets."""
         self.client("plain_clients.watcher", "watcher")
         return [self.client("plain_clients.member", f"member{each}", **arguments) for each in range(count)]
 
     def load(self, records: int = 300, members: int = 0, **writing: Any) -> ClientProcess:
-        """What most cases run while something fails: a writer, a reader, transactions, members of a group.
+        """Start the standard workload: a writer, a reader, a transactional producer and optionally group
+        members.
 
         Args:
-            records: it returns once so many are acknowledged.
-            writing: arguments of the writer.
+            records: The number of acknowledged records to wait for.
+            writing: Arguments for the writer.
 
         Returns:
             The writer.
@@ -137,27 +141,27 @@ class Cluster(Machines):
         return writer
 
     def expect_progress(self, writer: ClientProcess, more: int, when: str) -> None:
-        """Records must be acknowledged again."""
+        """Record a failure unless the writer gets ``more`` further acknowledgements."""
         self.expect(writer.wait_for(more), f"nothing is acknowledged {when}")
 
-    # -- looking ---------------------------------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------------------------
 
     @cached_property
     def log(self) -> Log:
         return Log(self.bootstrap)
 
     def partitions(self, topic: str = "t") -> Sequence[PartitionDescription]:
-        """Of a topic; none while nobody can say."""
+        """Return the partitions of a topic, or an empty sequence if the request fails."""
         try:
             return self.log.describe_topic(topic).partitions
         except RaftlogError:
             return ()
 
     def leader(self, partition: int = 0, topic: str = "t") -> int:
-        """The broker that leads a partition. It is waited for.
+        """Wait until a partition has a leader, and return that broker.
 
         Raises:
-            RuntimeError: there is none for too long.
+            RuntimeError: No leader was elected in time.
         """
         found: list[int] = []
 
@@ -170,7 +174,9 @@ class Cluster(Machines):
         return found[0]
 
     def is_level(self, topic: str = "t", within: float = PATIENCE_S) -> bool:
-        """Wait until all replicas are equal, those of the internal topics too."""
+        """Wait until all replicas of the topic and of the internal topics have caught up. Return False on a
+        timeout.
+        """
 
         def behind() -> list[str]:
             cluster = self.log.describe_cluster()
@@ -197,11 +203,7 @@ class Cluster(Machines):
         return level
 
     def assign(self, topic: str, wanted: Wanted, timeout: float = 10) -> bool:
-        """Say who is to hold a topic's partitions.
-
-        Returns:
-            Whether the metadata group took it.
-        """
+        """Reassign the partitions of a topic, and return whether the metadata group accepted the change."""
         try:
             assign(self.bootstrap, topic, wanted, timeout)
         except RaftlogError as error:
@@ -210,7 +212,7 @@ class Cluster(Machines):
         return True
 
     def lead(self, broker: int, topic: str = "t") -> bool:
-        """Let a broker lead all partitions of which it has a replica."""
+        """Make a broker the leader of all the topic's partitions that it holds. Return False on a timeout."""
 
         def first(partition: int, held: Sequence[int]) -> Sequence[int]:
             return sorted(held, key=lambda each: each != broker)
@@ -223,10 +225,10 @@ class Cluster(Machines):
 
         return until(lambda: self.assign(topic, first), every=1) and until(is_leading, every=0.2)
 
-    # -- the end ---------------------------------------------------------------------------------------------
+    # -- final checks ----------------------------------------------------------------------------------------
 
     def settle(self, topic: str = "t") -> None:
-        """End all faults and clients. Then all replicas must become equal."""
+        """Heal the network, stop the clients, and expect all replicas to catch up."""
         self.heal()
         running = [client for client in self.clients if client.runs]
         for client in running:
@@ -236,7 +238,7 @@ class Cluster(Machines):
         self.expect(self.is_level(topic), f"the replicas of {topic} do not become equal")
 
     def last_reads(self, topic: str = "t", each_leads: bool = True) -> dict[str, list[Event]]:
-        """Read a topic whole, from each broker as its leader, or from those that lead now."""
+        """Read a whole topic once with each broker as the leader, or only once if ``each_leads`` is false."""
         reads = {}
         for broker in [each for each in self.brokers if each not in self.away] if each_leads else [None]:
             if broker is not None and not self.lead(broker, topic):
@@ -250,7 +252,7 @@ class Cluster(Machines):
         return reads
 
     def examine(self, topic: str = "t", each_leads: bool = True) -> None:
-        """Stop everything, read all, and compare it with what clients saw."""
+        """Stop the clients, read the whole topic, and compare it with the clients' histories."""
         self.settle(topic)
         reads = self.last_reads(topic, each_leads)
         starts = (
@@ -259,10 +261,11 @@ class Cluster(Machines):
         self.findings.add_all(check(self.events(), reads, topic, starts))
 
     def _expires(self, topic: str) -> bool:
-        """Whether retention removes what clients of a case write. What is minutes old must stay, so that is
-        only so if there is a limit of bytes."""
+        """Return whether retention may remove records during a case. Only a size limit may do so, because the
+        records are just minutes old.
+        """
         return "retention_bytes" in self.log.describe_topic(topic).config
 
     def events(self) -> list[Event]:
-        """Of all clients, without the last reads."""
+        """Return the merged histories of all clients except the last readers."""
         return merge((client.name, client.events()) for client in self.clients if client.role != LAST_READER)

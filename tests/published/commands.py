@@ -6,10 +6,10 @@ import subprocess
 
 
 def run(*command: str) -> str:
-    """What a command prints.
+    """Run a command, and return its output.
 
     Raises:
-        RuntimeError: it failed; the text is what it said.
+        RuntimeError: The command failed. The message includes its stderr.
     """
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:

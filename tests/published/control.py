@@ -14,14 +14,16 @@ from raftlog.state.metadata_commands import AlterPartition, TakeControl
 
 Command = TakeControl | AlterPartition
 Wanted = Callable[[int, Sequence[int]], Sequence[int]]
-"""(partition, the brokers that hold it) -> those that are to hold it, the preferred leader first."""
+"""A function that maps a partition and its current replicas to the desired replicas, with the preferred
+leader first.
+"""
 
 
 def assign(bootstrap: Bootstrap, topic: str, wanted: Wanted, timeout: float = 10) -> None:
-    """Tell the cluster who is to hold each partition of a topic. It then moves the replicas.
+    """Set the desired replicas of each partition of a topic. The cluster then moves the replicas.
 
     Raises:
-        RaftlogError: the metadata group did not answer in time, or refused.
+        RaftlogError: The metadata group did not respond in time, or rejected the change.
     """
     asyncio.run(_assign(bootstrap, topic, wanted, timeout))
 

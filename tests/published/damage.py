@@ -12,13 +12,13 @@ DATA = frozenset({".seg", ".snap", ".idx", ".vol"})
 
 
 def files_of(data: Path) -> list[Path]:
-    """All that may be damaged. A lock and reserved space hold nothing."""
+    """Return the files that can be damaged. Empty files, the lock and the reserve hold no data."""
     files = (path for path in data.rglob("*") if path.is_file() and path.name not in ("RESERVE", "LOCK"))
     return sorted(path for path in files if path.stat().st_size)
 
 
 def flip(path: Path, position: int, bit: int) -> None:
-    """One bit, on the device."""
+    """Flip one bit in a file, and sync it to the device."""
     with path.open("r+b") as file:
         file.seek(position)
         byte = file.read(1)[0]
@@ -31,10 +31,10 @@ def flip(path: Path, position: int, bit: int) -> None:
 def damage(
     data: Path, random: Random, kinds: Sequence[str], share: float, only: Callable[[Path], bool]
 ) -> list[str]:
-    """Damage a share of the files, each in one of these ways.
+    """Damage a random share of the files, each in one of the ways listed in ``kinds``.
 
     Returns:
-        What was done to which file.
+        A description of each damage.
     """
     files = files_of(data)
     done = []

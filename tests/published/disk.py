@@ -16,18 +16,18 @@ _EXT4_SHUTDOWN: Final = 0x8004587D
 _STRUCTURES: Final = 62 << 20
 _BLOCK: Final = 4096
 _WITHOUT_FLUSHING: Final = struct.pack("I", 2)
-"""EXT4_GOING_FLAGS_NOLOGFLUSH: what was not synced is gone."""
+"""EXT4_GOING_FLAGS_NOLOGFLUSH, which discards unsynced data."""
 
 
 class Disk:
-    """Made, and mounted at a folder.
+    """An ext4 file system on a loop device. The constructor creates and mounts it.
 
-    The kernel forgets it with the mounts of this process: the file has no name any more, and the loop device
-    detaches itself from it when nobody has it open.
+    The kernel frees it together with this process's mounts, because the image file is unlinked and the loop
+    device detaches when it is last closed.
 
     Args:
-        folder: where it is mounted.
-        size_mb: its size; the file is sparse.
+        folder: The mount point.
+        size_mb: The size of the disk. The image file is sparse.
     """
 
     def __init__(self, folder: Path, size_mb: int = 600) -> None:
@@ -43,20 +43,21 @@ class Disk:
     def _attach(self, image: Path) -> None:
         self.device = run("losetup", "--find", "--show", str(image)).strip()
         self._open = os.open(self.device, os.O_RDONLY)
-        run("losetup", "--detach", self.device)  # once it is closed
+        run("losetup", "--detach", self.device)  # This takes effect when the device is last closed.
         image.unlink()
 
     def mount(self) -> None:
         run("mount", self.device, str(self.folder))
 
     def unmount(self) -> None:
-        """Once no process uses it."""
+        """Unmount the disk, waiting up to 30 s for processes to release it."""
         if not until(lambda: succeeds("umount", str(self.folder)), within=30):
             run("umount", str(self.folder))
 
     def shut_down(self) -> None:
-        """The file system ends, as after an I/O error. What was not synced is lost, and nothing can be
-        read or written until it is mounted again."""
+        """Shut down the file system, as an I/O error would. Unsynced data is lost, and nothing can be read or
+        written until it is mounted again.
+        """
         fd = os.open(self.folder, os.O_RDONLY)
         try:
             fcntl.ioctl(fd, _EXT4_SHUTDOWN, _WITHOUT_FLUSHING)
@@ -64,14 +65,10 @@ class Disk:
             os.close(fd)
 
     def fill(self) -> int:
-        """Another program fills it to the last byte.
-
-        Returns:
-            The bytes that are still free.
-        """
+        """Fill the disk completely, as another program might, and return the bytes that are still free."""
         fd = os.open(self.folder / "other-program", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
         size = 64 << 20
-        while size >= 1 << 20:  # most of it is only allocated, which spares the device below
+        while size >= 1 << 20:  # Allocate most of the space without writing, to spare the real disk.
             try:
                 os.posix_fallocate(fd, os.fstat(fd).st_size, size)
             except OSError:
@@ -89,13 +86,15 @@ class Disk:
         (self.folder / "other-program").unlink()
 
     def close(self) -> None:
-        """It is gone."""
+        """Unmount the disk, and release its loop device."""
         succeeds("umount", "--lazy", str(self.folder))
         os.close(self._open)
 
 
 class Folder(Disk):
-    """A folder in place of a disk, for those who may not mount any. It cannot forget what was not synced."""
+    """A plain folder that stands in for a disk when mounting is not permitted. It never loses
+    unsynced data.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -118,13 +117,13 @@ class Folder(Disk):
 
 
 class ThinDisk(Disk):
-    """A disk that promises more room than there is. When the room below it is full, writes fail that the file
-    system has accepted long before.
+    """A thinly provisioned disk. When its backing storage is full, writes fail long after the file system has
+    accepted them.
 
     Args:
-        folder: where it is mounted.
-        file_system: on it.
-        room_mb: what there is. It is taken from memory.
+        folder: The mount point.
+        file_system: The type of file system.
+        room_mb: The size of the backing storage, which is a tmpfs.
     """
 
     def __init__(
@@ -143,7 +142,7 @@ class ThinDisk(Disk):
         else:
             self._make_ext4(image)
         self._attach(image)
-        # Small writes to the device, so that some of them fail and others do not.
+        # Limit the size of device writes, so that one write can fail in part.
         Path("/sys/block", Path(self.device).name, "queue", "max_sectors_kb").write_text("4")
         self.mount()
         if file_system == "ext4":
@@ -152,7 +151,7 @@ class ThinDisk(Disk):
 
     @staticmethod
     def _make_ext4(image: Path) -> None:
-        """Its own structures have their room from the beginning: only data is missing it later."""
+        """Create ext4 with its metadata fully allocated, so that only data writes can fail later."""
         options = "packed_meta_blocks=1,lazy_itable_init=0,lazy_journal_init=0,nodiscard"
         run("mkfs.ext4", "-q", "-N", "2000", "-J", "size=16", "-E", options, str(image))
         with image.open("r+b") as file:
@@ -161,7 +160,7 @@ class ThinDisk(Disk):
             file.write(start)
 
     def take_room(self) -> None:
-        """All that is left below it."""
+        """Use up all remaining backing storage."""
         with (self._room / "others").open("ab") as file:
             while free := self._free():
                 size = free

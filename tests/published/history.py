@@ -36,7 +36,7 @@ Event = dict[str, Any]
 
 
 class History:
-    """Appends events to a file, from any thread. A killed client leaves what it had noted."""
+    """Appends events to a file. It is thread-safe, and recorded events survive if the client is killed."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("a", buffering=1)
@@ -44,7 +44,7 @@ class History:
 
     @staticmethod
     def now() -> float:
-        """By the clock of all histories."""
+        """Return the time of the monotonic clock that all histories share."""
         return time.monotonic()
 
     def note(self, kind: str, **fields: Any) -> None:
@@ -57,7 +57,7 @@ class History:
 
 
 def load(path: Path) -> list[Event]:
-    """A history; the last line of a killed client may be cut off."""
+    """Read a history, skipping the incomplete last line that a killed client may leave."""
     events: list[Event] = []
     with path.open() as lines:
         for line in lines:
@@ -67,6 +67,8 @@ def load(path: Path) -> list[Event]:
 
 
 def merge(histories: Iterable[tuple[str, list[Event]]]) -> list[Event]:
-    """Events of several clients in the order of their times; each then has its client's name as ``who``."""
+    """Merge the histories of several clients in time order, and add the client's name to each event as
+    ``who``.
+    """
     events = [{**event, "who": who} for who, history in histories for event in history]
     return sorted(events, key=lambda event: event["t"])

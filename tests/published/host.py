@@ -23,7 +23,7 @@ CLIENTS: Final = "10.77.0.254"
 
 
 def make_switch() -> None:
-    """The network to which all hosts are connected. Clients are at it, too."""
+    """Create the bridge that connects all hosts and clients."""
     run("ip", "link", "set", "lo", "up")
     run("ip", "link", "add", "name", SWITCH, "type", "bridge")
     run("ip", "addr", "add", f"{CLIENTS}/24", "dev", SWITCH)
@@ -32,20 +32,20 @@ def make_switch() -> None:
 
 @dataclass(frozen=True)
 class Place:
-    """A host, as a process enters it."""
+    """The information that a process needs to enter a host."""
 
     name: str
     boot_id: str
-    """The file that holds it."""
+    """The path of the file that holds the host's boot id."""
     clock: str
-    """The file that says by how many seconds its wall clock is ahead."""
+    """The path of the file that holds the offset of the host's wall clock, in seconds."""
 
     is_isolated: bool = True
-    """Otherwise it is in the same namespaces as everything else."""
+    """Whether the host has its own network and mount namespaces."""
 
     def enter(self) -> None:
         """Move this process to the host. It must not have other threads yet."""
-        os.setsid()  # Linux shares out processors among sessions, and hosts have their own
+        os.setsid()  # Linux divides CPU time among sessions, so each host gets its own.
         if not self.is_isolated:
             return
         network = os.open(f"/run/netns/{self.name}", os.O_RDONLY)
@@ -57,19 +57,19 @@ class Place:
 
 
 def _call(name: str, *arguments: int) -> None:
-    """Functions of the C library that Python has from 3.12 on."""
+    """Call a function of the C library. Python provides ``setns`` and ``unshare`` only from 3.12 on."""
     library = ctypes.CDLL(None, use_errno=True)
     if getattr(library, name)(*arguments):
         raise OSError(ctypes.get_errno(), name)
 
 
 class Host:
-    """At an address of the loopback interface, so that anybody may make it. It cannot be cut off from others.
+    """A host on a loopback address. It needs no privileges, but cannot be cut off from other hosts.
 
     Args:
-        number: 0, 1, …
-        folder: of the whole run.
-        disk: mounted at a folder of its own.
+        number: The host's number, counted from 0.
+        folder: The folder of the whole run.
+        disk: The host's disk, already mounted.
     """
 
     is_isolated = False
@@ -89,7 +89,7 @@ class Host:
         self.reboot()
 
     def _address(self, number: int) -> str:
-        run_of = os.getpid()  # several may run side by side
+        run_of = os.getpid()  # The process id keeps the addresses of concurrent runs apart.
         return f"127.{64 + run_of // 250 % 64}.{run_of % 250}.{number + 1}"
 
     @property
@@ -98,27 +98,27 @@ class Host:
         return Place(self.name, str(self._boot_id), str(self._clock), self.is_isolated)
 
     def reboot(self) -> None:
-        """The machine has another boot id from now on."""
+        """Give the host a new boot id, as a reboot does."""
         self._boot_id.write_text(f"{uuid.uuid4()}\n")
 
     def set_clock(self, ahead_h: float) -> None:
-        """Set the wall clock, as an operator or NTP does. The monotonic clock goes on.
+        """Set the wall clock, as an operator or NTP would. The monotonic clock is unaffected.
 
         Args:
-            ahead_h: by how many hours it is ahead of the right time.
+            ahead_h: The offset from the real time, in hours.
         """
         self._clock.write_text(str(ahead_h * 3600))
 
     def slow_syncs(self, delay_ms: int) -> None:
-        """Each sync of the broker takes so much longer, half as much or half as much again."""
+        """Delay each of the broker's syncs by 0.5 to 1.5 times ``delay_ms``."""
         self.sync_delay.write_text(str(delay_ms))
 
     def heal(self) -> None:
-        """It reaches all others again."""
+        """Restore the host's connectivity. A loopback host is never cut off, so this does nothing."""
 
 
 class IsolatedHost(Host):
-    """In a network namespace of its own, connected to the switch."""
+    """A host in its own network namespace, which is connected to the bridge."""
 
     is_isolated = True
 
@@ -139,7 +139,7 @@ class IsolatedHost(Host):
         return ["nsenter", f"--net=/run/netns/{self.name}"]
 
     def drop(self, *, from_: Iterable[str] = (), to: Iterable[str] = ()) -> None:
-        """Packets from and to these addresses are lost, until :meth:`heal`."""
+        """Drop packets from and to these addresses until :meth:`heal` is called."""
         rules = ["add table inet cut"]
         for chain, field, addresses in (("input", "saddr", from_), ("output", "daddr", to)):
             rules.append(f"add chain inet cut {chain} {{ type filter hook {chain} priority 0; }}")

@@ -33,7 +33,7 @@ def main(name: str, seed: str, rounds: str, folder: str) -> int:
 
 
 def play(cluster: Cluster) -> None:
-    """Run the case, and write down how it went."""
+    """Run the case, and write its result and notes to the run's folder."""
     begin = time.monotonic()
     trouble = ""
     try:

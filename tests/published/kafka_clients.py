@@ -22,10 +22,10 @@ def writer(
     rate: float = 200,
     settings: Mapping[str, str] | None = None,
 ) -> None:
-    """Sends numbered records to all partitions in turn, as an idempotent producer.
+    """Send numbered records to all partitions in turn, with an idempotent producer.
 
     Args:
-        settings: more of librdkafka's, such as those of a login.
+        settings: Additional librdkafka settings, such as credentials.
     """
     producer = Producer(
         {
@@ -34,7 +34,8 @@ def writer(
             "linger.ms": 1,
             "socket.timeout.ms": 2000,
             "request.timeout.ms": 2000,
-            # Once it gives up on a message, it sends others again under a new epoch, which may double them.
+            # After a message times out, librdkafka resends the others under a new epoch, which can duplicate
+            # them.
             "message.timeout.ms": GIVES_UP_MS,
             **(settings or {}),
         }
@@ -57,7 +58,7 @@ def writer(
         try:
             producer.produce(topic, value, partition=number % partitions, on_delivery=tell)
             number += 1
-        except BufferError:  # it waits for acknowledgements
+        except BufferError:  # The buffer is full of unacknowledged messages.
             pass
         producer.poll(0)
     producer.flush(100)
@@ -72,7 +73,7 @@ def transactions(
     pause_s: float = 0.005,
     request_timeout_ms: int = 1000,
 ) -> None:
-    """Transactions of ``size`` records over all partitions, of which some abort."""
+    """Write transactions of ``size`` records across all partitions, and abort some of them."""
     producer = open_producer(client, servers, request_timeout_ms)
     number = 0
     while producer is not None and not client.over.wait(pause_s):
@@ -82,7 +83,7 @@ def transactions(
 
 
 def open_producer(client: Client, servers: str, request_timeout_ms: int) -> Producer | None:
-    """One that may begin a transaction; None if the client is to end."""
+    """Return an initialised transactional producer, or None if the client is told to stop first."""
     while not client.over.is_set():
         producer = Producer(
             {
@@ -105,11 +106,7 @@ def open_producer(client: Client, servers: str, request_timeout_ms: int) -> Prod
 
 
 def write(client: Client, producer: Producer, name: str, topic: str, partitions: int, size: int) -> bool:
-    """One transaction.
-
-    Returns:
-        Whether the producer can begin another one.
-    """
+    """Write one transaction, and return whether the producer can still be used."""
     note = client.history.note
     may_have_committed = False
     try:
@@ -136,7 +133,7 @@ def write(client: Client, producer: Producer, name: str, topic: str, partitions:
 
 
 def commit(client: Client, producer: Producer) -> None:
-    """Until the outcome is known."""
+    """Commit, and retry until the outcome is known or the client is told to stop."""
     while True:
         try:
             return producer.commit_transaction(TIMEOUT_S)
@@ -146,7 +143,7 @@ def commit(client: Client, producer: Producer) -> None:
 
 
 def abort(client: Client, producer: Producer) -> bool:
-    """Whether it could abort."""
+    """Abort the transaction with retries, and return whether that succeeded."""
     while not client.over.is_set():
         try:
             producer.abort_transaction(TIMEOUT_S)
@@ -161,7 +158,7 @@ def abort(client: Client, producer: Producer) -> bool:
 def reader(
     client: Client, servers: str, topic: str = "t", group: str = "kafka", protocol: str = "classic"
 ) -> None:
-    """A member of a group, which commits what it has processed."""
+    """Read as a group member, and commit after each batch."""
     consumer = Consumer(
         {
             "bootstrap.servers": servers,

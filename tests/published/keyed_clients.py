@@ -11,13 +11,13 @@ from tests.published.client import Client
 from tests.published.plain_clients import PATIENCE_S, payload, value_of
 
 KEYS = 1000
-"""Of each writer. Some are written often, most of them seldom."""
+"""The number of keys per writer. A few are written often, and most rarely."""
 DELETED_SHARE = 0.1
 AT_ONCE = 20
 
 
 def writer(client: Client, topic: str, partitions: int = 1, rate: float = 300, size: int = 300) -> None:
-    """Writes numbered values to keys of its own, and deletes some, ``rate`` a second."""
+    """Write ``rate`` records per second to this client's own keys. Some of the records are tombstones."""
     producer = client.log.producer(linger_ms=0)
     number = 0
     while not client.over.is_set():
@@ -46,7 +46,7 @@ def writer(client: Client, topic: str, partitions: int = 1, rate: float = 300, s
 
 
 def table_reader(client: Client, topic: str, pause_s: float = 1.0) -> None:
-    """Reads the whole topic, as those who rebuild a table from it, again and again."""
+    """Repeatedly read the whole topic, as a program does that rebuilds a table from it."""
     while not client.over.is_set():
         since = time.monotonic()
         try:
@@ -57,7 +57,7 @@ def table_reader(client: Client, topic: str, pause_s: float = 1.0) -> None:
 
 
 def last_reader(client: Client, topic: str) -> None:
-    """Reads the whole topic once."""
+    """Read the whole topic once."""
     read_table(client, topic, time.monotonic())
 
 

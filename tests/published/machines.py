@@ -1,4 +1,4 @@
-"""Hosts, each with a broker, and the faults of both."""
+"""Manages the hosts and their brokers, and injects faults into both."""
 
 from __future__ import annotations
 
@@ -25,18 +25,19 @@ from tests.published.waiting import PATIENCE_S, until
 
 PORT: Final = 7400
 FAILURES_MAX: Final = 60
-"""A broker that fails more often is not started again."""
+"""After this many broker failures, failed brokers are no longer restarted."""
 
 
 class Machines:
-    """Hosts with a number each, which is also that of the broker there, unless it was replaced.
+    """Numbered hosts with one broker each. A broker's id equals its host's number, unless it is a
+    replacement.
 
     Args:
-        folder: for the brokers' logs, and for the disks.
-        config: settings of the brokers.
-        disk: makes a disk and mounts it at a folder.
-        clock_h: by how many hours all wall clocks are ahead.
-        isolated: hosts have networks of their own, which only root can make.
+        folder: The folder for the brokers' logs and the disks.
+        config: The brokers' settings.
+        disk: Creates a disk and mounts it at a folder.
+        clock_h: The initial offset of all wall clocks, in hours.
+        isolated: Whether each host has its own network namespace, which requires root.
     """
 
     def __init__(
@@ -51,9 +52,9 @@ class Machines:
         self.hosts: list[Host] = []
         self.notes: list[str] = []
         self.releases: dict[int, Path] = {}
-        """Host -> the folder with the code that its broker is started with, if that is an older release."""
+        """For each host that runs an older release, the folder with that release's code."""
         self.epoch_max: int | None = None
-        """The last epoch of a transactional producer, if not as many as there are."""
+        """A lower limit for the epochs of transactional producers, or None for the default."""
         self.config = config
         self._make_disk, self._clock_h = disk, clock_h
         self._make_host = IsolatedHost if isolated else Host
@@ -80,7 +81,7 @@ class Machines:
         return host
 
     def found(self, name: str, count: int) -> None:
-        """Make so many hosts, and found a cluster on them."""
+        """Create ``count`` hosts, and bootstrap a cluster on them."""
         self.plan = FoundingPlan.new(name, range(count))
         for _ in range(count):
             self.add_host()
@@ -97,7 +98,7 @@ class Machines:
         await disk.close()
 
     def close(self) -> None:
-        """End all brokers, and remove the disks."""
+        """Kill all brokers, and remove the disks."""
         self._over.set()
         for process in self._brokers.values():
             process.kill()
@@ -112,7 +113,7 @@ class Machines:
 
     @property
     def restarts(self) -> int:
-        """How often a broker ended by itself."""
+        """The number of times that a broker exited by itself."""
         return self._failed
 
     def process_id(self, broker: int) -> int:
@@ -122,11 +123,11 @@ class Machines:
         """Start a broker on its host.
 
         Args:
-            wait: until it serves, or has ended.
-            watched: it is started again if it ends by itself.
+            wait: Whether to wait until the broker is ready or has exited.
+            watched: Whether to restart the broker if it exits by itself.
 
         Returns:
-            Whether it runs; not waited for without ``wait``.
+            Whether the broker is running. Without ``wait``, the result is always True.
         """
         host = self.hosts[broker]
         config = dict(self.config)
@@ -153,12 +154,12 @@ class Machines:
         return broker in self._brokers and self._brokers[broker].runs
 
     def is_removed(self, broker: int) -> bool:
-        """Whether it has ended because the cluster had removed it."""
+        """Return whether the broker exited because the cluster had removed it."""
         process = self._brokers.get(broker)
         return process is not None and process.exit_code == EXIT_REMOVED
 
     def is_ready(self, broker: int, within: float = PATIENCE_S) -> bool:
-        """Wait until it serves, or has ended."""
+        """Wait until the broker is ready or has exited, and return whether it is ready."""
 
         def is_settled() -> bool:
             return READY in self._said(broker) or not self.runs(broker)
@@ -174,7 +175,7 @@ class Machines:
         return self._said(broker).strip()[-400:].replace("\n", " | ")
 
     def restart_failed(self) -> None:
-        """From now on a broker that ends by itself is started again, as by the metadata actor."""
+        """Start a thread that restarts failed brokers, as the metadata actor would."""
         threading.Thread(target=self._restart_failed, daemon=True).start()
 
     def _restart_failed(self) -> None:
@@ -201,10 +202,10 @@ class Machines:
                 self._brokers[broker].wait()
 
     def stop(self, *brokers: int) -> None:
-        """Let them end in order, all at once.
+        """Shut down these brokers cleanly and concurrently.
 
         Raises:
-            RuntimeError: one does not.
+            RuntimeError: A broker did not stop in time.
         """
         with self._lock:
             self._watched.difference_update(brokers)
@@ -215,12 +216,12 @@ class Machines:
                 raise RuntimeError(f"broker {broker} does not stop")
 
     def leave_alone(self, broker: int) -> None:
-        """It is not started again if it ends."""
+        """Stop restarting this broker when it exits."""
         with self._lock:
             self._watched.discard(broker)
 
     def watch(self, broker: int) -> None:
-        """It is started again if it ends by itself, from now on."""
+        """Restart this broker from now on if it exits by itself."""
         with self._lock:
             self._watched.add(broker)
 
@@ -237,10 +238,11 @@ class Machines:
             self._brokers[broker].send_signal(signal.SIGCONT)
 
     def cut_power(self, *brokers: int, reboot: bool = True) -> None:
-        """What these brokers did not sync is gone, all at once.
+        """Cut the power of these brokers at once, so that they lose their unsynced data.
 
         Args:
-            reboot: otherwise only their file systems die, and their machines know nothing of it.
+            reboot: Whether the hosts get new boot ids. If false, only the file systems fail, and the brokers
+                cannot tell from the boot id that data may be lost.
         """
         with self._lock:
             self._watched.difference_update(brokers)
@@ -260,11 +262,11 @@ class Machines:
     # -- network ---------------------------------------------------------------------------------------------
 
     def deafen(self, receiver: int, senders: Iterable[int]) -> None:
-        """What these brokers send does not reach that one."""
+        """Drop the packets that these senders send to the receiver."""
         self.hosts[receiver].drop(from_=[self.hosts[each].address for each in senders])
 
     def cut(self, left: Collection[int], right: Collection[int]) -> None:
-        """These and those do not reach each other."""
+        """Partition the network between two sets of brokers."""
         for receivers, senders in ((left, right), (right, left)):
             for receiver in receivers:
                 self.deafen(receiver, senders)

@@ -29,25 +29,23 @@ INTERRUPTED: Final = 130
 _END_WITHIN_S: Final = 30
 
 
-# -- outside -------------------------------------------------------------------------------------------------
+# -- outside the namespaces ----------------------------------------------------------------------------------
 
 
 def run_inside(module: str, *arguments: object, isolated: bool = True) -> int:
-    """Run a module as the first process of its namespaces, and wait for its end. If this process is
-    interrupted or killed, the module is, too.
+    """Run a module as the first process of new namespaces, and return its exit code.
+
+    The module is also stopped if this process is interrupted or killed.
 
     Args:
-        isolated: otherwise it gets no namespaces, which only root can make.
-
-    Returns:
-        Its exit code.
+        isolated: Whether to create the namespaces, which requires root.
     """
     namespaces = ["unshare", *NAMESPACES] if isolated else []
     command = [*namespaces, sys.executable, "-m", module, *map(str, arguments)]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, cwd=ROOT, start_new_session=True)
     try:
         return process.wait()
-    except BaseException:  # raised again: it ends first
+    except BaseException:  # Stop the child before re-raising.
         assert process.stdin is not None
         process.stdin.close()
         try:
@@ -58,12 +56,13 @@ def run_inside(module: str, *arguments: object, isolated: bool = True) -> int:
         raise
 
 
-# -- inside --------------------------------------------------------------------------------------------------
+# -- inside the namespaces -----------------------------------------------------------------------------------
 
 
 def prepare() -> None:
-    """Room for the names of networks and for notes in memory, and disks that brokers with mounts of their own
-    see, too."""
+    """Mount a private /run (for the names of network namespaces) and /dev/shm. Make all mounts shared, so
+    that brokers in their own mount namespaces see the disks too.
+    """
     for folder in ("/run", "/dev/shm"):
         run("mount", "-t", "tmpfs", "none", folder)
     Path("/run/netns").mkdir()
@@ -71,8 +70,11 @@ def prepare() -> None:
 
 
 def leave_orphans_here() -> None:
-    """Go on in a child. Processes whose parents have ended become children of the first one of the
-    namespaces. It only waits for their ends, because they seem to run until somebody does."""
+    """Fork, and continue in the child.
+
+    The parent is the first process of the PID namespace, so it inherits all orphans. It only reaps them,
+    because an exited process appears to be running until it is reaped.
+    """
     child = os.fork()
     if not child:
         return
@@ -83,7 +85,7 @@ def leave_orphans_here() -> None:
 
 
 def end_with_stdin() -> None:
-    """From now on the end of stdin interrupts this process."""
+    """Raise KeyboardInterrupt in this process when its stdin is closed."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     threading.Thread(target=_end_with_stdin, daemon=True).start()
 

@@ -19,14 +19,14 @@ COMMANDS: Final = {
     "losetup": "mount",
     "mkfs.ext4": "e2fsprogs",
 }
-"""Command -> the package of Debian that holds it."""
+"""The Debian package of each required command."""
 
 
 def missing(more: Mapping[str, str] | None = None) -> str:
-    """What is missing here, in one line; "" if nothing is.
+    """Return a one-line description of what this machine lacks, or "" if it has everything.
 
     Args:
-        more: commands that some cases need, too.
+        more: Further commands that the chosen cases need, with their packages.
     """
     if sys.platform != "linux":
         return "Linux is needed: each broker gets a host of its own by its namespaces"

@@ -19,16 +19,16 @@ _ROW: Final = re.compile(r"\| .* \| (.*) \| `([\w-]+)` \|\n")
 
 
 def outcomes(page: str) -> dict[str, str]:
-    """Case -> what the page says that raftlog did."""
+    """Return the outcome that the page shows for each case."""
     return {name: outcome for outcome, name in _ROW.findall(page)}
 
 
 def update(page: str, cases: Iterable[Case], new: Mapping[str, str]) -> str:
-    """The page with all cases, and with new outcomes of some. The others keep theirs."""
+    """Return the page with its table of cases regenerated. Cases without a new outcome keep their old one."""
     known = {**outcomes(page), **new}
     rows = "".join(_row(case, known.get(case.name, NOT_RUN)) for case in cases)
     updated, count = _TABLE.subn(lambda _: HEAD + rows, page)
-    assert count == 1, "the page has one table of cases"
+    assert count == 1, "the page should contain exactly one table of cases"
     return updated
 
 

@@ -18,7 +18,7 @@ PATIENCE_S = 120
 
 
 def payload(value: str, size: int) -> bytes:
-    """A record that begins with its value and has a size."""
+    """Return the value, padded with a space and random bytes to ``size`` bytes."""
     head = value.encode() + b" "
     return head + random.randbytes(max(0, size - len(head)))
 
@@ -28,7 +28,7 @@ def value_of(record: Record) -> str:
 
 
 def seen(records: Iterable[Record]) -> list[tuple[int, int, str]]:
-    """Records as a history holds them."""
+    """Convert records to the (partition, offset, value) form that histories use."""
     return [(record.partition, record.offset, value_of(record)) for record in records]
 
 
@@ -41,7 +41,7 @@ def writer(
     linger_ms: int = 0,
     delivery_timeout_ms: int = 60_000,
 ) -> None:
-    """Sends numbered records to all partitions in turn, ``rate`` a second."""
+    """Send ``rate`` numbered records per second to all partitions in turn."""
     producer = client.log.producer(linger_ms=linger_ms, delivery_timeout_ms=delivery_timeout_ms)
     sent: list[queue.Queue[tuple[str, Delivery] | None]] = [queue.Queue() for _ in range(partitions)]
 
@@ -75,7 +75,7 @@ def writer(
         early = begin + number / rate - time.monotonic()
         if early > 0:
             client.over.wait(early)
-        elif early < -1:  # it was held up: do not catch up
+        elif early < -1:  # After a stall, do not send a burst to catch up.
             begin -= early
     for each in sent:
         each.put(None)
@@ -88,7 +88,7 @@ def reader(
     topic: str = "t",
     isolation: Literal["read_committed", "read_uncommitted"] = "read_committed",
 ) -> None:
-    """Reads along, and begins anew after an error."""
+    """Read a topic continuously, and restart from its beginning after an error."""
     while not client.over.is_set():
         client.history.note("opened", topic=topic, uncommitted=isolation == "read_uncommitted")
         try:
@@ -102,7 +102,7 @@ def reader(
 
 
 def last_reader(client: Client, topic: str = "t") -> None:
-    """Reads all that there is, and ends."""
+    """Read a topic to its current end, and exit."""
     with client.log.consumer(topic) as consumer:
         batch: list[tuple[int, int, str]] = []
         for record in consumer.records(until="end"):
@@ -115,7 +115,7 @@ def last_reader(client: Client, topic: str = "t") -> None:
 
 
 def member(client: Client, topic: str = "t", group: str = "readers") -> None:
-    """A member of a group, which commits what it has processed."""
+    """Read as a group member, and commit after each poll."""
     while not client.over.is_set():
         client.history.note("opened", topic=topic, group=group)
         try:
@@ -132,7 +132,7 @@ def member(client: Client, topic: str = "t", group: str = "readers") -> None:
 
 
 def watcher(client: Client, group: str = "readers", pause_s: float = 0.2) -> None:
-    """Looks at a group's committed positions, as anybody may."""
+    """Poll and record a group's committed offsets."""
     while not client.over.is_set():
         since = time.monotonic()
         try:

@@ -29,23 +29,25 @@ _IMPORTED: Final = (
 
 
 def import_before(*modules: str) -> None:
-    """What all processes import beside the usual. To be called before the first one is started."""
+    """Add modules for the fork server to preload. Call this before the first process is started."""
     _CONTEXT.set_forkserver_preload([*_IMPORTED, *modules])
 
 
 def leave_session() -> None:
-    """Go on in another session than the processes that are started from here. Linux shares out processors
-    among sessions, so on a busy machine this one would get a part of what dozens of clients get together.
-    Not for the leader of a process group."""
+    """Move this process to a different session from the processes that it starts.
+
+    Linux divides CPU time among sessions, so on a busy machine this process would otherwise share one portion
+    with dozens of clients. The caller must not be a process group leader.
+    """
     multiprocessing.forkserver.ensure_running()
     os.setsid()
 
 
 class Process:
-    """A process that runs ``function(*arguments)``. What that returns is its exit code.
+    """A process that runs ``function(*arguments)``, and uses the return value as its exit code.
 
     Args:
-        log: gets what it prints.
+        log: The file that receives the process's output.
     """
 
     def __init__(self, log: Path, function: Callable[..., int], *arguments: Any) -> None:
@@ -60,11 +62,11 @@ class Process:
 
     @property
     def exit_code(self) -> int | None:
-        """None while it runs."""
+        """The exit code, or None while the process is running."""
         return self._process.exitcode
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Whether it has ended in time."""
+        """Wait for the process to exit, and return whether it did so in time."""
         self._process.join(timeout)
         return not self.runs
 
@@ -73,19 +75,19 @@ class Process:
             os.kill(self.pid, sig)
 
     def kill(self) -> None:
-        """It is gone when this returns."""
+        """Kill the process, and wait until it is gone."""
         self._process.kill()
         self._process.join()
 
 
 def run_release(code: Path, module: str, *arguments: Any) -> NoReturn:
-    """Become a module that runs with the code of another release, from which it imports raftlog.
+    """Replace this process with a module that imports raftlog from another release.
 
     Args:
-        code: the folder that has the release's package.
-        module: of these tests; it gets the arguments as JSON.
+        code: The folder that contains the release's package.
+        module: The test module to run. It receives the arguments as JSON.
     """
-    os.chdir(code)  # Python looks for modules there first
+    os.chdir(code)  # `python -m` searches the current directory first.
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (code, ROOT)))}
     command = [sys.executable, "-m", module, json.dumps(arguments, default=_as_json)]
     os.execve(sys.executable, command, environment)
@@ -96,8 +98,8 @@ def _as_json(value: object) -> object:
 
 
 def _run(log: Path, function: Callable[..., int], arguments: tuple[Any, ...]) -> None:
-    ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)  # with the process that forks
-    # That one ends when nobody holds this pipe any more, and it has given each child a copy.
+    ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)  # Die together with the fork server.
+    # The fork server exits when every copy of this pipe is closed, and each child inherits a copy.
     server = multiprocessing.forkserver._forkserver
     os.close(server._forkserver_alive_fd)
     server._forkserver_alive_fd = None

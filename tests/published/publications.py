@@ -9,9 +9,9 @@ from typing import Final
 @dataclass(frozen=True)
 class Publication:
     address: str
-    """Where it can be read."""
+    """The URL of the report."""
     failed: str
-    """Who failed, or who was tried."""
+    """The system that failed or was tested."""
 
 
 _JEPSEN: Final = "https://jepsen.io/analyses"

@@ -21,12 +21,12 @@ from tests.published.machines import PORT, Machines
 
 
 class Replacement:
-    """Observes hosts, and lets new brokers join on those without one.
+    """Runs a controller that observes the hosts, and joins new brokers on hosts that have none.
 
     Args:
-        machines: of which each has a broker now.
-        replace_after_ms: how long a broker may be away.
-        starts_brokers: it also starts brokers that do not run. Otherwise others do.
+        machines: The hosts, each of which must have a broker initially.
+        replace_after_ms: How long a broker may be down before it is replaced.
+        starts_brokers: Whether the controller also restarts stopped brokers. Otherwise the caller does.
     """
 
     def __init__(
@@ -36,9 +36,9 @@ class Replacement:
         self._policy = Policy(replace_after_ms=replace_after_ms)
         self._starts_brokers = starts_brokers
         self.broker_on: dict[int, int | None] = {host.number: host.number for host in machines.hosts}
-        """Host -> the id of its broker; None: its disk is empty."""
+        """The id of the broker on each host, or None if the host's disk is empty."""
         self.off: set[int] = set()
-        """Hosts that have no power, or were taken away."""
+        """The hosts that have no power or have been removed."""
         self._switching = threading.Lock()
         self._gone: set[int] = set()
         self._joining: dict[int, asyncio.Task[None]] = {}
@@ -57,7 +57,7 @@ class Replacement:
             await Controller(client, self, self._policy).run()
 
         def run() -> None:
-            with suppress(asyncio.CancelledError):  # see end()
+            with suppress(asyncio.CancelledError):  # end() cancels the task.
                 asyncio.run(control())
 
         thread = threading.Thread(target=run, daemon=True)
@@ -65,7 +65,7 @@ class Replacement:
         began.wait()
 
     def end(self) -> None:
-        """End the controller, whatever it is doing."""
+        """Cancel the controller, and wait for its thread to exit."""
         if self._running is not None:
             thread, loop, task = self._running
             self._running = None
@@ -73,15 +73,15 @@ class Replacement:
             thread.join()
 
     def switch_off(self, *hosts: int) -> None:
-        """Start no broker there any more."""
+        """Stop starting brokers on these hosts."""
         with self._switching:
             self.off.update(hosts)
 
     def begin_anew(self, brokers: Mapping[int, int]) -> None:
-        """All disks are empty, and these hosts get brokers of another cluster.
+        """Erase all disks, and assign the brokers of a new cluster to hosts.
 
         Args:
-            brokers: host -> id.
+            brokers: The new broker id of each host that gets one.
         """
         self.broker_on = dict.fromkeys(self.broker_on) | dict(brokers)
         self._gone.clear()
@@ -90,14 +90,10 @@ class Replacement:
             self._empty(host)
 
     def lose_disk(self, host: int) -> int:
-        """All that a broker had is gone.
-
-        Returns:
-            The broker's id.
-        """
+        """Kill the broker on a host, erase its disk, and return the broker's id."""
         broker = self.broker_on[host]
         assert broker is not None
-        with self._switching:  # no broker is started there meanwhile, and none joins before it is empty
+        with self._switching:  # The lock keeps brokers from starting or joining here until the disk is empty.
             self._machines.kill(host)
             self._empty(host)
             self._gone.add(broker)
@@ -109,7 +105,7 @@ class Replacement:
         shutil.rmtree(data)
         data.mkdir()
 
-    # -- the hands of a controller ---------------------------------------------------------------------------
+    # -- the interface that the controller calls -------------------------------------------------------------
 
     async def observe(self) -> ObservedProcesses:
         nodes = {}
@@ -117,7 +113,7 @@ class Replacement:
             if host.number in self.off:
                 continue
             if self.broker_on[host.number] is not None and self._machines.is_removed(host.number):
-                self._empty(host.number)  # as the metadata actor hears from the broker
+                self._empty(host.number)  # On Ray, the broker reports its removal to the metadata actor.
                 self.broker_on[host.number] = None
             broker = self.broker_on[host.number]
             disks = frozenset() if broker is None else frozenset({broker})

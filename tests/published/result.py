@@ -14,7 +14,7 @@ from tests.published.checker import DOUBLED, LOST
 
 @dataclass
 class Result:
-    """How a case went."""
+    """The result of one run of a case."""
 
     case: Case
     seed: int
@@ -22,7 +22,7 @@ class Result:
     findings: dict[str, Any] = field(default_factory=dict)
     failures: list[str] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
-    """What else the page says of it."""
+    """Further facts about the run, for the table in README.md."""
     trouble: str = "the run ended without a result"
     restarts: int = 0
     minutes: float = 0.0
@@ -39,7 +39,7 @@ class Result:
         return [*last, *self.failures, *self.findings.get("examples", [])]
 
     def row(self) -> list[str]:
-        """For the table."""
+        """Return the cells of this run's row in the printed summary."""
         found = self.findings or {"acknowledged": 0, "transactions": 0, "gap_s": 0, "anomalies": {}}
         anomalies = dict(found["anomalies"])
         return [
@@ -69,7 +69,7 @@ def table(rows: Iterable[Sequence[str]]) -> str:
 
 
 def outcome(results: Sequence[Result]) -> str:
-    """What raftlog did in all runs of a case, for the page."""
+    """Summarise all runs of a case for the table in README.md."""
     found = [result.findings for result in results]
     records, transactions = (sum(each[kind] for each in found) for kind in ("acknowledged", "transactions"))
     pause = max(each["gap_s"] for each in found)

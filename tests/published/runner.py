@@ -78,7 +78,8 @@ def main(given: Sequence[str]) -> int:
     if lack := missing({name: package for case in cases for name, package in case.needs.items()}):
         print(lack, file=sys.stderr)
         return EXIT_USAGE
-    for ending in (signal.SIGINT, signal.SIGTERM):  # also where a shell has started this in the background
+    # A shell makes background jobs ignore SIGINT, so set it too.
+    for ending in (signal.SIGINT, signal.SIGTERM):
         signal.signal(ending, _interrupt)
     top = (chosen.keep or Path(tempfile.mkdtemp(prefix="raftlog-published-"))).absolute()
     results: list[Result] = []

@@ -20,14 +20,14 @@ from tests.published.checker import LOST, Findings, Place
 from tests.published.history import Event
 
 Version = tuple[int, str]
-"""An offset and what it holds; "" is a deletion."""
+"""An offset and its value. The value "" is a tombstone."""
 
 
 def check_tables(events: Sequence[Event], topic: str) -> Findings:
-    """Examine a compacted topic.
+    """Check a compacted topic for anomalies.
 
     Args:
-        events: of all clients, in the order of their times.
+        events: The events of all clients, in time order.
     """
     found = Findings()
     mine = [event for event in events if event.get("topic") == topic]
@@ -47,7 +47,8 @@ def check_tables(events: Sequence[Event], topic: str) -> Findings:
         if event["kind"] == "acknowledged" and newest.get(event["key"], (-1, ""))[0] < event["offset"]:
             newest[event["key"]] = event["offset"], event["value"]
         if event["kind"] == "table":
-            # A newer record of a key may be behind the end of the read, and have removed what was before it.
+            # Skip keys that were written during the read. The newer record may lie beyond the end of the
+            # read, and compaction may already have removed the older one.
             due = before.pop(id(event)).items()
             same = {key: version for key, version in due if newest[key] == version and key not in doubtful}
             _check_table(found, event, same)
@@ -68,7 +69,7 @@ def _check_places(found: Findings, events: Sequence[Event]) -> None:
 
 
 def _check_table(found: Findings, table: Event, due: Mapping[str, Version]) -> None:
-    """Compare one read with what was the newest of each key from its beginning to its end."""
+    """Compare one read with ``due``, the newest version of each key that did not change during the read."""
     held: dict[str, Version] = {}
     position: dict[int, int] = {}
     back, lost, returned = [], [], []

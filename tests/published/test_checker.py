@@ -16,8 +16,9 @@ RECORDS = [(0, 0, "w:0"), (0, 1, "w:1"), (0, 2, "w:2"), *TRANSACTION]
 
 
 class Story:
-    """A history that is told an event after another. It begins with three acknowledged records and a
-    committed transaction."""
+    """Builds a history event by event. It starts with three acknowledged records and a committed
+    transaction.
+    """
 
     def __init__(self) -> None:
         self._times = count()
@@ -35,7 +36,7 @@ class Story:
         return self.tell("read", who, records=list(records), **fields)
 
     def anomalies(self, *last: list[tuple[int, int, str]]) -> Counter[str]:
-        """What is wrong, if these are the last reads."""
+        """Return the anomalies that the checker finds, given these last reads."""
         reads: dict[str, list[Event]] = {
             f"last{number}": [{"kind": "read", "records": records}, {"kind": "end"}]
             for number, records in enumerate(last or [RECORDS])
@@ -159,7 +160,7 @@ def test_committed_offset_is_below_an_acknowledged_commit() -> None:
     story.tell("position committed", "m", group="g", at={"t/0": 3})
     told = story.events[-1]["t"]
     story.tell("positions", "watcher", group="g", since=told - 0.5, at={"t/0": 2})
-    assert not story.anomalies()  # asked before
+    assert not story.anomalies()  # The query began before the commit was acknowledged.
     story.tell("positions", "watcher", group="g", since=told + 0.5, at={"t/0": 2})
     assert story.anomalies() == {"went back": 1}
 

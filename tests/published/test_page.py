@@ -18,18 +18,20 @@ def result(name: str, **fields: object) -> Result:
 
 
 def test_the_page_is_up_to_date() -> None:
-    """If it is not: `python -m tests.published healthy --page`."""
+    """If this fails, run `python -m tests.published healthy --page`."""
     page = PAGE.read_text()
     assert update(page, CASES.values(), {}) == page
     assert list(outcomes(page)) == list(CASES)
 
 
 def test_the_manual_names_each_case_that_went_wrong() -> None:
-    """It says of all others that nothing was found."""
+    """The manual claims that nothing was found in the cases that it does not name."""
     results, summary = PAGE.read_text(), manual.read(manual.DOCS / "PUBLISHED.md")
     wrong = {name for name, text in outcomes(results).items() if not text.startswith("nothing wrong")}
     assert wrong == {name for name in CASES if f"In `{name}`" in summary}
-    assert results.count("| **") + results.count(NOT_RUN) == len(wrong), "a part of a world went wrong"
+    assert results.count("| **") + results.count(NOT_RUN) == len(wrong), (
+        "a row in the table of worlds has failed or has not been run"
+    )
 
 
 def test_an_outcome_is_written_into_its_row() -> None:

@@ -1,4 +1,4 @@
-"""Clients that write transactions, and may die at a step of one."""
+"""Clients that write transactions, and can kill themselves at a chosen step."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def die() -> NoReturn:
 
 
 def die_soon() -> None:
-    """Within the next call, at any point of it."""
+    """Kill this process within 4 ms, which is at a random point of the caller's next request."""
     threading.Timer(random.uniform(0, 0.004), die).start()
 
 
@@ -38,10 +38,10 @@ def transactions(
     pause_s: float = 0.01,
     dies: str = "",
 ) -> None:
-    """Transactions of ``size`` records over all partitions, of which some abort.
+    """Write transactions of ``size`` records across all partitions, and abort some of them.
 
     Args:
-        dies: the step at which the process kills itself, in its fourth transaction.
+        dies: The step of its fourth transaction at which the process kills itself.
     """
     producer: Producer | None = None
     number = 0
@@ -63,7 +63,7 @@ def transactions(
         except RaftlogError as error:
             client.history.note("trouble", transaction=name, error=type(error).__name__)
             if error.fatal:
-                with suppress(RaftlogError):  # it is fenced
+                with suppress(RaftlogError):  # The producer has been fenced.
                     producer.close(1)
                 producer = None
         client.over.wait(pause_s)
@@ -72,7 +72,7 @@ def transactions(
 def write(
     client: Client, producer: Producer, name: str, topic: str, partitions: int, size: int, dies: str
 ) -> None:
-    """One transaction."""
+    """Write one transaction, and record each of its stages in the history."""
     aborts = not dies and random.random() < ABORTED_SHARE
     transaction = producer.transaction()
     transaction.begin()
@@ -102,7 +102,7 @@ def write(
             die_soon()
         commit(client, transaction, name, topic)
     except RaftlogError:
-        with suppress(RaftlogError):  # the first error says more
+        with suppress(RaftlogError):  # The original error is the more informative one.
             transaction.abort()
         raise
     if dies == "committed":
@@ -110,7 +110,7 @@ def write(
 
 
 def commit(client: Client, transaction: Transaction, name: str, topic: str) -> None:
-    """Until the outcome is known, or cannot be known any more."""
+    """Commit, and retry until the outcome is known or can no longer be determined."""
     while True:
         try:
             transaction.commit()
@@ -134,11 +134,11 @@ def copier(
     at_once: int = 20,
     dies: str = "",
 ) -> None:
-    """Copies records, exactly once: those of a poll and the group's new positions are one transaction.
+    """Copy records exactly once, by committing each poll's copies and offsets in one transaction.
 
     Args:
-        at_once: the most records of one transaction.
-        dies: the step at which the process kills itself, in its third transaction.
+        at_once: The maximum number of records per transaction.
+        dies: The step of its third transaction at which the process kills itself.
     """
     batches = 0
     while not client.over.is_set():

@@ -7,16 +7,18 @@ import time
 from collections.abc import Callable
 
 PATIENCE_S = 600.0
-"""How long what must come may take. Only what never comes takes that long."""
+"""The timeout for anything that must eventually happen. Only a failing run waits this long."""
 
 
 def let_pass(seconds: float) -> None:
-    """Let a fault last. Its length is part of the case; whoever waits for a *result* uses :func:`until`."""
+    """Sleep for a duration that is part of the case, such as the length of a fault. To wait for a result, use
+    :func:`until`.
+    """
     threading.Event().wait(max(0.0, seconds))
 
 
 def until(condition: Callable[[], bool], within: float = PATIENCE_S, every: float = 0.1) -> bool:
-    """Whether a condition came to hold in time."""
+    """Poll a condition, and return whether it became true in time."""
     end = time.monotonic() + within
     while not condition():
         if time.monotonic() > end:

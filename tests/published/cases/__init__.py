@@ -26,7 +26,7 @@ MODULES: Final = (
 
 
 def load_cases() -> dict[str, Case]:
-    """All cases by their names, in the order of their modules, whichever was imported first."""
+    """Import all cases and return them by name, in the order of ``MODULES`` regardless of import order."""
     modules = [import_module(f"{__name__}.{module}").__name__ for module in MODULES]
     return {
         name: each

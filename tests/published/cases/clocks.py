@@ -12,12 +12,14 @@ HOUR_MS = 3_600_000
 SHORT = {"retention_ms": HOUR_MS, "segment_bytes": 65536, "segment_ms": 60_000}
 WEEK = {"retention_ms": 7 * 24 * HOUR_MS, "segment_bytes": 65536}
 JUMPS_H = (6, -6, 0, 30, -48, 0, 9 * 24, 0)
-"""By how many hours a clock is ahead, one after another."""
+"""The successive clock offsets, in hours."""
 KEPT = "records and groups' positions that are minutes old stay, whoever leads next"
 
 
 def write_and_rest(cluster: Cluster) -> ClientProcess:
-    """A writer, and a group that has committed positions and has no member any more."""
+    """Start a writer and a reader, and leave a group with committed offsets but no members. Return the
+    writer.
+    """
     writer = cluster.writer(rate=150, size=1000)
     cluster.reader()
     cluster.client("plain_clients.watcher", "watcher", group="resting")
@@ -28,7 +30,9 @@ def write_and_rest(cluster: Cluster) -> ClientProcess:
 
 
 def change_leaders(cluster: Cluster) -> None:
-    """Every broker leads once, and is restarted. Each then removes what has expired in its eyes."""
+    """Make each broker the leader in turn and then restart each, so that each applies retention by its own
+    clock.
+    """
     for broker in cluster.brokers:
         cluster.lead(broker)
         let_pass(8)

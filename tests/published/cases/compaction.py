@@ -59,12 +59,13 @@ def compacted_topic(cluster: Cluster) -> None:
         before = removed(cluster, "table")
         compacted = until(lambda before=before: removed(cluster, "table") > before)  # type: ignore[misc]
         cluster.expect(compacted, f"nothing is compacted after a broker was {fault}")
-        let_pass(cluster.random.uniform(0, 8))  # the next one begins, and is made and fetched
+        # Give the next compaction time to start, to be written and to be fetched.
+        let_pass(cluster.random.uniform(0, 8))
     examine_table(cluster, "table")
 
 
 def removed(cluster: Cluster, topic: str) -> int:
-    """How many records compaction has removed."""
+    """Return the number of records that compaction has removed."""
     return sum(each.committed - each.start_offset - each.records for each in cluster.partitions(topic))
 
 

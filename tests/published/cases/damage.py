@@ -1,4 +1,6 @@
-"""Damaged files. All brokers are killed, some of their files are damaged, and all start again, under load."""
+"""Cases with damaged files. Under load, all brokers are killed, some of their files are damaged, and all are
+restarted.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +20,10 @@ KEPT = "nothing is lost; a broker whose identity or metadata is damaged refuses 
 
 
 def damage_brokers(cluster: Cluster, kinds: Sequence[str], damaged: int = 1) -> None:
-    """Damage the data of so many brokers; in the last round, all of their files. Then replicas must be
-    repaired from the others."""
+    """Damage the data of ``damaged`` brokers in each round, and expect repair from the other replicas.
+
+    Only in the last round can any file be damaged, including the identity.
+    """
     writer = cluster.load(1500, size=1500)
     for number in range(cluster.rounds):
         is_last = number == cluster.rounds - 1
@@ -40,8 +44,12 @@ def damage_brokers(cluster: Cluster, kinds: Sequence[str], damaged: int = 1) -> 
 
 
 def start_all(cluster: Cluster, may_refuse: Sequence[int]) -> None:
-    """Start all brokers. Those whose identity is damaged may refuse, and stay away then. Others are started
-    until they run, as the metadata actor does: without others there is nobody who repairs their metadata."""
+    """Start all brokers.
+
+    A broker in ``may_refuse`` may have a damaged identity, and stays down if it fails to start. Any other
+    broker is restarted until it runs, as the metadata actor would do, because it may need its peers to repair
+    its metadata.
+    """
     for broker in cluster.brokers:
         cluster.start(broker, wait=False, watched=False)
     for broker in cluster.brokers:
@@ -167,7 +175,7 @@ def damaged_end(cluster: Cluster) -> None:
         writer.resume()
         for broker in (damaged, behind):
             cluster.start(broker, wait=False)
-        writer.wait_for(1, within=8)  # they may wait for the third
+        writer.wait_for(1, within=8)  # Progress is optional here, because the two may need the third broker.
         cluster.start(whole)
         cluster.expect_progress(writer, 50, "with all brokers")
         writer.stop()

@@ -1,4 +1,4 @@
-"""Disks that are full or slow, or that have less room than they say."""
+"""Cases with full, slow and thinly provisioned disks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.published.publications import TIGERBEETLE_SLOW_NODE
 from tests.published.waiting import let_pass
 
 SLOW_SYNCS = ((100, 1), (600, 1), (2500, 1), (200, 2), (1500, 2), (300, 3))
-"""Milliseconds that a sync takes longer, and at how many brokers."""
+"""Pairs of (extra sync latency in milliseconds, number of slow brokers)."""
 
 
 @case(
@@ -111,7 +111,7 @@ def thin_disk_xfs(cluster: Cluster) -> None:
 
 
 def lack_room(cluster: Cluster, writer: ClientProcess, seconds: float) -> None:
-    """There is none below the disk for a while."""
+    """Exhaust the storage behind the thin disk for some seconds, and then expect progress."""
     disk = cluster.hosts[0].disk
     assert isinstance(disk, ThinDisk)
     disk.take_room()
@@ -121,7 +121,7 @@ def lack_room(cluster: Cluster, writer: ClientProcess, seconds: float) -> None:
 
 
 def read_from_device(cluster: Cluster) -> None:
-    """Examine what is there when nothing is in memory any more."""
+    """Remount the disk to drop the page cache, restart the broker, and check the data."""
     for client in cluster.clients:
         client.stop()
     cluster.kill(0)

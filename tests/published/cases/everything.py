@@ -22,13 +22,14 @@ from tests.published.host import CLIENTS
 from tests.published.waiting import let_pass
 
 GROWTH_MB = 32
-"""By how much a broker's memory may grow in the second half of a run, in which none is killed: from the
-second quarter of that half to its last one. Before that it fills its cache."""
+"""The memory growth that a broker is allowed in the second half of a run, when no broker is killed. It is
+measured from the second quarter of that half to the last, because the broker's cache fills before then.
+"""
 JUMPS_H = (6, -6, 30, -48)
 
 
 def memory_mb(process_id: int) -> int:
-    """What of a process is in memory; 0 if it has just ended."""
+    """Return a process's resident memory in MB, or 0 if it has just exited."""
     try:
         resident = Path(f"/proc/{process_id}/statm").read_text().split()[1]
     except OSError:
@@ -37,7 +38,9 @@ def memory_mb(process_id: int) -> int:
 
 
 def growth(samples: Sequence[float]) -> float:
-    """By how much the last quarter of these is above the second one. Single samples go up and down."""
+    """Return the median of the last quarter of the samples minus that of the second quarter. Medians are used
+    because single samples are noisy.
+    """
     quarter = len(samples) // 4
     if not quarter:
         return 0.0
@@ -45,11 +48,11 @@ def growth(samples: Sequence[float]) -> float:
 
 
 class MemoryWatch:
-    """Notes each minute how much memory the brokers and clients take."""
+    """Samples the memory usage of the brokers and clients once a minute."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.samples: dict[int, list[float]] = {broker: [] for broker in cluster.brokers}
-        """Broker -> its MB."""
+        """The memory samples of each broker, in MB."""
         self._cluster = cluster
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._watch, daemon=True)
@@ -76,20 +79,20 @@ class MemoryWatch:
                 self.samples[broker].append(size)
 
     def forget(self) -> None:
-        """Begin anew."""
+        """Discard the samples taken so far."""
         for samples in self.samples.values():
             samples.clear()
 
 
 class Faults:
-    """One fault at a time. Each affects a minority, or passes."""
+    """Injects one random fault at a time. Each fault either affects only a minority or is temporary."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._random = cluster.random
         self._splits = Splits(cluster)
         self.may_kill = True
-        """Otherwise all processes live on, so that their memory shows."""
+        """If false, no process is killed, so that memory growth can be measured."""
 
     def draw(self) -> Callable[[], str]:
         splits = [self._splits.leader_sends_nothing, self._splits.leader_hears_nothing, self._splits.bridge]
@@ -182,10 +185,10 @@ class Faults:
 
 
 def begin_clients(cluster: Cluster) -> ClientProcess:
-    """Native ones and those of Kafka's protocol, in three topics.
+    """Start native and Kafka clients on three topics.
 
     Returns:
-        The writer whose progress counts.
+        The writer whose progress is checked.
     """
     servers = cluster.log.kafka_servers
     cluster.client("keyed_clients.writer", "table-writer", topic="table", rate=20)

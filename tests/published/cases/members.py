@@ -1,4 +1,4 @@
-"""Replicas that move, brokers that are replaced, and elections."""
+"""Cases with replica moves, broker replacements and elections."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.published.waiting import PATIENCE_S, let_pass, until
 
 IDLE_PARTITIONS = 60
 ELECTED_WITHIN_S = 10
-"""On a quiet machine it takes a second or two."""
+"""Elections take a second or two on a quiet machine."""
 
 
 @case(
@@ -130,8 +130,9 @@ def lost_disks(cluster: Cluster) -> None:
 
 
 def elect(cluster: Cluster, replicas: int) -> None:
-    """As many brokers stay away as the topic survives, and another one is killed twice. Then all who are left
-    have to agree on each leader."""
+    """Kill as many brokers as the topic tolerates, and kill and restart one more twice. Every election then
+    needs the votes of all remaining brokers.
+    """
     cluster.log.create_topic("idle", partitions=IDLE_PARTITIONS, replication_factor=replicas)
     cluster.is_level("idle")
 

@@ -12,7 +12,7 @@ from tests.published.waiting import let_pass
 
 
 class Splits:
-    """Ways in which a network splits. Each returns what it did."""
+    """Kinds of network partition. Each public method creates one and returns its description."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -65,7 +65,7 @@ class Splits:
 
 
 def split(cluster: Cluster) -> None:
-    """One split after another, with writers, transactions and a group."""
+    """Inject one network partition after another, while writers, transactions and a group run."""
     cluster.writer("writer1", rate=150)
     writer = cluster.load(members=1)
     splits = Splits(cluster)
@@ -115,8 +115,10 @@ def splits_of_five(cluster: Cluster) -> None:
 
 
 def cut_off_clients(cluster: Cluster) -> None:
-    """Cut the way between clients and brokers for moments, also in one direction. TCP brings what was sent
-    much later, after the client has asked another broker."""
+    """Repeatedly cut the network between clients and brokers for a moment, sometimes in one direction only.
+
+    TCP then delivers requests late, after the client has already retried them on another broker.
+    """
     cluster.reader()
     cluster.writer(rate=100).wait_for(200)
     end = time.monotonic() + 15 * cluster.rounds

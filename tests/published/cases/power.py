@@ -1,4 +1,4 @@
-"""Power cuts, and file systems that die."""
+"""Cases with power cuts and failed file systems."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ LAZILY_SYNCED = {"flush": "interval", "flush_interval_ms": 3000}
 
 
 def cut_and_pause(cluster: Cluster, reboot: bool = True) -> None:
-    """One broker acknowledges with some others and loses what it had not synced. Then those others are
-    paused, and it makes a majority with brokers that were behind."""
+    """Cut the power of a broker that has just helped to commit records, so that it loses its unsynced data.
+
+    The rest of that majority is then paused, which leaves the restarted broker to form a majority with the
+    brokers that were behind.
+    """
     writer = cluster.load()
     count = len(cluster.brokers)
     for number in range(cluster.rounds):
@@ -27,7 +30,8 @@ def cut_and_pause(cluster: Cluster, reboot: bool = True) -> None:
         cluster.pause(*ahead)
         cluster.resume(*behind)
         cluster.start(victim, wait=False)
-        goes_on = writer.wait_for(100, within=12)  # they may have to wait for the others
+        # Progress is optional here, because these brokers may need the paused ones.
+        goes_on = writer.wait_for(100, within=12)
         cluster.say(f"broker {victim} lost power; with {behind} it {'goes on' if goes_on else 'waits'}")
         cluster.resume(*ahead)
         cluster.expect_progress(writer, 200, "with all brokers")
@@ -111,8 +115,9 @@ def restored_copy(cluster: Cluster) -> None:
 
 
 def die_slowly(cluster: Cluster) -> None:
-    """A file system shuts itself down, as ext4 and XFS do after an I/O error, and is mounted again. The
-    broker on it lives on for some seconds, and may notice."""
+    """Shut down a broker's file system, as ext4 and XFS do after an I/O error, and later remount it. The
+    broker keeps running for some seconds, and may notice the failure.
+    """
     writer = cluster.writer(rate=150)
     cluster.reader()
     writer.wait_for(300)
@@ -132,7 +137,8 @@ def die_slowly(cluster: Cluster) -> None:
         cluster.remount(victim)
         cluster.start(victim, wait=False)
         cluster.resume(behind)
-        writer.wait_for(100, within=6)  # they may have to wait for the third
+        # Progress is optional here, because the two may need the third broker.
+        writer.wait_for(100, within=6)
         cluster.resume(ahead)
         cluster.expect_progress(writer, 300, "with all brokers")
         cluster.is_level()

@@ -1,4 +1,4 @@
-"""Programs that die within transactions, or that use each other's names."""
+"""Cases with programs that die during transactions, or that share a transactional id."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def dying_programs(cluster: Cluster) -> None:
 
     cluster.expect(until(is_copied, every=0.5), "the copiers do not come to the end")
     last.stop()
-    let_pass(TRANSACTION_TIMEOUT_S + 1)  # open transactions of the dead
+    let_pass(TRANSACTION_TIMEOUT_S + 1)  # Let the dead programs' open transactions time out.
     cluster.examine()
     source = cluster.last_reads("source", each_leads=False)
     copies = cluster.last_reads("copy", each_leads=False)

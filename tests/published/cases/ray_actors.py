@@ -20,7 +20,7 @@ from tests.published.waiting import PATIENCE_S, let_pass, until
 
 
 def make_copy() -> Callable[[Record], bytes]:
-    """A function within a function travels whole: Ray's workers do not have this module."""
+    """Return a local function, which is pickled by value. Ray's workers cannot import this module."""
 
     def copy(record: Record) -> bytes:
         return record.value or b""
@@ -45,10 +45,10 @@ def processing_on_ray(cluster: Cluster) -> None:
     from raftlog.actors.launch import metadata_actor
 
     def workers() -> list[int]:
-        """The processes of the members that run."""
+        """Return the process ids of the group's live members."""
         try:
             members = log.describe_group("workers").members
-        except UnknownGroup:  # nobody has joined yet
+        except UnknownGroup:  # No worker has joined yet.
             return []
         found = {int(member.client_id.split(":")[1]) for member in members}
         return sorted(each for each in found if Path(f"/proc/{each}").exists())

@@ -13,8 +13,11 @@ from tests.published.publications import NATS_DAMAGED_DATA
 
 
 def is_shared_out(path: Path, broker: int, brokers: int) -> bool:
-    """Whether it is this broker's turn to have this segment damaged: the others have it whole. The newest one
-    is left out, because damage to what was not synced yet cannot be told from an interrupted write."""
+    """Return whether this segment may be damaged on this broker.
+
+    Each segment is assigned to one broker, so that the other copies stay intact. The newest segment is
+    excluded, because damage to unsynced data cannot be distinguished from an interrupted write.
+    """
     if path.suffix != ".seg" or path == max(path.parent.glob("*.seg")):
         return False
     return zlib.crc32(path.name.encode()) % brokers == broker

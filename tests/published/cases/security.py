@@ -65,7 +65,7 @@ def closed_cluster(cluster: Cluster) -> None:
 
 
 def fail(cluster: Cluster) -> None:
-    """A leader is killed, and another broker hears nothing for some seconds."""
+    """Kill and restart a leader, and drop the other brokers' packets to a second broker for four seconds."""
     leader = cluster.leader()
     cluster.restart(leader)
     deaf = (leader + 1) % len(cluster.brokers)
