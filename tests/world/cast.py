@@ -19,20 +19,20 @@ from tests.published.history import Event, merge
 
 CLIENTS: Final = "tests.world.clients"
 LAST: Final = "last-"
-"""Names of those that read everything at the end begin so."""
+"""The name prefix of the clients that read everything back at the end."""
 
 
 @dataclass(frozen=True)
 class Part:
-    """One client.
+    """The description of one client.
 
     Args:
-        name: what its processes are called, with a number.
-        role: what it does, as :func:`tests.published.client.main` takes it.
-        arguments: of the role.
-        counts: the kind of events by which its progress is seen; "": it is not looked at.
-        writes: it ends first at the end, so that the others can catch up.
-        is_new: it needs what older releases did not have, or meets a fault that they are known to have.
+        name: The name of its processes, to which a number is appended.
+        role: The function that it runs, as :func:`tests.published.client.main` expects it.
+        arguments: The role's arguments.
+        counts: The kind of event that shows its progress, or "" if its progress is not checked.
+        writes: Whether it is a writer. Writers are stopped first, so that the other clients can catch up.
+        is_new: Whether it needs a feature that older releases lack, or triggers a known bug of theirs.
     """
 
     name: str
@@ -44,11 +44,11 @@ class Part:
 
 
 def parts(servers: str, folder: Path) -> list[Part]:
-    """All of them.
+    """Return all clients of a world.
 
     Args:
-        servers: for Kafka's clients.
-        folder: of the histories.
+        servers: The bootstrap servers for Kafka clients.
+        folder: The folder that holds the histories.
     """
     kafka: dict[str, Any] = {"servers": servers}
 
@@ -123,11 +123,11 @@ def parts(servers: str, folder: Path) -> list[Part]:
 
 
 class Cast:
-    """The clients of a world.
+    """Starts, restarts and stops the client processes of a world.
 
     Args:
-        folder: for their histories.
-        bootstrap: how to reach the cluster that there is.
+        folder: The folder for the clients' histories.
+        bootstrap: Returns the connection details of the current cluster.
     """
 
     def __init__(self, folder: Path, bootstrap: Callable[[], Bootstrap]) -> None:
@@ -137,7 +137,7 @@ class Cast:
         self._changing = threading.Lock()
 
     def begin(self, parts: Iterable[Part]) -> None:
-        """Let these play, or play again."""
+        """Start a new process for each of these clients."""
         for part in parts:
             number = 1 + sum(each.name.rpartition(".")[0] == part.name for each in self._all)
             self._plays[part.name] = part, self.start(f"{part.name}.{number}", part.role, **part.arguments)
@@ -155,21 +155,23 @@ class Cast:
         return self._plays[name][1]
 
     def restart(self, name: str) -> None:
-        """Kill one, and begin anew."""
+        """Kill a client, and start a new process for it."""
         with self._changing:
             part, process = self._plays[name]
             process.kill()
             self.begin([part])
 
     def counts(self) -> dict[str, tuple[ClientProcess, str]]:
-        """Name -> who has to get on, and the kind of event that shows it."""
+        """Return the process and the kind of progress event of each client that must make
+        progress, by name.
+        """
         return {name: (process, part.counts) for name, (part, process) in self._plays.items() if part.counts}
 
     def end(self, *, writers: bool) -> list[str]:
-        """Let the writers end by themselves, or the others.
+        """Stop either the writers or the other clients gracefully.
 
         Returns:
-            The names of those that did not.
+            The names of the clients that did not stop.
         """
         chosen = {name: process for name, (part, process) in self._plays.items() if part.writes is writers}
         for process in chosen.values():
@@ -184,7 +186,7 @@ class Cast:
         return stuck
 
     def failed(self) -> list[str]:
-        """Who has ended with an error that its role did not expect, or has crashed."""
+        """Return the names and exit codes of the clients that crashed or exited with an unexpected error."""
         return [
             f"{each.name} ({each.process.exit_code})"
             for each in self._all
@@ -192,11 +194,11 @@ class Cast:
         ]
 
     def kill(self) -> None:
-        """All at once."""
+        """Kill all clients."""
         for process in self._all:
             process.kill()
 
     def events(self) -> list[Event]:
-        """What all of them have noted, but for the last readers."""
+        """Return the merged histories of all clients except the final readers."""
         mine = [each for each in self._all if not each.name.startswith(LAST)]
         return merge((each.name, each.events()) for each in mine)

@@ -24,11 +24,11 @@ AHEAD_S: Final = 7200
 
 
 def faults_alone(world: World, epoch: Epoch) -> None:
-    """Nothing but the small ones."""
+    """Make no change, so that the epoch has only its temporary faults."""
 
 
 def smaller(world: World, epoch: Epoch) -> None:
-    """Machines are taken away. Those that are left have to bear the failure of one of them at once."""
+    """Remove machines, and check that the remaining cluster immediately tolerates the failure of one more."""
     take_away(world, epoch.count)
     name = f"smaller-{world.done['smaller']}"
     with world.alone():
@@ -44,13 +44,13 @@ def smaller(world: World, epoch: Epoch) -> None:
 
 
 def take_away(world: World, count: int) -> None:
-    """As the manual says: brokers are drained, and their machines stopped when they hold 0 replicas."""
+    """Drain brokers as the manual describes, and stop their machines once they hold no replicas."""
     leaving = world.hosting[-count:]
     ids = [each for each in map(world.control.broker_on.get, leaving) if each is not None]
 
     def is_empty() -> bool:
         cluster = world.describe()
-        # In older releases a drained broker may vote on the metadata until it is gone.
+        # In older releases, a drained broker may remain a metadata voter until it is removed.
         voters = () if world.is_new or cluster.metadata is None else cluster.metadata.replicas
         return all(each.replicas <= (each.id in voters) for each in cluster.brokers if each.id in ids)
 
@@ -62,7 +62,7 @@ def take_away(world: World, count: int) -> None:
 
 
 def larger(world: World, epoch: Epoch) -> None:
-    """Machines with empty disks come, and the controller lets brokers join there."""
+    """Add machines with empty disks, on which the controller then starts new brokers."""
     for _ in range(epoch.count):
         world.control.broker_on[world.machines.add_host().number] = None
 
@@ -78,15 +78,18 @@ def power_cut(world: World, epoch: Epoch) -> None:
 
 
 def lost_disk(world: World, epoch: Epoch) -> None:
-    """A broker loses its disk, and another one takes its place."""
+    """Destroy a broker's disk. The controller replaces the broker with a new one."""
     world.demand_level("before a disk is lost")
     with world.alone():
         world.control.lose_disk(world.hosting[-1])
 
 
 def lost_volumes(world: World, epoch: Epoch) -> None:
-    """Somebody removes what a topic has in the archive, while all of it is on the disks. Then these are to
-    keep nothing that the archive has, and it has to get everything again."""
+    """Delete a topic's volumes from the archive while the disks still hold all of its records.
+
+    Local retention is then set to 0, so the brokers must upload everything again before they free their
+    disks.
+    """
     name = f"history-{world.done['lost volumes']}"
     config = {"segment_bytes": 65536}
     world.insist(
@@ -113,7 +116,9 @@ def lost_volumes(world: World, epoch: Epoch) -> None:
     )
 
     def is_written_again() -> bool:
-        """Not each of the files need come back: a leader that fell may have left some that nobody names."""
+        """Not every file has to return, because a failed leader may have left volumes that
+        nothing refers to.
+        """
         return (
             any(volumes[0].parent.glob(f"{0:016x}-*.vol"))
             and world.log.describe_topic(name).partitions[0].size_bytes < 4 * 65536
@@ -124,17 +129,18 @@ def lost_volumes(world: World, epoch: Epoch) -> None:
 
 
 def clock_of_the_store(world: World, epoch: Epoch) -> None:
-    """It was two hours ahead, and is set right."""
+    """Simulate an object store whose clock was two hours ahead and has just been corrected."""
     ahead = time.time() + AHEAD_S
     for path in world.archive.rglob("*"):
         if path.is_file():
-            with suppress(FileNotFoundError):  # it was removed meanwhile
+            with suppress(FileNotFoundError):  # The file has just been deleted.
                 os.utime(path, (ahead, ahead))
 
 
 def archive_moved(world: World, epoch: Epoch) -> None:
-    """As the manual says: the cluster is stopped, its folder copied, and it is started with the copy. Then
-    the old one is out of reach."""
+    """Move the archive as the manual describes: stop the cluster, copy the folder, and start with the copy.
+    The old folder is then made unreachable.
+    """
     power.stop_all(world)
     old = world.archive
     world.name_archive(shutil.copytree(old, world.folder / f"archive-{world.done['archive moved']}"))
@@ -143,7 +149,7 @@ def archive_moved(world: World, epoch: Epoch) -> None:
 
 
 def loss_of_everything(world: World, epoch: Epoch) -> None:
-    """The cluster goes on from its archive, on fewer machines if need be."""
+    """Destroy all disks, and restore the cluster from its archive, possibly on fewer machines."""
     total_loss.lose_all(world)
     total_loss.go_on(world, epoch.count)
     world.demand_topics()
@@ -151,7 +157,7 @@ def loss_of_everything(world: World, epoch: Epoch) -> None:
 
 
 def upgrade(world: World, epoch: Epoch) -> None:
-    """An older release is replaced, broker by broker. One of them may have left before."""
+    """Upgrade from an older release, one broker at a time. One broker may be removed first."""
     if epoch.count:
         take_away(world, epoch.count)
         world.demand_level("before an upgrade")
@@ -159,7 +165,7 @@ def upgrade(world: World, epoch: Epoch) -> None:
         world.demand_level("during an upgrade")
         with world.alone():
             del world.machines.releases[machine]
-            world.machines.stop(machine)  # the controller starts it again
+            world.machines.stop(machine)  # The controller restarts the broker with the current code.
     world.demand_level("after an upgrade")
     world.demand("the feature level is not raised", lambda: world.log.upgrade() == FEATURE_LEVEL_MAX)
     world.is_new = True
@@ -168,7 +174,7 @@ def upgrade(world: World, epoch: Epoch) -> None:
 
 
 def unpack(release: str, folder: Path) -> Path:
-    """The code of an older release."""
+    """Extract the code of an older release from git into a folder, and return that folder."""
     folder.mkdir()
     packed = subprocess.run(
         ["git", "-C", str(ROOT), "archive", release, "raftlog"], capture_output=True, check=False
@@ -196,4 +202,4 @@ DO: Final[dict[str, Callable[[World, Epoch], None]]] = {
     "upgrade": upgrade,
 }
 AFTER_FAULTS: Final = frozenset({"stop and start", "power cut", "archive moved", "total loss"})
-"""These change everything at once, so the small faults come before them."""
+"""These changes affect the whole cluster at once, so they start only after the epoch's temporary faults."""

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Iterator
 from tests.published.history import Event
 
 TELLING = frozenset({"acknowledged", "committed", "read", "positions", "position committed", "wrote", "kept"})
-"""Kinds of events that say what is in the log."""
+"""The kinds of event that make a claim about the contents of the log."""
 
 
 def mark(events: Iterable[Event], losses: Iterable[Event]) -> Iterator[Event]:
-    """The same events, some of them with ``doubtful``."""
+    """Yield the events, with ``doubtful`` set on those that a total loss may have undone."""
     spans = [(loss["saved"], loss["t"]) for loss in losses]
     for event in events:
         is_doubtful = event["kind"] in TELLING and any(saved < event["t"] <= at for saved, at in spans)

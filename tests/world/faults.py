@@ -16,7 +16,7 @@ STEPS_H: Final = (-48, -6, 6, 30, 24 * 400)
 
 def killed_broker(world: World, fault: Fault) -> None:
     with world.borrow(fault.victim) as machine:
-        world.machines.kill(machine)  # the controller starts it again
+        world.machines.kill(machine)  # The controller restarts the broker.
         let_pass(fault.lasts_s)
 
 
@@ -43,7 +43,7 @@ def machine_without_power(world: World, fault: Fault) -> None:
 
 def full_disk(world: World, fault: Fault) -> None:
     if not world.isolated:
-        return  # others use the device, too
+        return  # Without isolation, the disk is shared with other programs.
     with world.borrow(fault.victim) as machine:
         disk = world.machines.hosts[machine].disk
         disk.fill()
@@ -52,7 +52,9 @@ def full_disk(world: World, fault: Fault) -> None:
 
 
 def slow_syncs(world: World, fault: Fault) -> None:
-    """Also while something else fails: nobody is away."""
+    """Slow down one machine's syncs. The machine stays available, so other faults may hit it at the same
+    time.
+    """
     there = world.present
     host = world.machines.hosts[there[fault.victim % len(there)]]
     host.slow_syncs(SYNC_MS[fault.victim % len(SYNC_MS)])
@@ -103,10 +105,10 @@ DO: Final[dict[str, Callable[[World, Fault], None]]] = {
 
 
 class Track(threading.Thread):
-    """Faults one after another.
+    """A thread that injects a sequence of faults.
 
     Attributes:
-        error: what was raised, which is a bug of the world.
+        error: The exception that stopped the thread, if any. It indicates a bug in the test harness.
     """
 
     def __init__(self, world: World, faults: tuple[Fault, ...]) -> None:

@@ -30,11 +30,7 @@ IMPORTED = (
 
 
 def run_here(play: Callable[[], int], *, isolated: bool) -> int:
-    """Make this process ready to start brokers and clients, and play.
-
-    Returns:
-        The exit code.
-    """
+    """Prepare this process for starting brokers and clients, call ``play``, and return the exit code."""
     end_with_stdin()
     try:
         import_before(*IMPORTED)
@@ -51,7 +47,8 @@ def run_here(play: Callable[[], int], *, isolated: bool) -> int:
 
 
 def main(seed: int, minutes: float, folder: Path, isolated: bool, only: frozenset[str]) -> int:
-    from tests.world.play import play  # processes that are started from here import what is above, too
+    # Import this late, because child processes also run the top-level imports.
+    from tests.world.play import play
 
     timetable = draw(seed, minutes, only)
     return run_here(

@@ -25,27 +25,28 @@ from tests.published.table_checker import check_tables
 from tests.world.doubt import mark
 
 COPIES: Final = {"orders": "invoices", "tasks": "done"}
-"""Topic -> the one that has to have each of its records once."""
+"""Maps a source topic to the topic that must contain each of its records exactly once."""
 TABLE: Final = "table"
 
 
 def judge(
     events: Sequence[Event], world: Sequence[Event], last: Mapping[str, Sequence[Event]]
 ) -> dict[str, Findings]:
-    """Examine a whole world.
+    """Check the histories of a whole world for anomalies.
 
     Args:
-        events: of all clients, in the order of their times.
-        world: what the world has noted itself.
-        last: topic -> all that was read from it at the end.
+        events: The events of all clients, in time order.
+        world: The events that the world itself recorded.
+        last: The events of the final read of each topic.
 
     Returns:
-        Findings by topic.
+        The findings by topic or by name of the check.
     """
     losses = [event for event in world if event["kind"] == "lost"]
     marked = [*mark(events, losses), *caught_up(events, world, last)]
     written = {event["topic"] for event in events if event["kind"] == "acknowledged"}
-    last = {**dict.fromkeys(sorted(written), ()), **last}  # a topic that is gone has lost all
+    # A topic that no longer exists counts as having lost all of its records.
+    last = {**dict.fromkeys(sorted(written), ()), **last}
     found = {
         topic: check(_about(topic, marked), {topic: read}, topic)
         for topic, read in last.items()
@@ -67,7 +68,9 @@ def judge(
 
 
 def _about(topic: str, events: Iterable[Event]) -> list[Event]:
-    """Leave out other topics, also in the positions of groups."""
+    """Drop the events of other topics, and remove other topics from the group offsets in the remaining
+    events.
+    """
     return [
         {**event, "at": {name: at for name, at in event["at"].items() if name.startswith(f"{topic}/")}}
         if "at" in event
@@ -80,14 +83,15 @@ def _about(topic: str, events: Iterable[Event]) -> list[Event]:
 def caught_up(
     seen: Iterable[Event], world: Iterable[Event], last: Mapping[str, Sequence[Event]]
 ) -> list[Event]:
-    """Groups that had nothing left when everybody had ended: all that a topic has was processed, as if a
-    member had committed that."""
+    """Return a synthetic commit at the end of the topic for each group that had no lag when the world ended.
+    The checker then requires that the group has processed every record.
+    """
     members = {event["group"] for event in seen if event["kind"] == "read" and "group" in event}
     events = []
     for event in world:
         if event["kind"] == "caught up":
             for group, topic in event["groups"]:
-                if group not in members:  # it notes nothing, and its results are compared
+                if group not in members:  # Such a group records no reads. Its output is compared instead.
                     continue
                 at = {f"{topic}/{each}": offsets[-1] + 1 for each, offsets in _offsets(last, topic).items()}
                 events.append(
@@ -101,7 +105,7 @@ def _offsets(last: Mapping[str, Sequence[Event]], topic: str) -> dict[int, list[
 
 
 def check_topics(events: Iterable[Event], last: Mapping[str, Sequence[Event]]) -> Findings:
-    """Each record is in the topic to which it was sent."""
+    """Check that each record is in the topic to which it was sent."""
     found = Findings()
     sent = {event["value"]: event["topic"] for event in events if event["kind"] in ("acknowledged", "failed")}
     for topic, read in last.items():
@@ -112,7 +116,7 @@ def check_topics(events: Iterable[Event], last: Mapping[str, Sequence[Event]]) -
 
 
 def check_remade(events: Iterable[Event]) -> Findings:
-    """Topics that were deleted and made again under their names (:mod:`tests.world.clients.remade`)."""
+    """Check the topics that :mod:`tests.world.clients.remade` deleted and recreated under the same name."""
     found = Findings()
     wrote: dict[str, set[str]] = defaultdict(set)
     lost, returned, doubled = [], [], []
@@ -133,7 +137,7 @@ def check_remade(events: Iterable[Event]) -> Findings:
 
 
 def check_kept(events: Iterable[Event], last: Mapping[str, Sequence[Event]]) -> Findings:
-    """What programs keep outside has to have all that is in the log."""
+    """Check that the programs which store records outside the log have every record of their topic."""
     found = Findings()
     kept: dict[str, set[tuple[int, int, str]]] = defaultdict(set)
     for event in events:
@@ -152,7 +156,7 @@ def check_kept(events: Iterable[Event], last: Mapping[str, Sequence[Event]]) -> 
 
 
 def check_shared(events: Iterable[Event]) -> Findings:
-    """Each task of a share group came to somebody."""
+    """Check that every acknowledged task of the share group was delivered to a member."""
     found = Findings()
     put, done = set[str](), set[str]()
     for event in events:
@@ -166,7 +170,7 @@ def check_shared(events: Iterable[Event]) -> Findings:
 
 
 def check_followers(events: Iterable[Event], last: Iterable[Event]) -> Findings:
-    """Whoever follows a table has all of it at the end."""
+    """Check that each ``log.table`` follower ends up with the newest value of every key."""
     found = Findings()
     newest: dict[str, tuple[int, str]] = {}
     for event in last:

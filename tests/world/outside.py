@@ -15,7 +15,7 @@ from tests.published.needs import missing
 
 
 def can_isolate() -> bool:
-    """Whether machines can have networks and disks of their own. If not, it says why."""
+    """Return whether machines can have their own networks and disks. If they cannot, print the reason."""
     if lack := missing():
         print(
             f"{lack}\nWithout that, disks never fill up, and forget nothing in a power cut", file=sys.stderr
@@ -25,7 +25,9 @@ def can_isolate() -> bool:
 
 @contextmanager
 def interrupt_on_signals() -> Iterator[None]:
-    """SIGINT and SIGTERM raise KeyboardInterrupt, also where a shell has started this in the background."""
+    """Make SIGINT and SIGTERM raise KeyboardInterrupt, even if a shell started this process in the
+    background.
+    """
     endings = signal.SIGINT, signal.SIGTERM
     before = {each: signal.signal(each, signal.default_int_handler) for each in endings}
     try:
@@ -36,14 +38,11 @@ def interrupt_on_signals() -> Iterator[None]:
 
 
 def run_in_folder(module: str, keep: Path | None, *arguments: object, isolated: bool) -> int:
-    """Run a module with a folder for histories and logs, which is its first argument.
+    """Run a module whose first argument is a folder for histories and logs, and return its exit code.
 
     Args:
-        keep: the folder. None: a temporary one, which stays only if something is wrong.
-        isolated: see :func:`tests.published.namespaces.run_inside`.
-
-    Returns:
-        Its exit code.
+        keep: The folder. If None, a temporary folder is used, which is kept only if the run fails.
+        isolated: See :func:`tests.published.namespaces.run_inside`.
     """
     folder = (keep or Path(tempfile.mkdtemp(prefix=f"raftlog-{module.split('.')[1]}-"))).absolute()
     folder.mkdir(parents=True, exist_ok=True)

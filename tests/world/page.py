@@ -30,14 +30,14 @@ _TOPICS: Final = ("t", "orders")
 
 @dataclass(frozen=True)
 class Tried:
-    """A published failure, and where a world would show it.
+    """A published failure of another system, and the part of a world that would expose it in raftlog.
 
     Args:
-        does: what happens in a world.
-        published: by those who failed.
-        change: the one that does it; "" if clients do it all the while.
-        topics: what has to be right for it, as :func:`tests.world.judging.judge` names it, without a
-            number. It is read from the disks and from the archive.
+        does: A description of what happens in the world.
+        published: The reports of the failure in other systems.
+        change: The change that creates the situation, or "" if the clients create it continuously.
+        topics: The findings that must be free of anomalies, named as by :func:`tests.world.judging.judge` but
+            without a numeric suffix. Both the read from the disks and the read after a restore count.
     """
 
     does: str
@@ -136,7 +136,7 @@ TRIED: Final = (
 
 
 def outcome(tried: Tried, worlds: Sequence[dict[str, Any]]) -> str:
-    """What raftlog did in these worlds."""
+    """Summarise raftlog's results for one row over these worlds."""
     if tried.change:
         worlds = [world for world in worlds if tried.change in world["done"]]
     if not worlds:
@@ -163,11 +163,11 @@ def outcome(tried: Tried, worlds: Sequence[dict[str, Any]]) -> str:
 
 
 def update(page: str, worlds: Sequence[dict[str, Any]]) -> str:
-    """The page with all rows. Without worlds, they keep their outcomes."""
+    """Return the page with its table regenerated. If no worlds are given, the rows keep their outcomes."""
     known = dict(_ROW.findall("".join(_TABLE.findall(page))))
     rows = [row(each, outcome(each, worlds) if worlds else known.get(each.does, NOT_RUN)) for each in TRIED]
     updated, count = _TABLE.subn(lambda _: HEAD + "".join(rows), page)
-    assert count == 1, "the page has one table of worlds"
+    assert count == 1, "the page should contain exactly one table of worlds"
     return updated
 
 

@@ -19,15 +19,15 @@ from tests.world.timetable import Epoch, Timetable
 from tests.world.world import Stuck, World
 
 STUCK_S = 30.0
-"""How long to wait for what can be read of a cluster that is stuck."""
+"""The timeout for the final read if the cluster is stuck."""
 
 
 def play(timetable: Timetable, minutes: float, folder: Path, *, isolated: bool) -> Outcome:
-    """Play a whole world.
+    """Run a whole world, and return its outcome.
 
     Args:
-        minutes: no epoch begins later.
-        isolated: see :class:`tests.world.world.World`.
+        minutes: The time after which no further epoch starts.
+        isolated: See :class:`tests.world.world.World`.
     """
     last_begin = time.monotonic() + minutes * 60
     world = World(folder, timetable.machines, isolated=isolated)
@@ -63,10 +63,10 @@ def begin(world: World, timetable: Timetable) -> None:
 
 
 def live_through(world: World, timetable: Timetable, last_begin: float) -> None:
-    """Epoch after epoch.
+    """Run the epochs in order.
 
     Args:
-        last_begin: none begins later, by the monotonic clock.
+        last_begin: The monotonic time after which no further epoch starts.
     """
     for number, epoch in enumerate(timetable.epochs, 1):
         if time.monotonic() > last_begin:
@@ -82,7 +82,7 @@ def note_failed_clients(world: World) -> None:
 
 
 def live(world: World, epoch: Epoch) -> None:
-    """One epoch. At its end everything is healed, and gets on."""
+    """Run one epoch, then require that all replicas catch up and that the clients make progress."""
     world.done[epoch.change] += 1
     tracks = [Track(world, faults) for faults in epoch.tracks]
     for track in tracks:
@@ -105,7 +105,7 @@ def end(tracks: list[Track]) -> None:
 
 
 def wind_up(world: World) -> None:
-    """Whoever writes ends, the others catch up and end, too. Then the cluster has to start once more."""
+    """Stop the writers, let the other clients catch up, and stop those too. Then restart the cluster."""
     world.say("writers end, and the others catch up")
     stuck = world.cast.end(writers=True)
     world.demand("groups and queues do not catch up", lambda: not lagging(world))
@@ -121,7 +121,7 @@ def wind_up(world: World) -> None:
 
 
 def begin_anew(world: World) -> None:
-    """At last all disks are lost, and the archive has everything."""
+    """Wait until the archive has everything, then destroy all disks and restore the cluster from it."""
     world.say("all disks are lost")
     ended = world.history.now()
     world.demand(
@@ -133,7 +133,7 @@ def begin_anew(world: World) -> None:
 
 
 def examine(world: World, where: str, patience_s: float) -> dict[str, Findings]:
-    """Read everything, and compare it with what clients were told."""
+    """Read all topics, and compare them with the clients' histories."""
     world.say(f"everything is read{where}")
     last = read_all(world, patience_s)
     found = judge(world.cast.events(), load(world.folder / "world.jsonl"), last)
@@ -145,7 +145,7 @@ def topics_of(world: World, group: str) -> set[str]:
 
 
 def lagging(world: World) -> list[str]:
-    """Groups and queues that have something left."""
+    """Return the groups that have lag and the queues that have unfinished tasks."""
     found = []
     for name in world.log.groups():
         if any(each.lag for each in world.log.describe_group(name).offsets):
@@ -158,10 +158,10 @@ def lagging(world: World) -> list[str]:
 
 
 def read_all(world: World, patience_s: float) -> dict[str, list[Event]]:
-    """All topics from their start, each by a client that has seen nothing before.
+    """Read every topic from the start, each with a new client.
 
     Args:
-        patience_s: how long that may take. Of a cluster that does not run, nothing is read.
+        patience_s: The timeout. If the cluster is not running, nothing is read.
     """
     names: list[str] = []
 
@@ -178,7 +178,7 @@ def read_all(world: World, patience_s: float) -> dict[str, list[Event]]:
             topic=name,
         )
         for name in names
-        if name != "again"  # it is deleted all the while
+        if name != "again"  # A client keeps deleting and recreating this topic.
     }
     until(lambda: not any(each.runs for each in readers.values()), patience_s)
     for reader in readers.values():

@@ -26,7 +26,7 @@ from tests.world.world import NAME, Stuck, World, open_folder
 
 
 def stop_all(world: World) -> None:
-    """In order."""
+    """Stop the controller, and shut down all brokers cleanly."""
     with world.controlling:
         world.control.end()
     world.say("  all brokers stop")
@@ -34,7 +34,7 @@ def stop_all(world: World) -> None:
 
 
 def cut_all(world: World) -> None:
-    """All machines lose power at once."""
+    """Cut the power to all machines at once."""
     with world.controlling:
         world.control.end()
     world.say("  all machines lose power")
@@ -42,13 +42,13 @@ def cut_all(world: World) -> None:
 
 
 def start_all(world: World, when: str, *, moves_archive: bool = False) -> None:
-    """Start the brokers that the plan names.
+    """Start the brokers that ``plan_cluster`` selects.
 
     Args:
-        moves_archive: as ``--move-archive``, to the one that the world names by now.
+        moves_archive: Whether to move the archive to ``world.archive``, as ``--move-archive`` does.
 
     Raises:
-        Stuck: the cluster may not start.
+        Stuck: The start was rejected.
     """
     world.say("  the cluster starts")
     hosts = {host.name: host for host in world.machines.hosts if host.number in world.present}
@@ -74,7 +74,7 @@ def start_all(world: World, when: str, *, moves_archive: bool = False) -> None:
 
 
 async def _finish_move(bootstrap: Bootstrap, claim: Claim) -> None:
-    """Tell the brokers and the old folder where the archive is from now on, if it moves."""
+    """If the archive is being moved, record its new location in the metadata and in the old folder."""
     if claim.move is None:
         return
     client = ClusterClient(real_runtime(), bootstrap, "start", role="controller")
@@ -88,7 +88,7 @@ async def _finish_move(bootstrap: Bootstrap, claim: Claim) -> None:
 
 
 async def _probe(host: Host) -> tuple[NodeProbe, dict[int, MetadataLog]]:
-    """Which broker has its data on a host, and what it has of the metadata."""
+    """Return the identity of the broker whose data is on a host, and that broker's metadata log."""
     disk = RealDisk(host.data)
     try:
         identity = await find_identity(disk)

@@ -11,17 +11,17 @@ from typing import Final
 from tests.published.checker import SHOWN, Findings
 
 FROM_ARCHIVE: Final = " (from the archive)"
-"""Behind the names of what was found after the last loss of all disks."""
+"""The suffix for the names of findings from the read after the final restore."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of a world.
+    """The result of a world.
 
     Args:
-        found: what histories show, by topic.
-        broken: promises that no history shows.
-        done: how often each change and fault came, the one with which the world ended included.
+        found: The findings from the histories, by topic.
+        broken: The violated guarantees that histories do not show.
+        done: How often each change and fault occurred, including the one during which the world ended.
     """
 
     found: Mapping[str, Findings]
@@ -30,16 +30,16 @@ class Outcome:
 
     @property
     def wrong(self) -> list[str]:
-        """What is wrong, a line each; of one topic only the first ones."""
+        """One line for each problem, limited to the first few anomalies of each topic."""
         examples = [f"{name}: {one}" for name, each in self.found.items() for one in each.examples[:SHOWN]]
         return [*examples, *self.broken]
 
 
 def write(outcome: Outcome, folder: Path) -> int:
-    """Print what was seen, and what is wrong. The folder gets it as ``result.json``.
+    """Print the outcome, and write it to ``result.json`` in the folder.
 
     Returns:
-        1 if anything is wrong.
+        The exit code, which is 1 if anything is wrong and 0 otherwise.
     """
     print()
     for name, each in sorted(outcome.found.items()):

@@ -23,7 +23,7 @@ def written(offset: int, value: str, topic: str = "t") -> Event:
 
 
 def read(*values: str) -> list[Event]:
-    """A last read of a topic with these values."""
+    """Return the events of a final read that finds these values."""
     return [event("read", records=[(0, offset, value) for offset, value in enumerate(values)]), event("end")]
 
 
@@ -36,7 +36,7 @@ def anomalies(
     return found
 
 
-# -- topics that are made anew -------------------------------------------------------------------------------
+# -- recreated topics ----------------------------------------------------------------------------------------
 
 
 def remade(*found: str) -> Counter[str]:
@@ -47,7 +47,7 @@ def remade(*found: str) -> Counter[str]:
 
 def test_recreated_topic_has_its_own_records_and_no_others() -> None:
     assert not remade("w.1:2:0", "w.1:2:1")
-    assert not remade("w.1:2:0", "w.1:2:1", "w.1:2:5")  # not acknowledged
+    assert not remade("w.1:2:0", "w.1:2:1", "w.1:2:5")  # An unacknowledged record may be present.
     assert remade("w.1:2:1") == {"lost": 1}
     assert remade("w.1:2:0", "w.1:2:1", "w.1:1:0") == {"returned": 1}
     assert remade("w.1:2:0", "w.1:2:1", "w.1:2:1") == {"doubled": 1}
@@ -105,7 +105,8 @@ def test_external_store_has_all_records() -> None:
     last = {"orders": read("w.1:0", "w.1:1")}
     assert anomalies([kept], last) == {"missed outside": 1}
     assert not anomalies([kept, event("kept", topic="orders", records=[(0, 1, "w.1:1")])], last)
-    other = event("kept", topic="orders", records=[(0, 1, "w.0:7")])  # the offset was handed out twice
+    # The same offset was assigned to two records.
+    other = event("kept", topic="orders", records=[(0, 1, "w.0:7")])
     assert anomalies([kept, other], last) == {"missed outside": 1, "inconsistent offset": 1}
 
 

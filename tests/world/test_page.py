@@ -13,7 +13,7 @@ from tests.world.timetable import CHANGES
 
 
 def test_the_page_is_up_to_date() -> None:
-    """If it is not: `python -m tests.world.page`."""
+    """If this fails, run `python -m tests.world.page`."""
     page = PAGE.read_text()
     assert update(page, []) == page
     assert all(each.does in page for each in TRIED)

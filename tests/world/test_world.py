@@ -27,12 +27,12 @@ def test_a_minute_of_everything(tmp_path: Path) -> None:
 
 
 def processes_of(folder: Path) -> list[int]:
-    """Those that have files of a world open."""
+    """Return the ids of the processes that have files open in a world's folder."""
     found = []
     for process in Path("/proc").glob("[0-9]*"):
         try:
             files = [os.readlink(each) for each in (process / "fd").iterdir()]
-        except OSError:  # it has just ended
+        except OSError:  # The process has just exited.
             continue
         if any(each.startswith(str(folder)) for each in files):
             found.append(int(process.name))

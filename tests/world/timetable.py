@@ -29,9 +29,9 @@ CHANGES: Final = {
     "total loss": 50,
     "upgrade": 90,
 }
-"""Change -> about how many seconds it takes with all that belongs to it."""
+"""The approximate duration of each change in seconds, including its checks."""
 FIRST: Final = "upgrade"
-"""Only a world that has begun with an older release can do that, and it comes first."""
+"""The change that comes first in a world that starts with an older release. Other worlds never have it."""
 FAULTS: Final = {
     "killed broker": 6,
     "stopped broker": 4,
@@ -44,24 +44,26 @@ FAULTS: Final = {
     "paused client": 8,
     "killed controller": 1,
 }
-"""Fault -> how long it lasts at most, in seconds."""
+"""The maximum duration of each fault in seconds."""
 TRACKS: Final = 2
-"""So many faults come side by side, beside the change."""
+"""The number of fault sequences that run concurrently with each change."""
 PAUSE_S: Final = 5.0
 """The longest pause between two faults of a track."""
 END_S: Final = 150
-"""What comes after the last epoch: everybody catches up, the cluster is stopped and started, all is read."""
+"""The seconds reserved after the last epoch, for catching up, restarting the cluster and reading
+everything.
+"""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """One fault.
+    """One temporary fault.
 
     Args:
-        kind: one of ``FAULTS``.
-        after_s: how long after the one before it on its track.
-        lasts_s: how long it lasts.
-        victim: a number that says which machine or client it meets, of those that are there.
+        kind: A key of ``FAULTS``.
+        after_s: The delay after the previous fault on the same track.
+        lasts_s: The duration of the fault.
+        victim: A number that selects one of the machines or clients that exist at the time.
     """
 
     kind: str
@@ -75,12 +77,13 @@ class Fault:
 
 @dataclass(frozen=True)
 class Epoch:
-    """A change of the cluster, and the faults that come meanwhile.
+    """A change to the cluster, and the faults that occur during it.
 
     Args:
-        change: one of ``CHANGES``, or "" for faults alone. count: machines that come or go with it, or that
-        go before an upgrade; the machines of the cluster that goes on after a total loss. tracks: faults that
-        come one after another, for each track.
+        change: A key of ``CHANGES``, or "" for an epoch that has only faults.
+        count: The number of machines that the change adds or removes, or that are removed before an upgrade.
+            For a total loss, it is the size of the restored cluster.
+        tracks: The sequence of faults of each track.
     """
 
     change: str
@@ -94,12 +97,12 @@ class Epoch:
 
 @dataclass(frozen=True)
 class Timetable:
-    """All of a world.
+    """The complete schedule of a world.
 
     Args:
-        machines: with which it begins.
-        release: commit of the release with which its brokers begin; "" for the code as it is.
-        epochs: in their order.
+        machines: The initial number of machines.
+        release: The commit of the release that the brokers start with, or "" for the current code.
+        epochs: The epochs in order.
     """
 
     machines: int
@@ -112,11 +115,11 @@ class Timetable:
 
 
 def draw(seed: int, minutes: float, only: frozenset[str] = frozenset(CHANGES)) -> Timetable:
-    """The timetable of a seed.
+    """Generate the timetable for a seed.
 
     Args:
-        minutes: about how long the world is to take, with its end.
-        only: the changes that may come.
+        minutes: The approximate duration of the world, including the final checks.
+        only: The changes that may occur.
     """
     random = Random(seed)
     machines = random.randint(MACHINES_MIN, MACHINES_MAX)
@@ -137,7 +140,8 @@ def draw(seed: int, minutes: float, only: frozenset[str] = frozenset(CHANGES)) -
             count = min(1, there - MACHINES_MIN)
         elif change == "total loss":
             count = there = random.randint(MACHINES_MIN, there)
-        if not count and change in ("smaller", "larger"):  # as far as it goes already
+        # The cluster is already at its size limit, so resize it in the other direction.
+        if not count and change in ("smaller", "larger"):
             change = "larger" if change == "smaller" else "smaller"
             count = 2
         there += {"smaller": -count, "larger": count, FIRST: -count}.get(change, 0)
@@ -150,7 +154,7 @@ RELEASES: Final = (LAST_RELEASE, "f9fe226")
 
 
 def _changes(random: Random, among: frozenset[str], first: str) -> Iterator[str]:
-    """Changes without end, each once before any comes again."""
+    """Yield changes forever. Each change occurs once before any is repeated."""
     if first:
         yield first
     while True:

@@ -27,7 +27,9 @@ from tests.world.world import NAME, Stuck, World, open_folder
 
 
 def lose_all(world: World) -> None:
-    """Nothing is left but the archive, and what it had by then is noted."""
+    """Kill the controller, the clients and the brokers, and record the time up to which the archive is
+    complete.
+    """
     saved = world.demand_saved("before all disks are lost")
     with world.controlling:
         world.control.end()
@@ -38,10 +40,10 @@ def lose_all(world: World) -> None:
 
 
 def go_on(world: World, count: int) -> None:
-    """Found a cluster on so many of the machines, with what the archive has. The others are taken away.
+    """Restore a cluster from the archive onto ``count`` of the machines, and remove the other machines.
 
     Raises:
-        Stuck: that is not possible.
+        Stuck: The restore failed.
     """
     chosen, others = world.present[:count], world.present[count:]
     world.take_away(*others)
@@ -64,9 +66,9 @@ def go_on(world: World, count: int) -> None:
 
 
 async def _restore(hosts: Sequence[Host], plan: FoundingPlan, bucket: Bucket) -> Cut:
-    """Each step is done by all brokers before the next one begins, as the actors of Ray do it."""
+    """Restore the brokers' disks. As on Ray, all brokers finish each step before the next one starts."""
     newest = await find_cut(bucket, plan.cluster_id, has_data=False, take_over=True)
-    assert newest is not None, "the cluster before has used the archive"
+    assert newest is not None, "the previous cluster should have left a cut in the archive"
     takeover = Takeover(bucket, plan.cluster_id, newest)
     await takeover.prepare()
     for broker_id, host in enumerate(hosts):

@@ -27,7 +27,7 @@ from tests.world.cast import Cast, parts
 NAME: Final = "world"
 REPLICAS: Final = 3
 EPOCH_MAX: Final = 20
-"""Producers' epochs run out after so many transactions."""
+"""A low limit, so that producer epochs are exhausted after this many transactions."""
 CONFIG: Final = {
     "kafka_port": 9092,
     "archive_interval_ms": 2000,
@@ -51,27 +51,27 @@ TOPICS: Final[dict[str, tuple[int, dict[str, Any]]]] = {
     "done": (1, {}),
     "shared": (2, {}),
 }
-"""Topic -> its partitions and settings."""
+"""The partition count and the settings of each topic."""
 MEMBER_OF_LATE: Final = "late-member"
 
 
 def open_folder(url: str) -> Bucket:
-    """That of a world's cluster in an archive."""
+    """Open the folder of the world's cluster within an archive."""
     return open_bucket(f"{url}/{NAME}")
 
 
 class Stuck(Exception):
-    """Something does not come, although everything is healed. The world ends with it."""
+    """An expected condition did not occur although all faults were healed. This exception ends the world."""
 
 
 class World:
-    """Founded when it is made.
+    """A cluster with its clients. The constructor bootstraps the brokers' disks.
 
     Args:
-        folder: for histories, logs and the archive.
-        count: of its machines.
-        isolated: they have networks and disks of their own. Otherwise they are at the loopback interface, and
-            their disks are folders: these never fill up, and forget nothing when power is lost.
+        folder: The folder for histories, logs and the archive.
+        count: The number of machines.
+        isolated: Whether each machine has its own network and disk. Otherwise the machines use the loopback
+            interface, and their disks are folders that never fill up and lose nothing in a power cut.
     """
 
     def __init__(self, folder: Path, count: int, *, isolated: bool = True) -> None:
@@ -88,20 +88,20 @@ class World:
         self.cast = Cast(folder, lambda: self.machines.bootstrap)
         self.history = History(folder / "world.jsonl")
         self.broken: list[str] = []
-        """Broken promises that are no anomalies of histories."""
+        """The violated guarantees that are not anomalies in the histories."""
         self.done: Counter[str] = Counter()
-        """Changes that have begun, and faults that are over."""
+        """Counts the changes that have started and the faults that have finished."""
         self.is_new = True
-        """Whether all that this release has can be used."""
+        """Whether the cluster supports all features of the current release."""
         self._log: Log | None = None
         self.controlling = threading.RLock()
-        """Held by whoever ends the controller and lets it begin again."""
+        """Hold this lock while stopping or restarting the controller."""
         self._gone: set[int] = set()
         self._troubled: set[int] = set()
         self._is_alone = False
         self._turn = threading.Condition()
 
-    # -- what there is ---------------------------------------------------------------------------------------
+    # -- cluster state ---------------------------------------------------------------------------------------
 
     @property
     def log(self) -> Log:
@@ -110,42 +110,44 @@ class World:
         return self._log
 
     def name_archive(self, archive: Path) -> None:
-        """Brokers are started with this one from now on."""
+        """Set the archive with which brokers are started from now on."""
         self.archive = archive
         self.machines.config = {**self.machines.config, "archive": archive.as_uri()}
 
     def forget_log(self) -> None:
-        """Another cluster begins."""
+        """Close the admin client, because a new cluster is about to replace this one."""
         if self._log is not None:
             self._log.close()
             self._log = None
 
     @property
     def present(self) -> list[int]:
-        """Machines that are part of the cluster, also if they have no power for a moment."""
+        """The machines that belong to the cluster, including those that are temporarily without power."""
         return [each for each in self.machines.brokers if each not in self._gone]
 
     def take_away(self, *machines: int) -> None:
-        """These are no part of the cluster any more, and no broker is started there."""
+        """Remove machines from the cluster, so that no broker is started on them again."""
         self.control.switch_off(*machines)
         self._gone.update(machines)
 
     @property
     def servers(self) -> str:
-        """For Kafka's clients."""
+        """The bootstrap servers for Kafka clients."""
         return ",".join(
             f"{self.machines.hosts[each].address}:{CONFIG['kafka_port']}" for each in self.present
         )
 
     @property
     def hosting(self) -> list[int]:
-        """Those of the machines that have a broker with data."""
+        """The machines that hold a broker's data."""
         return [each for each in self.present if self.control.broker_on.get(each) is not None]
 
     @contextmanager
     def borrow(self, victim: int) -> Iterator[int]:
-        """A machine to which nobody else does something until the end of the block. Another one may be in
-        trouble meanwhile, so partitions may be without a majority."""
+        """Reserve a machine for one fault until the end of the block.
+
+        Another fault may hit a different machine at the same time, so partitions can lose their majority.
+        """
         with self._turn:
             self._turn.wait_for(lambda: not self._is_alone)
             free = [each for each in self.hosting if each not in self._troubled]
@@ -160,7 +162,9 @@ class World:
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """No machine is borrowed until the end of the block. For the thread that does the changes."""
+        """Wait until no machine is borrowed, and block ``borrow`` until the end of the block. Only the thread
+        that applies the changes may call this.
+        """
         with self._turn:
             self._is_alone = True
             self._turn.wait_for(lambda: not self._troubled)
@@ -171,16 +175,16 @@ class World:
                 self._is_alone = False
                 self._turn.notify_all()
 
-    # -- what must come --------------------------------------------------------------------------------------
+    # -- required conditions ---------------------------------------------------------------------------------
 
     def demand(self, what: str, condition: Callable[[], bool], within: float = PATIENCE_S) -> None:
-        """Wait for something that has to come. Errors of the cluster are not an answer.
+        """Wait for a condition that must become true. A raftlog error counts as "not yet".
 
         Args:
-            what: a sentence that says what is wrong otherwise.
+            what: The failure message to report on a timeout.
 
         Raises:
-            Stuck: it does not.
+            Stuck: The condition did not become true in time.
         """
         errors = self.wait_for(condition, within)
         if errors is not None:
@@ -189,7 +193,7 @@ class World:
             raise Stuck(what)
 
     def insist(self, what: str, action: Callable[[], object]) -> None:
-        """Do something until it raises no error of the cluster. Arguments and errors as of :meth:`demand`."""
+        """Retry an action until it raises no raftlog error. A timeout is reported as in :meth:`demand`."""
 
         def is_done() -> bool:
             action()
@@ -198,10 +202,10 @@ class World:
         self.demand(what, is_done)
 
     def wait_for(self, condition: Callable[[], bool], within: float) -> str | None:
-        """Wait for something that may come.
+        """Wait for a condition, without failing on a timeout.
 
         Returns:
-            None if it has, and otherwise the last error, if there was any.
+            None if the condition became true. Otherwise the text of the last error, or "" if there was none.
         """
         last = ""
 
@@ -219,7 +223,7 @@ class World:
         return self.log.describe_cluster()
 
     def behind(self) -> list[str]:
-        """What keeps the cluster from being whole: partitions without leaders, and replicas that lag."""
+        """Describe the missing brokers, the partitions without a leader, and the lagging replicas."""
         cluster = self.describe()
         alive = [each.id for each in cluster.brokers if each.state == "alive"]
         wrong = [] if len(alive) == len(self.present) == len(cluster.brokers) else [f"brokers {alive} live"]
@@ -233,7 +237,7 @@ class World:
         return wrong
 
     def demand_level(self, when: str) -> None:
-        """All machines have brokers that live, and all replicas are equal."""
+        """Require that every machine gets a live broker and that all replicas catch up."""
         found: list[str] = []
 
         def is_level() -> bool:
@@ -247,7 +251,7 @@ class World:
             raise
 
     def demand_progress(self, when: str) -> None:
-        """All clients get on."""
+        """Require that all monitored clients make progress."""
         before = {name: process.count(kind) for name, (process, kind) in self.cast.counts().items()}
 
         def stuck() -> list[str]:
@@ -261,8 +265,12 @@ class World:
             self.demand(f"{', '.join(stuck())} do not get on {when}", lambda: not stuck(), within=1)
 
     def demand_saved(self, when: str) -> float:
-        """The archive has all that was acknowledged before some recent time, which is returned. That is
-        what ``raftlog archive status`` says, and a loss of all disks shows whether it is true."""
+        """Wait until the archive is less than 30 s behind, and return the time up to which it has every
+        acknowledged record.
+
+        The time is the one that ``raftlog archive status`` reports. A later loss of all disks shows whether
+        it was right.
+        """
         saved: list[float] = []
 
         def is_saved() -> bool:
@@ -271,13 +279,13 @@ class World:
             age_s = unsaved_s(cluster)
             if age_s is None or not knows_cut(cluster) or any(each.left_out for each in cluster.brokers):
                 return False
-            saved[:] = [now - age_s - 1]  # whole seconds
+            saved[:] = [now - age_s - 1]  # Subtract a second, because the age is given in whole seconds.
             return age_s < 30
 
         self.demand(f"the archive does not get what is acknowledged {when}", is_saved)
         return saved[0]
 
-    # -- life ------------------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Start the brokers and clients."""
@@ -288,7 +296,7 @@ class World:
         self.enter(lambda part: self.is_new or not part.is_new)
 
     def demand_topics(self) -> None:
-        """Make those that are not there."""
+        """Create the topics that do not exist yet."""
 
         def make() -> None:
             there = self.log.topics()
@@ -301,7 +309,9 @@ class World:
         self.insist("topics cannot be made", make)
 
     def enter(self, who: Callable[[Any], bool]) -> None:
-        """Let some clients begin. A group that begins at the latest record is there before who writes."""
+        """Start the selected clients. The group that starts at the latest record joins before any writer
+        starts.
+        """
         chosen = [part for part in parts(self.servers, self.folder) if who(part)]
         early = [part for part in chosen if part.name.startswith(MEMBER_OF_LATE)]
         self.cast.begin(early)
@@ -314,7 +324,7 @@ class World:
         return bool(places) and all(each.committed is not None for each in places)
 
     def close(self) -> None:
-        """End everything."""
+        """Stop the controller, the clients and the machines."""
         self.control.end()
         self.cast.kill()
         self.machines.close()

@@ -7,8 +7,11 @@ from tests.world.clients.trying import trying
 
 
 def follower(client: Client, topic: str, pause_s: float = 1.0) -> None:
-    """Looks at the table again and again, and notes ``rows``: topic, changed: key -> value, "" if the key is
-    gone; and ``whole`` if the table had all that could be read when it was looked at."""
+    """Poll the table, and record its changes as ``rows`` events.
+
+    The field ``changed`` maps each changed key to its value, or to "" if the key was deleted. The field
+    ``whole`` is true for the last event, before which the table has caught up with the topic.
+    """
 
     def follow() -> None:
         before: dict[str, str] = {}

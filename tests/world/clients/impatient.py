@@ -17,7 +17,7 @@ AT_ONCE = 20
 
 
 def writer(client: Client, topics: Sequence[str], pause_s: float = 1.0) -> None:
-    """Writes to several topics in turn with one producer, which gives up after 1.5 s."""
+    """Write to several topics in turn, with one producer whose delivery timeout is 1.5 s."""
     number = 0
     producer = client.log.producer(linger_ms=5, delivery_timeout_ms=GIVES_UP_MS)
     while not client.over.is_set():
@@ -45,7 +45,7 @@ def refuse(client: Client, topic: str, value: str, error: RaftlogError) -> None:
 
 
 def member(client: Client, topic: str, group: str) -> None:
-    """Reads records one by one. Those before the one that it has are committed by the consumer."""
+    """Read records as a group member, and leave the commits to ``auto_commit``."""
 
     def take_part() -> None:
         with client.log.consumer(topic, group=group, auto_commit=True) as consumer:

@@ -12,18 +12,20 @@ from tests.published.plain_clients import seen
 from tests.world.clients.trying import trying
 
 DEPLOYMENT_S = 30.0
-"""All clients know when the next one comes, by the clock that they share."""
+"""The interval between deployments. All clients derive the schedule from their shared clock."""
 AWAY_S = 2.0
 LIVES_S = 6.0
 
 
 def since_deployment(client: Client) -> float:
-    """How many seconds ago the last one began."""
+    """Return the number of seconds since the last deployment began."""
     return client.history.now() % DEPLOYMENT_S
 
 
 def member(client: Client, topic: str, group: str) -> None:
-    """Processes records and commits them; leaves soon after the first ones, and for each deployment."""
+    """Read and commit records. Leave the group at each deployment and a few seconds after the first records
+    arrive, and then rejoin.
+    """
 
     def take_part() -> None:
         client.history.note("opened", topic=topic, group=group)
@@ -44,8 +46,9 @@ def member(client: Client, topic: str, group: str) -> None:
 
 
 def writer(client: Client, topic: str, partitions_max: int = 16) -> None:
-    """Writes to all partitions, one record a second. A deployment brings one more, to which it writes at
-    once."""
+    """Write one record per second to each partition. At each deployment, add a partition and write to it
+    immediately.
+    """
     number = 0
 
     def count() -> int:

@@ -15,10 +15,10 @@ from tests.world.clients.trying import trying
 
 
 def keeper(client: Client, topic: str, partitions: int, folder: Path, kept: str) -> None:
-    """Keeps all records of a topic.
+    """Store all records of a topic in the history file.
 
     Args:
-        kept: the pattern of the names of its own and its predecessors' histories in the folder.
+        kept: A glob pattern that matches the histories of this client and its predecessors in ``folder``.
     """
     position = dict.fromkeys(range(partitions), 0)
     for path in folder.glob(kept):

@@ -13,14 +13,14 @@ def copy(record: Record) -> bytes:
 
 
 def processor(client: Client, source: str, target: str, group: str) -> None:
-    """A worker. It begins anew after an error."""
+    """Run a ``log.process`` worker, and restart it after an error."""
 
     def process() -> None:
         settings = {"batch_records": 50, "transaction_timeout_ms": 10_000}
         with client.log.process(source, target, group, copy, **settings) as processing:  # type: ignore[arg-type]
             while not client.over.wait(0.3):
                 if processing.done():
-                    processing.wait()  # raises what has ended it
+                    processing.wait()  # This raises the error that stopped the worker.
 
     while not client.over.is_set():
         trying(client, process)

@@ -22,7 +22,7 @@ from tests.world.clients.trying import trying
 
 
 def remaker(client: Client, topic: str, partitions: int = 6, pause_s: float = 2.0) -> None:
-    """One round after another. Each begins with a topic that does not exist."""
+    """Repeatedly delete the topic, recreate it, write to each partition, and read everything back."""
     number = 0
     with Log(client.log.bootstrap) as others, client.log.producer(linger_ms=0) as producer:
         while not client.over.is_set():
@@ -50,7 +50,7 @@ def remaker(client: Client, topic: str, partitions: int = 6, pause_s: float = 2.
 
 
 def make(log: Log, topic: str, partitions: int) -> None:
-    with suppress(TopicExists):  # an earlier try has made it, and its answer was lost
+    with suppress(TopicExists):  # An earlier attempt may have succeeded and lost its response.
         log.create_topic(topic, partitions=partitions)
 
 

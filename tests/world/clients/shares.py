@@ -8,7 +8,7 @@ from tests.published.client import Client
 
 
 def sharer(client: Client, servers: str, topic: str, group: str) -> None:
-    """Accepts each record that it gets, and notes ``done``: topic, values."""
+    """Accept every delivered record, and record the topic and the values in a ``done`` event."""
     consumer = ShareConsumer(
         {
             "bootstrap.servers": servers,

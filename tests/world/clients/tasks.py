@@ -9,11 +9,11 @@ from tests.published.client import Client
 from tests.world.clients.trying import trying
 
 ATTEMPTS = 1000
-"""Whoever is killed has tried a task. None may become a dead letter for that here."""
+"""Killing a worker uses up an attempt of its tasks. This limit is so high that no task is dead-lettered."""
 
 
 def putter(client: Client, topic: str, group: str = "workers", rate: float = 5) -> None:
-    """Puts numbered tasks, ``rate`` a second."""
+    """Put ``rate`` numbered tasks per second on a queue."""
     number = 0
 
     def put() -> None:
@@ -35,7 +35,7 @@ def putter(client: Client, topic: str, group: str = "workers", rate: float = 5) 
 
 
 def worker(client: Client, topic: str, target: str, transactional_id: str) -> None:
-    """Does one task after another."""
+    """Copy each task to the target topic, in the transaction that finishes the task."""
 
     def work() -> None:
         with (

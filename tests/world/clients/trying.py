@@ -9,10 +9,10 @@ from tests.published.client import Client
 
 
 def trying(client: Client, work: Callable[[], object], pause_s: float = 0.3) -> bool:
-    """Do something until it succeeds.
+    """Retry an operation until it succeeds.
 
     Returns:
-        Whether it has; otherwise the client is to end.
+        True if it succeeded, or False if the client was told to stop first.
     """
     while not client.over.is_set():
         try:
