@@ -18,7 +18,7 @@ from tests.world.timetable import CHANGES, END_S, draw
 from tests.world.world import Stuck, World
 
 JUDGED: Final = frozenset(CHANGES) - {"total loss"}
-"""A total loss may cost the last seconds, and Jepsen allows no loss."""
+"""A total loss is excluded, because it may lose the last seconds of data and Jepsen allows no loss."""
 
 
 def play(folder: Path, options: Options) -> Outcome:
@@ -33,7 +33,8 @@ def play(folder: Path, options: Options) -> Outcome:
                 workload.await_begin()
                 try:
                     live_through(world, timetable, time.monotonic() + options.seconds)
-                except Stuck as error:  # what Jepsen has seen until then may say why
+                # Continue to the verdict, because Jepsen's history may show the cause.
+                except Stuck as error:
                     world.say("the world has ended:", error)
                 note_failed_clients(world)
                 world.cast.kill()

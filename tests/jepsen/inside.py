@@ -1,4 +1,4 @@
-"""One run, for :mod:`tests.jepsen.__main__`: ``python -m tests.jepsen.inside FOLDER OPTIONS``."""
+"""Performs one run for :mod:`tests.jepsen.__main__`: ``python -m tests.jepsen.inside FOLDER OPTIONS``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.world.inside import run_here
 
 
 def play(folder: Path, options: Options) -> int:
-    # Processes that are started from here import what is above, too.
+    # Import these late, because child processes also run the top-level imports.
     from tests.jepsen import in_a_world, on_five_brokers
     from tests.jepsen.verdict import write
 

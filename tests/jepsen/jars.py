@@ -14,26 +14,28 @@ from platformdirs import user_cache_path
 
 POM: Final = Path(__file__).with_name("pom.xml")
 PROGRAMS: Final = {"java": "default-jre-headless", "git": "git", "mvn": "maven"}
-"""Program -> the package of Debian that holds it. Jepsen asks git for the version of what it tests."""
+"""The Debian package of each required program. Jepsen runs git to find the version of the system
+under test.
+"""
 PARTS: Final = {
     "Clojure": "clojure/main.class",
     "Jepsen": "jepsen/tests/kafka.clj",
     "Jepsen's client": "jepsen/redpanda/workload/queue.clj",
     "Kafka's client": "org/apache/kafka/clients/producer/KafkaProducer.class",
 }
-"""What the jars must have -> a file by which it is known."""
+"""The components that the jars must contain, each with a file that identifies it."""
 FETCH_WITHIN_S: Final = 900
 
 
 class Missing(Exception):
-    """Jepsen cannot run here. The text says why, and what to do."""
+    """Jepsen cannot run on this machine. The message says why, and what to do."""
 
 
 def find(given: Path | None) -> Path:
-    """The folder with the jars. Maven fetches them once, unless a folder is given.
+    """Return the folder with the jars. Unless a folder is given, Maven downloads them on first use.
 
     Raises:
-        Missing: a program, or some of the jars.
+        Missing: A required program or jar is not available.
     """
     folder = given or cache()
     must_fetch = given is None and not folder.exists()
@@ -48,17 +50,17 @@ def find(given: Path | None) -> Path:
 
 
 def cache() -> Path:
-    """Where the jars are kept. Other versions get another folder."""
+    """Return the cache folder for the jars. Each version of pom.xml has its own."""
     return user_cache_path("raftlog-jepsen") / hashlib.sha256(POM.read_bytes()).hexdigest()[:12]
 
 
 def _fetch(folder: Path) -> None:
-    """The folder appears whole, or not at all."""
+    """Download the jars with Maven. The folder is created atomically, so a failure leaves nothing behind."""
     print(f"Maven fetches Jepsen into {folder}", flush=True)
     folder.parent.mkdir(parents=True, exist_ok=True)
     instead = "Without a way to Clojars, copy that folder from another machine and name it with --jars."
     with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
-        pom = shutil.copy(POM, scratch)  # Maven may write beside it
+        pom = shutil.copy(POM, scratch)  # Use a copy, because Maven may write next to it.
         command = ["mvn", "-B", "-q", "-f", pom, "dependency:copy-dependencies", "-DoutputDirectory=jars"]
         try:
             done = subprocess.run(command, capture_output=True, text=True, timeout=FETCH_WITHIN_S)
@@ -70,7 +72,7 @@ def _fetch(folder: Path) -> None:
         try:
             Path(scratch, "jars").rename(folder)
         except OSError:
-            if not folder.exists():  # otherwise another run was faster
+            if not folder.exists():  # If it exists, a concurrent run has created it.
                 raise
 
 

@@ -25,7 +25,7 @@ from tests.published.waiting import let_pass
 
 BROKERS: Final = 5
 AT_ONCE_MAX: Final = 3
-"""So many are killed or paused together: a majority of any partition may be among them."""
+"""The maximum number of brokers that are killed or paused together. This can be a partition's majority."""
 
 
 def kill(machines: Machines, random: Random) -> None:
@@ -45,8 +45,9 @@ def pause(machines: Machines, random: Random) -> None:
 
 
 def reassignment(machines: Machines, random: Random) -> None:
-    """Each partition gets another broker for one of its replicas, and its preferred leader is drawn anew."""
-    places = Random(random.random())  # how many partitions there are does not change the later faults
+    """Move one replica of each partition to another broker, and choose a random preferred leader."""
+    # A separate generator keeps the later faults independent of the number of partitions.
+    places = Random(random.random())
 
     def wanted(_partition: int, held: Sequence[int]) -> list[int]:
         others = [each for each in machines.brokers if each not in held]
@@ -88,7 +89,7 @@ FAULTS: Final[dict[str, Callable[[Machines, Random], None]]] = {
 
 
 def draw(random: Random) -> Iterator[str]:
-    """Faults without end, each kind once before any comes again."""
+    """Yield fault names forever. Each kind occurs once before any is repeated."""
     while True:
         yield from random.sample(sorted(FAULTS), len(FAULTS))
 
@@ -116,7 +117,7 @@ def play(folder: Path, options: Options) -> Outcome:
 
 
 def _require_tls(machines: Machines) -> Path:
-    """Returns the file with the certificate of the cluster's authority."""
+    """Require TLS on the cluster, and return the path of a file with its CA certificate."""
     with closing(Log(machines.bootstrap)) as log:
         log.alter_security({"tls": "required"})
     ca_file = machines.folder / "ca.pem"
@@ -133,7 +134,7 @@ def _trouble(machines: Machines, workload: Workload, options: Options, done: Cou
             return
         try:
             FAULTS[fault](machines, random)
-        except RaftlogError as error:  # the cluster need not be over the last fault yet
+        except RaftlogError as error:  # The cluster may still be recovering from the previous fault.
             machines.say(f"the {fault} is not finished, and does not count: {error!r}"[:300])
         else:
             done[fault] += 1

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Options:
-    """The arguments of :mod:`tests.jepsen.__main__`, as the process of the run gets them.
+    """The arguments of :mod:`tests.jepsen.__main__`, as they are passed to the process of the run.
 
     Args:
-        jars: the folder that has Jepsen.
-        isolated: the machines of a world have networks and disks of their own.
+        jars: The folder with Jepsen's jars.
+        isolated: Whether each machine of a world has its own network and disk.
     """
 
     jars: str

@@ -25,7 +25,9 @@ from tests.world.test_world import processes_of
 
 @pytest.fixture
 def install(tmp_path, monkeypatch):
-    """Makes a program. There are no others, and the cache is empty."""
+    """Return a function that installs shell scripts as programs. PATH has no other programs, and the cache of
+    jars is empty.
+    """
     folder, path = tmp_path / "bin", os.environ["PATH"]
     folder.mkdir()
     monkeypatch.setenv("PATH", str(folder))
@@ -41,7 +43,7 @@ def install(tmp_path, monkeypatch):
 
 @pytest.fixture
 def whole(tmp_path):
-    """A folder with a jar that has all parts."""
+    """A folder with one jar that contains all required components."""
     folder = tmp_path / "jars"
     folder.mkdir()
     with zipfile.ZipFile(folder / "all.jar", "w") as jar:

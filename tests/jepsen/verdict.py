@@ -9,23 +9,25 @@ from typing import Final
 import msgspec
 
 RECORDS_MIN: Final = 50
-"""So many have to be acknowledged in each half of a run. A cluster that does nothing loses nothing."""
+"""The minimum number of acknowledged records in each half of a run. Without it, a cluster that accepts
+nothing would pass.
+"""
 PLANTED: Final = frozenset(
     {"lost-write", "G1a", "duplicate", "inconsistent-offsets", "int-nonmonotonic-poll", "G1c"}
 )
-"""Jepsen's names for what ``judge/planted.clj`` puts into copies of the history."""
+"""Jepsen's names for the anomalies that ``judge/planted.clj`` inserts into copies of the history."""
 
 
 class Verdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """As ``judge/run.clj`` writes it.
+    """The verdict that ``judge/run.clj`` writes.
 
     Args:
-        valid: "true", "false", or "unknown" if the checker has failed.
-        ok, failed, unknown: how many sends, polls and transactions ended so.
-        records: acknowledged in the first and in the second half of the time in which clients wrote.
-        anomalies: name -> how often.
-        allowed: the same for what Jepsen expects of Kafka, too.
-        found: the planted anomalies that the checker has found.
+        valid: "true", "false", or "unknown" if the checker itself failed.
+        ok, failed, unknown: The number of sends, polls and transactions with each outcome.
+        records: The records acknowledged in the first and in the second half of the writing phase.
+        anomalies: The count of each anomaly.
+        allowed: The count of each anomaly that Jepsen also expects from Kafka.
+        found: The planted anomalies that the checker detected.
     """
 
     valid: str
@@ -39,7 +41,7 @@ class Verdict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def wrong(self) -> list[str]:
-        """Why the run does not count as passed, a line each."""
+        """One line for each reason why the run has not passed."""
         lines = []
         if self.valid != "true" or self.anomalies:
             lines.append(f"Jepsen does not call the history valid: {_counted(self.anomalies) or self.valid}")
@@ -60,12 +62,12 @@ def read(text: str) -> Verdict:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of a run.
+    """The result of a run.
 
     Args:
-        verdict: None if there is none; ``broken`` says why.
-        done: how often each fault came.
-        broken: what is wrong, and no history shows.
+        verdict: Jepsen's verdict. If it is None, ``broken`` says why.
+        done: How often each fault occurred.
+        broken: The problems that the history does not show.
     """
 
     verdict: Verdict | None
@@ -79,11 +81,7 @@ class Outcome:
 
 
 def write(outcome: Outcome) -> int:
-    """Print what was seen, and what is wrong.
-
-    Returns:
-        1 if anything is wrong.
-    """
+    """Print the outcome, and return the exit code: 1 if anything is wrong, and otherwise 0."""
     print(f"\nfaults: {_counted(outcome.done) or 'none'}")
     if (verdict := outcome.verdict) is not None:
         print(f"operations: {verdict.ok:,} succeeded, {verdict.failed:,} failed, {verdict.unknown:,} unknown")

@@ -17,22 +17,22 @@ from tests.published.waiting import PATIENCE_S, let_pass, until
 
 KAFKA_PORT: Final = 9092
 CALM_S: Final = 10
-"""Clients go on for so long after the last fault."""
+"""How long the clients keep running after the last fault."""
 JAVA: Final = ("java", "-Xmx2g", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Djava.awt.headless=true")
-"""The optimising compiler would take the processors from the brokers."""
+"""The JVM's optimising compiler is disabled, because it would take CPU time from the brokers."""
 
 
 class NoVerdict(Exception):
-    """Jepsen has ended without one, or does not get on."""
+    """Jepsen exited or timed out without a verdict."""
 
 
 class Workload:
-    """Started when it is made, and killed at the end of a ``with``.
+    """A running Jepsen process. The constructor starts it, and leaving the ``with`` block kills it.
 
     Args:
-        folder: of the whole run. Jepsen's history and results come to ``jepsen/store`` in it.
-        addresses: of the brokers' machines.
-        ca_file: the certificate of the cluster's authority; None: clients use no TLS.
+        folder: The folder of the whole run. Jepsen writes its history and results to ``jepsen/store`` in it.
+        addresses: The addresses of the brokers' machines.
+        ca_file: The cluster's CA certificate, or None if the clients do not use TLS.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class Workload:
         self._log = folder / "jepsen.log"
         settings = {
             "bootstrap.servers": ",".join(f"{each}:{KAFKA_PORT}" for each in addresses),
-            # A topic that a consumer asks for too early would be made with one partition.
+            # Otherwise a consumer that requests a topic too early would auto-create it with one partition.
             "allow.auto.create.topics": "false",
         }
         if ca_file is not None:
@@ -74,18 +74,18 @@ class Workload:
         return self._process.runs
 
     def await_begin(self) -> None:
-        """Until an operation has succeeded.
+        """Wait until one of Jepsen's operations has succeeded.
 
         Raises:
-            NoVerdict: none does.
+            NoVerdict: Jepsen exited or timed out first.
         """
         self._await("begun", "before an operation succeeded")
 
     def finish(self) -> Verdict:
-        """All faults are over: new clients read everything, and the checker judges.
+        """Signal that all faults are healed, and return the verdict after Jepsen's final reads.
 
         Raises:
-            NoVerdict: it does not.
+            NoVerdict: Jepsen exited or timed out first.
         """
         let_pass(CALM_S)
         (self._folder / "healed").touch()
@@ -101,6 +101,7 @@ class Workload:
 
 
 def _become(folder: Path, command: list[str]) -> NoReturn:
-    os.setsid()  # Linux shares out processors among sessions, and a world has two dozen clients in this one
+    # Linux divides CPU time among sessions, and a world has two dozen clients in the current one.
+    os.setsid()
     os.chdir(folder)
     os.execvp(command[0], command)
