@@ -35,7 +35,7 @@ def ip(*arguments: str) -> None:
 
 
 def why_not() -> str:
-    """Why namespaces cannot be had here; "" if they can."""
+    """Return the reason why network namespaces are unavailable, or "" if they work."""
     if shutil.which("ip") is None or shutil.which("tc") is None:
         return "no iproute2 here"
     name = f"rlprobe{os.getpid()}"
@@ -52,14 +52,14 @@ def why_not() -> str:
 
 
 def close(process: subprocess.Popen[str]) -> None:
-    """The pipes of a process that has ended."""
+    """Close the pipes of a process that has exited."""
     for pipe in (process.stdin, process.stdout):
         if pipe is not None:
             pipe.close()
 
 
 class Writer:
-    """A process that sends records, in a namespace or beside the test."""
+    """A process that sends records, either from a broker's namespace or from the test's own."""
 
     def __init__(self, network: Network, name: str, host: int | None) -> None:
         where = [] if host is None else ["ip", "netns", "exec", network.namespace(host)]
@@ -82,12 +82,12 @@ class Writer:
             (self.acknowledged if outcome == "acknowledged" else self.failed).append(value)
 
     def wait_for(self, count: int, what: str) -> None:
-        """Until so many more are acknowledged."""
+        """Wait until ``count`` further records are acknowledged."""
         before = len(self.acknowledged)
         until(what, lambda: len(self.acknowledged) >= before + count)
 
     def stop(self) -> None:
-        """Let it end by itself."""
+        """Stop the writer gracefully, and wait for it to exit."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait(PATIENCE_S)
@@ -102,11 +102,11 @@ class Writer:
 
 
 class Network:
-    """A founded cluster whose brokers are on hosts of their own.
+    """A cluster whose brokers each run in their own network namespace.
 
     Args:
-        data: where they keep their data.
-        count: how many.
+        data: The folder for the brokers' data.
+        count: The number of brokers.
     """
 
     def __init__(self, data: Path, count: int = 3) -> None:
@@ -126,10 +126,10 @@ class Network:
         return f"{self._subnet}.{host + 1}"
 
     def _cable(self, host: int) -> str:
-        """The switch's end of a host's cable."""
+        """Return the name of the bridge's end of a host's veth pair."""
         return f"{self._tag}v{host}"
 
-    # -- life ------------------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         bridge = f"{self._tag}b"
@@ -182,7 +182,7 @@ class Network:
         )
 
     def stop_brokers(self) -> None:
-        """In order."""
+        """Shut down all brokers cleanly."""
         if self._log is not None:
             self._log.close()
             self._log = None
@@ -195,7 +195,9 @@ class Network:
         self._brokers.clear()
 
     def remove(self) -> None:
-        """Everything, however far it got."""
+        """Kill all processes, and delete the namespaces and links. This also works after an
+        incomplete start.
+        """
         for writer in self._writers:
             writer.kill()
         if self._log is not None:
@@ -209,7 +211,7 @@ class Network:
             subprocess.run(["ip", "link", "del", self._cable(host)], capture_output=True, check=False)
         subprocess.run(["ip", "link", "del", f"{self._tag}b"], capture_output=True, check=False)
 
-    # -- looking ---------------------------------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------------------------
 
     @property
     def log(self) -> Log:
@@ -217,7 +219,7 @@ class Network:
         return self._log
 
     def leader(self) -> int:
-        """The broker that leads the topic's partition."""
+        """Wait until the topic's partition has a leader, and return that broker."""
         found: list[int] = []
 
         def is_led() -> bool:
@@ -236,21 +238,21 @@ class Network:
     # -- faults ----------------------------------------------------------------------------------------------
 
     def cut(self, host: int) -> None:
-        """Pull a host's cable."""
+        """Take a host's network link down."""
         ip("link", "set", self._cable(host), "down")
 
     def mend(self, host: int) -> None:
         ip("link", "set", self._cable(host), "up")
 
     def deafen(self, sender: int, receiver: int) -> None:
-        """Nothing that one host sends reaches the other; the other way all arrives."""
+        """Drop all packets from the sender to the receiver. The other direction keeps working."""
         ip("-n", self.namespace(sender), "route", "add", "blackhole", f"{self.address(receiver)}/32")
 
     def undeafen(self, sender: int, receiver: int) -> None:
         ip("-n", self.namespace(sender), "route", "del", "blackhole", f"{self.address(receiver)}/32")
 
     def slow(self, host: int, rate: str) -> None:
-        """What goes to a host passes at that rate, queued."""
+        """Limit the bandwidth towards a host to ``rate``."""
         command = f"tc qdisc add dev {self._cable(host)} root tbf rate {rate} burst 4kb latency 500ms"
         subprocess.run(command.split(), check=True, capture_output=True)
 

@@ -36,7 +36,7 @@ def main(name: str, cluster_id: str, secret: str, addresses: list[str]) -> None:
                 print("failed", value, flush=True)
             else:
                 print("acknowledged", value, flush=True)
-        with contextlib.suppress(RaftlogError):  # said above
+        with contextlib.suppress(RaftlogError):  # Failed sends have already been printed.
             producer.close()
 
 

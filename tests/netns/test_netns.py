@@ -39,7 +39,9 @@ def consumed(network: Network) -> list[str]:
 
 
 def check_one_history(network: Network, *writers: Writer) -> None:
-    """All that was acknowledged is there, nothing twice, and all replicas hold the same, entry by entry."""
+    """Assert that every acknowledged record is present, that none is duplicated, and that all replicas have
+    identical entries.
+    """
     for writer in writers:
         writer.stop()
 
@@ -49,20 +51,21 @@ def check_one_history(network: Network, *writers: Writer) -> None:
 
     until("all replicas level", is_level)
     values = consumed(network)
-    assert len(values) == len(set(values)), "doubled"
+    assert len(values) == len(set(values)), "records were duplicated"
     for writer in writers:
-        assert set(writer.acknowledged) <= set(values), "lost"
+        assert set(writer.acknowledged) <= set(values), "acknowledged records were lost"
     network.stop_brokers()
     logs = [asyncio.run(frames(network.data / f"broker-{host}")) for host in range(network.count)]
     assert len(logs[0]) >= len(values)
     for other in logs[1:]:
-        common = min(len(logs[0]), len(other))  # the last may have been on its way when they were stopped
+        # The last entries may have been in flight when the brokers stopped.
+        common = min(len(logs[0]), len(other))
         assert other[:common] == logs[0][:common]
         assert common >= len(values)
 
 
 async def frames(folder: Path) -> list[bytes]:
-    """Every entry of the topic's replica on one broker."""
+    """Return every frame of the topic's replica on one broker."""
     disk = RealDisk(folder)
     await disk.lock()
     try:
@@ -74,12 +77,14 @@ async def frames(folder: Path) -> list[bytes]:
 
 
 def check_cut_off(inside: Writer, outside: Writer) -> None:
-    """The majority goes on; beside the leader that is cut off nothing is acknowledged any more."""
+    """Assert that the majority keeps acknowledging, while the writer next to the isolated leader gets no
+    acknowledgements.
+    """
     outside.wait_for(20, "the majority goes on")
     before, failed = len(inside.acknowledged), len(inside.failed)
     outside.wait_for(50, "the majority goes on")
     until("the minority fails", lambda: len(inside.failed) > failed)
-    assert len(inside.acknowledged) == before, "a minority leader acknowledged"
+    assert len(inside.acknowledged) == before, "a leader without a majority acknowledged a record"
 
 
 def test_a_leader_whose_cable_is_cut(network: Network) -> None:
@@ -97,7 +102,7 @@ def test_a_leader_whose_cable_is_cut(network: Network) -> None:
 
 @pytest.mark.parametrize("direction", ["sends", "hears"])
 def test_a_leader_is_cut_off_one_way(network: Network, direction: str) -> None:
-    """What it sends to the others does not arrive; or what they send to it."""
+    """Either the leader's outgoing or its incoming packets are dropped."""
     leader = network.leader()
     inside, outside = network.writer("inside", leader), network.writer("outside")
     inside.wait_for(20, "it runs inside")
