@@ -11,11 +11,11 @@ from typing import Any
 import raftlog
 
 SHOWN_BYTES = 64
-"""Of a longer value there is a digest."""
+"""Longer values are replaced by a digest."""
 
 
 def contents(log: raftlog.Log) -> dict[str, Any]:
-    """Topics with their records, committed or not, groups and transactions."""
+    """Return the topics, their committed and uncommitted records, the groups and the transactions."""
     names = log.topics()
     return {
         "topics": {name: topic(log, name) for name in names},
@@ -28,7 +28,7 @@ def contents(log: raftlog.Log) -> dict[str, Any]:
 
 
 def topic(log: raftlog.Log, name: str) -> dict[str, Any]:
-    """Its settings, where its partitions begin, and how many copies there are."""
+    """Return a topic's settings, and the start offset and replica count of each partition."""
     found = log.describe_topic(name)
     starts = [partition.start_offset for partition in found.partitions]
     copies = [len(partition.replicas) for partition in found.partitions]
@@ -36,26 +36,26 @@ def topic(log: raftlog.Log, name: str) -> dict[str, Any]:
 
 
 def records(log: raftlog.Log, name: str, isolation: str) -> list[list[Any]]:
-    """All that a reader gets, sorted by partition and offset."""
+    """Return all records that a consumer with this isolation reads, sorted by partition and offset."""
     with log.consumer(name, isolation=isolation) as consumer:
         return sorted(record(each) for each in consumer.records(until="end"))
 
 
 def record(each: raftlog.Record) -> list[Any]:
-    """Everything that there is about a record."""
+    """Return all fields of a record as a JSON list."""
     headers = [[name, text(value)] for name, value in each.headers]
     return [each.partition, each.offset, each.timestamp_ms, text(each.key), text(each.value), headers]
 
 
 def text(value: bytes | None) -> str | None:
-    """Bytes as JSON can hold them."""
+    """Convert bytes to a JSON string, or to a digest if they are long."""
     if value is None or len(value) <= SHOWN_BYTES:
         return None if value is None else value.decode("latin-1")
     return f"{len(value)} bytes, sha256 {hashlib.sha256(value).hexdigest()}"
 
 
 def group(log: raftlog.Log, name: str) -> list[list[Any]]:
-    """What it has committed."""
+    """Return a group's committed offsets and their metadata."""
     return sorted(
         [each.topic, each.partition, each.committed, each.metadata]
         for each in log.describe_group(name).offsets
@@ -64,7 +64,7 @@ def group(log: raftlog.Log, name: str) -> list[list[Any]]:
 
 
 def transaction(each: Any) -> dict[str, Any]:
-    """One transactional id, without the times that its coordinator gives it."""
+    """Describe one transactional id, without the timestamps that its coordinator assigns."""
     partitions = [[*partition] for partition in each.partitions]
     return {
         "state": each.state,
@@ -76,5 +76,5 @@ def transaction(each: Any) -> dict[str, Any]:
 
 
 def open_transactions(log: raftlog.Log) -> list[Any]:
-    """What holds up readers."""
+    """Return the open transactions of all topics, which block ``read_committed`` consumers."""
     return [each for name in log.topics() for each in log.open_transactions(name)]

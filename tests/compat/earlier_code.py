@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def code_of(commit: str, folder: Path) -> Path:
-    """Unpack the package into a folder, and return that for PYTHONPATH."""
+    """Extract a commit's package into a folder, and return the folder for use in PYTHONPATH."""
     packed = subprocess.run(
         ["git", "-C", ROOT, "archive", commit, "raftlog"], capture_output=True, check=False
     )

@@ -37,14 +37,14 @@ from raftlog.testing import LocalCluster
 HERE = Path(__file__).parent
 CONFIG = BrokerConfig(internal_partitions=2, internal_segment_bytes=64 * 1024)
 NOON = 1_700_000_000_000
-"""Milliseconds since the epoch: the records' own time."""
+"""The base of the records' timestamps, in milliseconds since the epoch."""
 
 sent: dict[str, dict[str, Any]] = {}
-"""Topic -> the batch that was sent there last, as it left."""
+"""The last batch that was sent to each topic, exactly as it was encoded."""
 
 
 def remember_batches() -> None:
-    """Keep the bytes of what producers send."""
+    """Patch the producer so that it saves each encoded batch in ``sent``."""
     encode = ProducerBatch.encode
 
     def remember(batch: ProducerBatch, *arguments: Any) -> None:
@@ -56,7 +56,9 @@ def remember_batches() -> None:
 
 
 def write_compressed(log: raftlog.Log) -> None:
-    """A topic for each compression: keys, headers, tombstones, empty values, times that go back."""
+    """Write one topic per compression type, with keys, headers, tombstones, empty values and out-of-order
+    timestamps.
+    """
     for compression in ("none", "lz4", "zstd"):
         log.create_topic(compression, partitions=2, config={"max_message_bytes": 1_000_000})
         headers = [("traceparent", b"00-1"), ("empty", b""), ("none", None), ("traceparent", b"\xff\x00")]
@@ -76,7 +78,7 @@ def write_compressed(log: raftlog.Log) -> None:
 
 
 def write_old(log: raftlog.Log) -> None:
-    """So much that retention removes segments."""
+    """Write enough data that retention removes segments."""
     log.create_topic("retained", config={"segment_bytes": 64 * 1024, "retention_bytes": 128 * 1024})
     with log.producer(compression="none", linger_ms=0) as producer:
         for number in range(60):
@@ -86,7 +88,7 @@ def write_old(log: raftlog.Log) -> None:
 
 
 def write_settings(log: raftlog.Log) -> None:
-    """Topics that were changed, deleted, made anew, and acknowledged before they are synced."""
+    """Write topics that are altered, deleted, recreated, or acknowledged before they are synced."""
     for name in ("deleted", "again"):
         log.create_topic(name)
         with log.producer() as producer:
@@ -105,7 +107,7 @@ def write_settings(log: raftlog.Log) -> None:
 
 
 def write_groups(log: raftlog.Log) -> None:
-    """Offsets that members committed, and a program for itself."""
+    """Commit offsets both as a group member and directly, and delete one group."""
     with log.consumer("lz4", "zstd", group="readers") as consumer:
         for _ in range(3):
             consumer.poll(timeout=10.0, max_records=20)
@@ -116,7 +118,7 @@ def write_groups(log: raftlog.Log) -> None:
 
 
 def write_transactions(log: raftlog.Log, abandoned: raftlog.Log) -> None:
-    """Committed ones, with offsets; an aborted one; one that stays open, of a program that has gone."""
+    """Write committed transactions with offsets, an aborted one, and one that its producer leaves open."""
     log.create_topic("accounts", partitions=2)
     with (
         log.consumer("none", group="copy") as consumer,
@@ -144,7 +146,9 @@ def write_transactions(log: raftlog.Log, abandoned: raftlog.Log) -> None:
 
 
 def write_malformed(log: raftlog.Log) -> None:
-    """An interrupt during ``send``, just when the codec has the record and nobody has counted it."""
+    """Write malformed batches by interrupting ``send`` after the codec has a record but before it
+    is counted.
+    """
     log.create_topic("broken", partitions=2)
     log.create_topic("whole")
     for partition, compression in enumerate(("none", "lz4")):
@@ -170,7 +174,7 @@ def write_malformed(log: raftlog.Log) -> None:
 
 
 def interrupt_append(frame: FrameType, event: str, argument: Any) -> Any:
-    """A trace function: Ctrl-C at the line after the one that gives the record to the codec."""
+    """A trace function that raises KeyboardInterrupt on the line after a record is passed to the codec."""
     if frame.f_code is not BatchBuilder.append.__code__:
         return None
 
@@ -185,7 +189,7 @@ def interrupt_append(frame: FrameType, event: str, argument: Any) -> Any:
 
 
 def wait_until(condition: Callable[[], bool]) -> None:
-    """For as long as it takes, up to a minute."""
+    """Wait up to a minute for a condition."""
     until = time.monotonic() + 60
     while not condition():
         if time.monotonic() > until:
@@ -193,7 +197,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 
 def steady(look: Callable[[], object]) -> None:
-    """Wait until it has not changed for two seconds."""
+    """Wait until the result of ``look`` has not changed for two seconds."""
     seen, since = look(), time.monotonic()
     while time.monotonic() < since + 2:
         if (now := look()) != seen:
@@ -201,7 +205,7 @@ def steady(look: Callable[[], object]) -> None:
 
 
 def run(kind: str, folder: Path) -> None:
-    """Write one cluster's data, in this process; its brokers run in it, too."""
+    """Write one cluster's data, with the brokers running in this process."""
     remember_batches()
     brokers = 1 if kind == "malformed" else 3
     cluster = LocalCluster(brokers, data_dir=folder, config=CONFIG).start()
@@ -221,11 +225,11 @@ def run(kind: str, folder: Path) -> None:
     if kind == "running":
         write_on(log, folder / "acknowledged")
     cluster.stop()
-    os._exit(0)  # without a word from the program that has gone
+    os._exit(0)  # Exit without cleanup, so that the abandoned producer does not end its transaction.
 
 
 def write_on(log: raftlog.Log, path: Path) -> None:
-    """Write numbers until the process is killed, and keep the last one that was acknowledged."""
+    """Write numbers until the process is killed, and log acknowledged ones to a file."""
     log.create_topic("stream")
     with path.open("wb", buffering=0) as acknowledged, log.producer(linger_ms=0) as producer:
         number = 0
@@ -238,7 +242,7 @@ def write_on(log: raftlog.Log, path: Path) -> None:
 
 
 def make(kind: str) -> None:
-    """One archive."""
+    """Create the archive of one kind of data directory."""
     with tempfile.TemporaryDirectory() as scratch:
         folder, copy = Path(scratch, "live"), Path(scratch, kind)
         folder.mkdir()
@@ -246,7 +250,8 @@ def make(kind: str) -> None:
         if kind == "running":
             acknowledged = folder / "acknowledged"
             wait_until(lambda: acknowledged.exists() and acknowledged.stat().st_size > 500)
-            process.send_signal(signal.SIGSTOP)  # all its threads: what is copied is of one moment
+            # Freeze all threads, so that the copy is a consistent snapshot.
+            process.send_signal(signal.SIGSTOP)
             subprocess.run(["cp", "-r", "--sparse=always", folder, copy], check=True)
             process.kill()
             process.wait()

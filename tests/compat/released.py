@@ -40,10 +40,10 @@ ARCHIVES = Path(__file__).parent / "released"
 
 
 def unpack(name: str, folder: Path) -> dict[str, Any]:
-    """Put an archive's directories into ``folder``, holes left holes; returns its manifest.
+    """Extract an archive into ``folder``, keeping its files sparse, and return its manifest.
 
-    The copy gets a secret of its own, and forgets addresses: brokers of two copies that run at the same time
-    would find each other, and take each other for the same cluster.
+    The copy gets a new secret and loses its stored addresses. Otherwise the brokers of two copies that run at
+    the same time would connect to each other as one cluster.
     """
     folder.mkdir(parents=True, exist_ok=True)
     archive = ARCHIVES / f"{name}.tar.xz"

@@ -64,19 +64,23 @@ FIRST_PATHS = {
     "raftlog.data.spans": ("Offsets",),
     "raftlog.data.streaming": ("DatasetStream",),
 }
-"""Classes that programs for the first build import from elsewhere."""
+"""Classes that programs for the first build import from other modules than today's."""
 RETURNED = "returned "
-"""Begins the name of a class that programs get, and do not import. It may move to another module."""
+"""The name prefix for a class that programs receive but never import. Such a class may move to another
+module.
+"""
 OPAQUE = ("Bootstrap", "Connection", "MemberIdentity")
-"""Classes that programs only pass on."""
+"""Classes that programs only pass along, so their members are not recorded."""
 UNNAMED = {"Console": "raftlog.console.server", "TaskQueueConfig": "raftlog.serve.settings"}
-"""Classes that no annotation leads to: of ``raftlog.console()``, and of Serve's ``adapter_config``."""
+"""Classes that no annotation refers to: the result of ``raftlog.console()``, and the settings in Serve's
+``adapter_config``.
+"""
 PROTOCOLS = re.compile(r"__(a?(enter|exit|iter|next)|await|bool|call|contains|getitem|len)__")
-"""Methods that programs use by syntax."""
+"""The special methods that programs call through syntax, such as ``with`` or ``for``."""
 
 
 def surface() -> dict[str, Any]:
-    """All of it, as JSON has it."""
+    """Return the whole public surface as JSON data."""
     metrics = (*catalogue.BROKER_METRICS, *catalogue.CLUSTER_METRICS)
     plugin = importlib.import_module("raftlog.testing.pytest_plugin")
     return {
@@ -89,14 +93,16 @@ def surface() -> dict[str, Any]:
 
 
 def variables() -> list[str]:
-    """Those of the environment that are read."""
+    """Return the names of the environment variables that raftlog reads."""
     environ = Mock(**{"get.return_value": None})
     Environment.read(environ)
     return [call.args[0] for call in environ.get.call_args_list]
 
 
 def api() -> Iterator[tuple[str, Any]]:
-    """What there is to import, by name, and what that returns; classes with their members."""
+    """Yield (name, object) for everything importable, for the classes that it returns, and for the members of
+    all those classes.
+    """
     named = []
     for module_name in (*MODULES, *FIRST_PATHS):
         module = importlib.import_module(module_name)
@@ -104,11 +110,11 @@ def api() -> Iterator[tuple[str, Any]]:
         named += [(f"{module_name}.{name}", getattr(module, name)) for name in listed]
     named += [(RETURNED + name, getattr(importlib.import_module(at), name)) for name, at in UNNAMED.items()]
     seen = {each for _, each in named if inspect.isclass(each)}
-    for name, each in named:  # it grows meanwhile
+    for name, each in named:  # The loop appends to this list.
         yield name, each
         if inspect.isclass(each) and not (issubclass(each, RaftlogError) and each is not RaftlogError):
             members = members_of(each)
-            for one in members:  # nobody names the arguments of a protocol's method
+            for one in members:  # Special methods get None, because callers never name their arguments.
                 yield (
                     f"{name}.{one}",
                     None if PROTOCOLS.match(one) else inspect.getattr_static(each, one, None),
@@ -124,12 +130,14 @@ def api() -> Iterator[tuple[str, Any]]:
 
 @cache
 def by_name() -> dict[str, Any]:
-    """The same, to look up."""
+    """Return the results of :func:`api` as a dictionary."""
     return dict(api())
 
 
 def returned_by(giver: Any) -> Iterator[tuple[str, type]]:
-    """Classes of ours in the annotation of a function's result, or of a class's fields, as named there."""
+    """Yield (name, class) for each raftlog class in a function's return annotation or a class's field
+    annotations.
+    """
     giver = giver.fget if isinstance(giver, property) else giver
     if inspect.isclass(giver):
         texts = [text for name, text in inspect.get_annotations(giver).items() if name[0] != "_"]
@@ -147,7 +155,9 @@ def returned_by(giver: Any) -> Iterator[tuple[str, type]]:
 
 @cache
 def imports_of(module: str) -> dict[str, tuple[str, str]]:
-    """Where a module has its names from, also those that it imports for type checkers alone."""
+    """Map each name that a module imports to its source module and original name. Imports under TYPE_CHECKING
+    are included.
+    """
     tree = ast.parse(inspect.getsource(sys.modules[module]))
     return {
         each.asname or each.name: (node.module or "", each.name)
@@ -166,7 +176,9 @@ def certificate_names(module: Any) -> list[str]:
 
 
 def members_of(cls: type) -> list[str]:
-    """What a class or its instances have from us, and not from other libraries."""
+    """Return the public members that a class or its instances get from raftlog's code, and not from other
+    libraries.
+    """
     found = set(getattr(cls, "__dataclass_fields__", {}))
     for base in (each for each in cls.__mro__ if each.__module__.startswith("raftlog")):
         found |= {
@@ -183,7 +195,7 @@ def members_of(cls: type) -> list[str]:
 
 
 def described(each: Any) -> dict[str, Any]:
-    """Kind, arguments and, of a class, its bases."""
+    """Describe an object's kind and arguments, and also its bases if it is a class."""
     each = each.__func__ if isinstance(each, classmethod | staticmethod) else each
     if isinstance(each, type):
         found: dict[str, Any] = {"is": "class", "bases": [base.__name__ for base in each.__mro__[1:-1]]}
@@ -201,10 +213,11 @@ def described(each: Any) -> dict[str, Any]:
 
 
 def arguments(each: Any) -> list[dict[str, Any]]:
-    """Name, kind and default of each."""
+    """Return the name, kind and default of each parameter."""
     try:
         parameters = inspect.signature(each).parameters.values()
-    except (TypeError, ValueError, NameError):  # the last: a struct that names a type for checkers alone
+    # NameError comes from a struct with a TYPE_CHECKING-only type.
+    except (TypeError, ValueError, NameError):
         return []
     return [
         {"name": one.name, "kind": one.kind.name}
@@ -214,17 +227,19 @@ def arguments(each: Any) -> list[dict[str, Any]]:
 
 
 def shown(default: Any) -> str:
-    """Its repr, without what changes from run to run."""
+    """Return the repr of a default, without the parts that differ between runs."""
     return re.sub(r" at 0x[0-9a-f]+|<factory>", "", repr(default))
 
 
 def settings(cls: type[Settings]) -> dict[str, Any]:
-    """Each setting, its default, and values that it takes: the least, the greatest, and all by name."""
+    """Return each setting's default, and samples of the values that it accepts: its limits and all enumerated
+    values.
+    """
     found = {}
     for name, field in cls.model_fields.items():
         try:
             schema = TypeAdapter(field.rebuild_annotation()).json_schema()
-        except PydanticInvalidForJsonSchema:  # a callable has none
+        except PydanticInvalidForJsonSchema:  # A callable has no JSON schema.
             schema = {}
         taken = [value for value in named_values(schema) if takes(cls, name, value)]
         found[name] = {"default": shown(field.default), "takes": taken}
@@ -234,7 +249,9 @@ def settings(cls: type[Settings]) -> dict[str, Any]:
 
 
 def named_values(schema: dict[str, Any]) -> list[Any]:
-    """Those that a JSON schema names, and large ones where it has no limit."""
+    """Return the constants, choices and limits in a JSON schema, plus some large numbers if it has no
+    maximum.
+    """
     found = [schema[word] for word in ("const", "minimum", "maximum") if word in schema]
     found += schema.get("enum", [])
     for other in schema.get("anyOf", []):
@@ -245,7 +262,7 @@ def named_values(schema: dict[str, Any]) -> list[Any]:
 
 
 def takes(cls: type[Settings], name: str, value: Any) -> bool:
-    """Whether it may be set, and is what was said then."""
+    """Return whether a setting accepts a value and stores it unchanged."""
     try:
         return bool(getattr(cls(**{name: value}), name) == value)
     except RaftlogError:
@@ -260,7 +277,7 @@ def command_line() -> Any:
 
 
 def commands(command: Any, path: str = "raftlog") -> Iterator[tuple[str, Any]]:
-    """Each command with its arguments, in order, and its options."""
+    """Yield each command's name with its arguments (in order) and its options."""
     found: dict[str, list[Any]] = {"argument": [], "option": []}
     hints = {} if command.callback is None else get_type_hints(inspect.unwrap(command.callback))
     for each in command.params:
@@ -281,7 +298,7 @@ def commands(command: Any, path: str = "raftlog") -> Iterator[tuple[str, Any]]:
 
 
 def choices_of(hint: Any) -> list[str]:
-    """The words that an argument of this type takes, if it lists them."""
+    """Return the allowed values of an enum or Literal type, or an empty list for other types."""
     if isinstance(hint, EnumType):
         return sorted(str(each.value) for each in hint)
     if get_origin(hint) is Literal:
@@ -290,19 +307,19 @@ def choices_of(hint: Any) -> list[str]:
 
 
 def pickles() -> dict[str, str]:
-    """What this release sends to other processes."""
+    """Return base64-encoded pickles of the objects that this release sends to other processes."""
     from travellers import travellers
 
     return {name: base64.b64encode(pickle.dumps(each)).decode() for name, each in travellers().items()}
 
 
 def path_of(version: str) -> Path:
-    """The file of a release."""
+    """Return the path of a release's recorded surface."""
     return HERE / "released" / f"surface-{version}.json"
 
 
 def write_down(version: str) -> None:
-    """Write the file of a version that is not released yet."""
+    """Record the surface of a version. A version that is already released is rejected."""
     from json_fields import json_fields
 
     from tools.release.earlier import RELEASES
@@ -321,5 +338,5 @@ def write_down(version: str) -> None:
 
 
 if __name__ == "__main__":
-    checkout = Path(catalogue.__file__).parents[2]  # with PYTHONPATH, that of an earlier release
+    checkout = Path(catalogue.__file__).parents[2]  # PYTHONPATH can point this at an earlier release.
     write_down(tomllib.loads((checkout / "pyproject.toml").read_text())["project"]["version"])

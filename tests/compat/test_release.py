@@ -80,7 +80,7 @@ def test_release_creates_a_tag_or_changes_nothing(tmp_path: Path) -> None:
     for name in git("ls-files", folder=ROOT).splitlines():
         (clone / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, clone / name, follow_symlinks=False)
-    (clone / "tests/compat/surface.py").write_text("")  # test_released_api.py tests it
+    (clone / "tests/compat/surface.py").write_text("")  # test_released_api.py tests this script.
     stub.write_text(SHORT_STEPS)
     stub.chmod(0o755)
     git("init", "--quiet")

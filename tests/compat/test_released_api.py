@@ -40,13 +40,13 @@ HANDLES = ("BatchDelivery", "Consumer", "Delivery", "Processing", "Producer", "Q
 ONLY_OURS_TO_MAKE = frozenset(
     f"{module}.{name}" for module in ("raftlog", "raftlog.aio") for name in (*HANDLES, "Transaction")
 )
-"""Classes that programs are given, and never call."""
+"""Classes that programs receive but never construct, so their constructors may change."""
 
 
 @pytest.fixture(scope="module")
 def today() -> dict[str, Any]:
-    """What there is now."""
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # of Ray Serve, at its import
+    """The public surface of the current code."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # Ray Serve warns on import.
         return surface()
 
 
@@ -86,7 +86,7 @@ def test_removals_are_detected_and_additions_pass(
         holder = holder[step]
     del holder[path[-1]]
     assert any(problem in each for each in broken(today, less))
-    if "arguments" not in path:  # one that is added amid the others moves them
+    if "arguments" not in path:  # Inserting an argument in the middle moves the later ones.
         assert broken(less, today) == []
 
 
@@ -115,26 +115,29 @@ def test_every_command_with_json_output_has_recorded_fields(today: dict[str, Any
     printing = {
         name for name, each in commands.items() if any("--json" in one["names"] for one in each["option"])
     }
-    printing.remove("raftlog produce")  # it reads what `raftlog consume` prints
+    printing.remove("raftlog produce")  # Its --json selects an input format.
     assert {command_of(line, commands) for line in (*ONLINE, OFFLINE)} == printing
 
 
 @pytest.mark.parametrize(("name", "data"), PICKLES.values(), ids=PICKLES)
 def test_pickles_are_compatible_with_earlier_releases(name: str, data: bytes) -> None:
-    """That one finds each class under the path that is named."""
+    """The module paths must be unchanged too, because the earlier release imports each class from the path in
+    the pickle.
+    """
     assert content(pickle.loads(data)) == content(travellers()[name])
     assert paths(pickle.dumps(travellers()[name])) == paths(data) != set()
 
 
 def paths(data: bytes) -> set[str]:
-    """The modules of ours that a pickle names."""
+    """Return the raftlog modules that a pickle refers to."""
     texts = (text for _, text, _ in pickletools.genops(data) if isinstance(text, str))
     return {text for text in texts if text.startswith("raftlog.")}
 
 
 def test_ray_sends_classes_by_their_names() -> None:
-    """A class that is sent whole is another class at the other end. Ray takes it for one of a script if its
-    module is not loaded."""
+    """A class that is pickled by value becomes a different class in the receiving process. Ray pickles a
+    class by value if its module is not loaded, as it does for the classes of a script.
+    """
     program = """
 import sys
 sys.path.insert(0, "tests/compat")
@@ -149,7 +152,7 @@ for name, each in travellers().items():
 
 
 def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
-    """All that went with one surface, and does not with the other."""
+    """Describe everything that worked with the old surface and does not work with the new one."""
     new = new | {"api": also_as_returned(new["api"])}
     found = [f"{name} is gone" for part in new for name in old.get(part, {}) if name not in new[part]]
     found += broken_names(old["api"], new["api"]) + broken_commands(old["commands"], new["commands"])
@@ -162,12 +165,14 @@ def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
 
 
 def also_as_returned(names: dict[str, Any]) -> dict[str, Any]:
-    """A class that was only returned may have become a name in ``raftlog``."""
+    """Add a "returned" alias for each name, because a class that used to be only returned may now be
+    exported.
+    """
     return {name.replace("raftlog.", RETURNED, 1): each for name, each in names.items()} | names
 
 
 def broken_names(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
-    """Uses of names that were right and are not."""
+    """Describe the incompatible changes to classes, functions and settings that exist in both surfaces."""
     found = []
     for name in old.keys() & new.keys():
         was, now = old[name], new[name]
@@ -185,7 +190,7 @@ def broken_names(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
 
 
 def broken_arguments(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
-    """Calls that were right and are not."""
+    """Describe the signature changes that break previously valid calls."""
     old, new = was.get("arguments", []), now.get("arguments", [])
     named = {each["name"]: each for each in new}
     places = [each["name"] for each in new if each["kind"].startswith("POSITIONAL")]
@@ -194,7 +199,7 @@ def broken_arguments(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
         name, kind = each["name"], each["kind"]
         present = dict(named.get(name, {}))
         if "default" not in each:
-            present.pop("default", None)  # it may be left out now
+            present.pop("default", None)  # A required argument may become optional.
         if each not in (present, {**present, "kind": "KEYWORD_ONLY"}):
             found.append(f"({name}): was {each}, is {named.get(name)}")
         elif kind.startswith("POSITIONAL") and places.index(name) != place:
@@ -205,7 +210,7 @@ def broken_arguments(was: dict[str, Any], now: dict[str, Any]) -> list[str]:
 
 
 def broken_settings(name: str, was: dict[str, Any], now: dict[str, Any]) -> list[str]:
-    """Settings that are gone, have another default or do not take what they took."""
+    """Describe the settings that were removed, have a new default, or reject a previously valid value."""
     if "settings" not in was:
         return []
     cls, found = also_as_returned(by_name())[name], []
@@ -221,7 +226,7 @@ def broken_settings(name: str, was: dict[str, Any], now: dict[str, Any]) -> list
 
 
 def broken_commands(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
-    """Command lines that were right and are not."""
+    """Describe the changes that break previously valid command lines."""
     found = []
     for name in old.keys() & new.keys():
         was, now = old[name], new[name]
@@ -246,8 +251,9 @@ def broken_commands(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
 
 
 def takes_the_same(was: dict[str, Any], now: dict[str, Any]) -> bool:
-    """Whether an argument or option does. It may have more names and choices, and may have become
-    optional."""
+    """Return whether an argument or option still accepts what it used to. It may gain names and choices, and
+    may become optional.
+    """
     return (
         all(now.get(each) == was.get(each) for each in ("nargs", "multiple", "flag", "default"))
         and now["required"] <= was["required"]

@@ -27,7 +27,7 @@ CENTURY_MS = 100 * 365 * 24 * 3600 * 1000
 NOTHING_EXPIRES = BrokerConfig(
     offsets_retention_ms=CENTURY_MS, producer_expiry_ms=CENTURY_MS, transactional_id_expiry_ms=CENTURY_MS
 )
-"""The data are older each time that they are opened."""
+"""The fixtures age with every day, so these settings keep them from expiring."""
 
 
 @pytest.mark.quick_cases("running")
@@ -35,7 +35,8 @@ NOTHING_EXPIRES = BrokerConfig(
 def test_released_data_is_read_completely(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data_dir = tmp_path / "data"
     manifest = unpack(name, data_dir)
-    if name == "running":  # its processes were killed, its machine was not: so say what this one says
+    # Present the recorded boot id, because only the processes were killed and the machine did not reboot.
+    if name == "running":
         boot_id = tmp_path / "boot_id"
         boot_id.write_text(manifest["boot_id"])
         monkeypatch.setattr(real_disk, "_BOOT_ID_PATH", boot_id)
@@ -64,14 +65,14 @@ def test_released_data_is_read_completely(name: str, tmp_path: Path, monkeypatch
 
 
 def verify(data_dir: Path) -> None:
-    """``raftlog verify`` finds nothing."""
+    """Assert that ``raftlog verify`` finds no damage on any of the three brokers."""
     result = CliRunner().invoke(app, ["verify", str(data_dir)])
     assert result.exit_code == 0, result.output
     assert result.stdout.count("no damage found") == 3
 
 
 def check_stream(log: raftlog.Log, acknowledged: Path) -> None:
-    """All that was acknowledged is there, and nothing is missing in between."""
+    """Assert that the topic "stream" has every acknowledged record, without gaps."""
     last = int(acknowledged.read_text().split()[-1])
     with log.consumer("stream") as consumer:
         values = [int(record.value) for record in consumer.records(until="end")]
@@ -80,7 +81,9 @@ def check_stream(log: raftlog.Log, acknowledged: Path) -> None:
 
 
 async def send_again(bootstrap: Bootstrap, topic: str, partition: int, batch: bytes) -> int:
-    """Send a batch once more, as a producer does that has heard no answer; returns where it was written."""
+    """Resend a batch, as a producer does after a lost response, and return the base offset in the
+    response.
+    """
     client = ClusterClient(real_runtime(), bootstrap, "test")
     try:
         view = await client.partition(topic, partition, timeout=PATIENCE_S)
@@ -92,7 +95,9 @@ async def send_again(bootstrap: Bootstrap, topic: str, partition: int, batch: by
 
 
 def write_on(log: raftlog.Log, before: dict[str, Any]) -> dict[str, Any]:
-    """Whatever was done with these data goes on; returns what there is then."""
+    """Continue producing, consuming and writing transactions on the old data, and return the resulting
+    contents.
+    """
     for topic in before["all"]:
         with log.producer() as producer:
             producer.send(topic, b"new", partition=0).result(PATIENCE_S)

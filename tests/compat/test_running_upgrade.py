@@ -49,7 +49,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 @contextmanager
 def program(code: Path, *command: str) -> Iterator[subprocess.Popen[str]]:
-    """Run a program with the release in this folder. At the end of the block it is killed, if it runs."""
+    """Run a program with the release in the folder ``code``, and kill it at the end of the block."""
     process = subprocess.Popen(
         [sys.executable, *command],
         env={**os.environ, "PYTHONPATH": str(code)},
@@ -78,7 +78,7 @@ class Upgraded:
         self._running: dict[int, tuple[subprocess.Popen[str], object]] = {}
 
     def start(self, broker_id: int, code: Path, archive: str = "") -> None:
-        """Run a broker with this release, instead of the one that it had."""
+        """Start or restart a broker with the release in the folder ``code``."""
         self.stop(broker_id)
         command = [str(ROOT / "tests/netns/netns_broker.py"), str(self.data / f"broker-{broker_id}")]
         running = program(
@@ -87,7 +87,7 @@ class Upgraded:
         self._running[broker_id] = running.__enter__(), running
 
     def stop(self, broker_id: int) -> None:
-        """In order."""
+        """Shut down a broker cleanly, if it is running."""
         process, running = self._running.pop(broker_id, (None, None))
         if process is not None:
             process.communicate(timeout=PATIENCE_S)
@@ -101,7 +101,7 @@ class Upgraded:
 
 
 def is_level(log: Log) -> bool:
-    """Whether all replicas run and have everything."""
+    """Return whether all brokers are alive, and all partitions have a leader and no lagging replica."""
     topics = [log.describe_topic("t"), *log.describe_cluster().internal]
     partitions = [each for topic in topics for each in topic.partitions]
     return all(each.leader is not None and not each.lagging for each in partitions) and all(
@@ -111,7 +111,7 @@ def is_level(log: Log) -> bool:
 
 @pytest.fixture(scope="module", params=BEFORE.values(), ids=BEFORE)
 def before(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The code of that release."""
+    """The folder with the code of the release to upgrade from."""
     return code_of(request.param, tmp_path_factory.mktemp("before"))
 
 
@@ -153,7 +153,7 @@ def test_data_and_archive_of_each_release_can_be_reopened(before: Path, tmp_path
     sent: list[bytes] = []
 
     def archived() -> list[bytes]:
-        with suppress(RaftlogError):  # there is no cut yet, or none with the topic
+        with suppress(RaftlogError):  # No cut contains the topic yet.
             spans = io_thread().call(find_archived(archive, "upgraded", ["t"], "earliest", "latest"))
             return read_archive(spans)["value"].to_pylist()
         return []
@@ -174,7 +174,8 @@ def test_data_and_archive_of_each_release_can_be_reopened(before: Path, tmp_path
                 until("all is in the archive", lambda: archived() == sent)
                 with log.consumer("t") as consumer:
                     assert [record.value for record in consumer.records(until="end")] == sent
-                for broker_id in range(BROKERS):  # releases that are no neighbours do not run together
+                # Stop all brokers, because only consecutive releases can run together.
+                for broker_id in range(BROKERS):
                     cluster.stop(broker_id)
     finally:
         cluster.kill()
@@ -189,7 +190,7 @@ def test_program_for_an_earlier_release_runs_on_both_releases(before: Path) -> N
 
 
 def is_saved(log: Log, seconds: float) -> bool:
-    """Whether the archive has what was acknowledged so many seconds ago."""
+    """Return whether the archive has everything that was acknowledged at least ``seconds`` ago."""
     brokers = [each for each in log.describe_cluster().brokers if not each.knows_no_cut]
     unsaved = [each.unsaved_s for each in brokers if each.unsaved_s is not None]
     return bool(unsaved) and min(unsaved) + 1 < seconds

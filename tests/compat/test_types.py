@@ -25,14 +25,16 @@ pytestmark = pytest.mark.slow
 
 
 def check(folder: Path, *command: str) -> str:
-    """What a checker says of the program. It finds raftlog as an installed package, so by ``py.typed``."""
+    """Run a type checker on the programs, and return its output. The checker sees raftlog as an installed
+    package, so it relies on ``py.typed``.
+    """
     (folder / "packages").mkdir()
     (folder / "packages" / "raftlog").symlink_to(Path(raftlog.__file__).parent)
     (folder / "user").mkdir()
     for each in (PROGRAM, OLD):
         shutil.copy(each, folder / "user")
     (folder / "user" / "pyrightconfig.json").write_text('{"typeCheckingMode": "strict"}')
-    offline = {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # it would ask for newer releases
+    offline = {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # Otherwise pyright checks online for a newer release.
     done = subprocess.run(
         [sys.executable, "-m", *command, PROGRAM.name, OLD.name],
         cwd=folder / "user",

@@ -24,7 +24,7 @@ DATA = ("--data-dir", "$RAFTLOG_DISK/data")
 
 
 class Upgrade:
-    """A Ray whose head has fault tolerance, and its operator, who has both releases."""
+    """A Ray cluster with a fault-tolerant head, on which nodes and commands can run either release."""
 
     def __init__(self, folder: Path, sessions: str) -> None:
         self.old = str(code_of(LAST_RELEASE, folder / "old"))
@@ -40,12 +40,12 @@ class Upgrade:
 
     def start(self, node: int, release: str) -> None:
         self.nodes.settings["PYTHONPATH"] = release
-        if node == 0:  # by this note, Ray would think that a head runs
+        if node == 0:  # This file would make Ray think that a head is running.
             Path(self._sessions, "ray_current_cluster").unlink()
         self.nodes.start(node, f"--num-cpus={min(node, 1)}")
 
     def of(self, release: str) -> RayNodes:
-        """For the next command."""
+        """Select the release for the following commands, and return the nodes."""
         self.nodes.environment["PYTHONPATH"] = release
         return self.nodes
 
@@ -72,7 +72,7 @@ class Upgrade:
 
 @pytest.fixture
 def upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Upgrade]:
-    monkeypatch.chdir(tmp_path)  # Ray's processes would import the package in the current folder
+    monkeypatch.chdir(tmp_path)  # Ray's processes would otherwise import raftlog from the checkout.
     with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as sessions:
         upgrade = Upgrade(tmp_path, sessions)
         try:
@@ -127,7 +127,9 @@ def _upgrade(upgrade: Upgrade) -> None:
 
 
 def _start_from_a_cut(upgrade: Upgrade, archive: str) -> None:
-    """With an argument that the old release does not have."""
+    """Start with ``--cut``, which the old release lacks, and check that the old release can still use the
+    cluster.
+    """
     old, new, of = upgrade.old, upgrade.new, upgrade.of
     of(new).raftlog("shutdown")
     cut = max(each["number"] for each in json.loads(of(new).raftlog("archive", "cuts", archive, "--json")))

@@ -20,7 +20,7 @@ SECRET = bytes(range(32))
 
 
 def travellers() -> dict[str, Any]:
-    """One of each."""
+    """Return one sample of each kind of pickled object, by name."""
     place = raftlog.TopicPartition("orders", 1)
     plan = FoundingPlan("id", "name", SECRET, (0, 1, 2))
     bootstrap = Bootstrap("name", "id", SECRET, ADDRESSES)
@@ -47,7 +47,7 @@ def travellers() -> dict[str, Any]:
 
 
 def content(each: Any) -> Any:
-    """What two that are the same have in common, also where they do not say that they are equal."""
+    """Return a value by which to compare two objects, including those that do not implement equality."""
     if isinstance(each, RaftlogError):
         return type(each), each.message, each.details
     if isinstance(each, Offsets):

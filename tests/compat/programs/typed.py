@@ -85,7 +85,7 @@ def work(log: raftlog.Log) -> int:
 def steps(log: raftlog.Log) -> None:
     with log.run("nightly") as run:
         assert_type(run.step("count", count, "monday"), int)
-        print(run.step("load", load, "monday")["amount"])  # JSON makes a dict of it
+        print(run.step("load", load, "monday")["amount"])  # The result passes through JSON, so it is a dict.
         run.step("count again", count, 7)  # wrong
     with log.run("typed", ORDERS) as typed:
         print(typed.step("load", load, day="monday").amuont)  # wrong
@@ -113,7 +113,7 @@ async def with_await() -> int:
 def as_for_the_first_release(
     consumer: raftlog.Consumer, queue: raftlog.Queue, record: raftlog.Record, settings: dict[str, Any]
 ) -> None:
-    """Annotations without a type of values allow everything, and take all handles."""
+    """Annotations without a value type allow any use of the values, and accept handles of any value type."""
     print(record.value["amount"] + 1, record.value.amount, json.loads(record.value), queue.result("id").url)
     amount = record.value["amount"]
     for each in [

@@ -1,7 +1,7 @@
-"""With this folder in PYTHONPATH, every process of Python lacks what macOS lacks, and has F_FULLFSYNC.
+"""Imitates macOS in every Python process that has this folder in its PYTHONPATH.
 
-The names are leases, and those for files, processes and connections that typeshed has for Linux and not for
-macOS. WITHOUT_LINUX names a file, in which each full sync leaves a dot.
+It adds F_FULLFSYNC, and removes file leases and the names for files, processes and sockets that typeshed
+lists for Linux but not for macOS. Each full sync appends a dot to the file that WITHOUT_LINUX names.
 """
 
 import errno
@@ -30,7 +30,9 @@ _dots = os.open(os.environ["WITHOUT_LINUX"], os.O_WRONLY | os.O_CREAT | os.O_APP
 
 
 def is_for_ray():
-    """Whether Ray is nearer to this call than raftlog. Ray knows that it is on Linux."""
+    """Return False if raftlog made the current call, rather than Ray or psutil, which know that they run on
+    Linux.
+    """
     frame = sys._getframe()
     while frame is not None:
         package = frame.f_globals.get("__name__", "").partition(".")[0]
@@ -41,7 +43,7 @@ def is_for_ray():
 
 
 def refuse(event, arguments):
-    """No /proc, /sys and /dev/shm, and none of the functions that only Linux's C library has."""
+    """An audit hook that hides /proc, /sys, /dev/shm and the Linux-only functions of the C library."""
     opens = event in ("open", "os.scandir", "os.listdir")
     if opens and str(arguments[0]).startswith(("/proc", "/sys/", "/dev/shm")) and not is_for_ray():
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
@@ -62,7 +64,7 @@ def get_limit(kind):
 
 
 def set_limit(kind, limits):
-    """The hard limit of open files is infinite, and the soft one may not be."""
+    """Imitate macOS, where the hard limit on open files is infinite but the soft limit is capped."""
     if kind == resource.RLIMIT_NOFILE:
         if limits[0] > OPEN_MAX:
             raise ValueError("current limit exceeds maximum limit")
@@ -76,7 +78,7 @@ for module, names in LACKING.items():
         delattr(module, name)
         if name in getattr(module, "__all__", ()):
             module.__all__.remove(name)
-importlib.reload(selectors)  # it has chosen epoll
+importlib.reload(selectors)  # The module has already chosen epoll.
 fcntl.F_FULLFSYNC, fcntl.fcntl = F_FULLFSYNC, control
 resource.getrlimit, resource.setrlimit = get_limit, set_limit
 set_limit(resource.RLIMIT_NOFILE, (256, sys.maxsize))
