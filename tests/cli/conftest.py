@@ -28,7 +28,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No command says that it takes long, however slow the machine is."""
+    """Suppress the notice that a command is taking long, so that output does not depend on machine speed."""
     monkeypatch.setattr(waiting, "FIRST_S", 10_000.0)
 
 

@@ -24,13 +24,13 @@ def recover(*arguments: str, data_dirs: Iterable[Path]) -> Any:
 
 
 def lose(data_dir: Path, *brokers: int) -> None:
-    """Remove the directories of brokers."""
+    """Delete the data directories of these brokers."""
     for broker in brokers:
         shutil.rmtree(data_dir / f"broker-{broker}")
 
 
 def digest(folder: Path) -> dict[str, str]:
-    """Every file below a folder, but the lock's."""
+    """Return the SHA-256 of every file under a folder, except the lock files."""
     return {
         str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).hexdigest()
         for path in sorted(folder.rglob("*"))
@@ -39,20 +39,22 @@ def digest(folder: Path) -> dict[str, str]:
 
 
 def fill(cluster: LocalCluster, topic: str, values: Iterable[bytes], **settings: Any) -> None:
-    """Make a topic and have these acknowledged."""
+    """Create a topic, send the values to it, and wait until they are acknowledged."""
     cluster.log.create_topic(topic, **settings)
     with cluster.log.producer() as producer:
         producer.send_batch(topic, list(values)).result(PATIENCE_S)
 
 
 def read(cluster: LocalCluster, topic: str) -> list[bytes | None]:
-    """All values of a topic."""
+    """Return all values in a topic."""
     with cluster.log.consumer(topic) as consumer:
         return [record.value for record in consumer.records(until="end")]
 
 
 def wait_for_replicas(cluster: LocalCluster, topic: str, brokers: list[int]) -> None:
-    """Until each partition is led, and held by these brokers, all level."""
+    """Wait until every partition has a leader, is replicated on exactly these brokers, and has no lagging
+    replica.
+    """
 
     def is_so(partition: Any) -> bool:
         return (

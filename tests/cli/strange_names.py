@@ -8,7 +8,7 @@ import random
 
 
 def make_names(source: random.Random, count: int) -> list[str]:
-    """Names of groups, as strangers could choose them."""
+    """Return random group names with quotes, shell metacharacters and control characters."""
     parts = [
         "a",
         "etl-",

@@ -46,4 +46,5 @@ def test_unexpected_exception_shows_its_class_name() -> None:
 
 
 def test_very_long_word_in_an_error_is_formatted_quickly() -> None:
-    assert format_error_for_shell(ConfigError(name := "x" * 1_000_000)) == name  # not tried from each letter
+    # A pattern that is retried at every character would hang on this input.
+    assert format_error_for_shell(ConfigError(name := "x" * 1_000_000)) == name

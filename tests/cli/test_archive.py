@@ -78,7 +78,7 @@ def test_status_shows_how_much_data_is_not_archived_yet(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The URL of an archive with a cluster "sim" that is gone."""
+    """The URL of an archive that was left by a cluster named "sim", which no longer runs."""
 
     async def write(log: aio.Log) -> None:
         await log.create_topic("orders")
@@ -87,7 +87,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 def restore(*arguments: str, **functions: Any) -> Any:
-    """Run the command with a session that has these functions. Returns its result."""
+    """Run ``raftlog archive restore`` with these session functions replaced, and return the result."""
     given = {"connect": _not_running, "start": _unused, "shutdown": _unused, "plan": _unused, **functions}
     command = ["archive", "restore", "--cluster", "sim", *arguments]
     return CliRunner().invoke(app, command, obj=Session(**given))
@@ -98,7 +98,7 @@ def _not_running(name: str) -> Log:
 
 
 def described(cluster_id: str, leader: int | None) -> Any:
-    """Connects to a cluster whose metadata has this leader."""
+    """Return a ``connect`` function for a mock cluster with this id and metadata leader."""
     metadata = Mock(leader=leader)
     cluster = Mock(describe_cluster=lambda: Mock(cluster_id=cluster_id, metadata=metadata))
     return lambda _: cluster
@@ -125,7 +125,7 @@ def test_restore_starts_a_cluster_only_with_yes(saved: str) -> None:
 
 
 def test_a_cluster_that_has_its_disks_is_not_restored(saved: str) -> None:
-    """As when the command is given twice."""
+    """This happens if the user runs the restore command twice."""
     result = restore("--archive", saved, "--yes", connect=described("c", 1))
     assert result.exit_code == 1
     assert "is running with a majority of its brokers" in result.stderr
@@ -163,7 +163,7 @@ def test_status_after_a_takeover_lists_the_records_that_only_this_cluster_has(tm
     bucket = open_bucket((tmp_path / "local").as_uri())
 
     async def prepare() -> Takeover | None:
-        """If a cut has the first two records."""
+        """Return a prepared takeover if the newest cut contains the first two records, and otherwise None."""
         newest = await newest_cut(bucket)
         takeover = Takeover(bucket, "other", newest, newest and newest.number)
         return takeover if newest and 2 in {end for *_, end in (await takeover.prepare()).ends} else None
@@ -176,7 +176,7 @@ def test_status_after_a_takeover_lists_the_records_that_only_this_cluster_has(tm
         producer.send_batch("orders", [b"only here"] * 3).result()
         asyncio.run(prepared[-1].take(0, take_over=True))
         with contextlib.suppress(ArchiveTaken):
-            log.create_topic("empty")  # something to save
+            log.create_topic("empty")  # This change makes the broker write to the archive again.
         until("it knows", lambda: log.describe_cluster().brokers[0].archive_taken_by == "other")
         session = Session(
             connect=lambda _: Log(cluster.bootstrap), start=_unused, shutdown=_unused, plan=_unused

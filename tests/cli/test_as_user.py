@@ -27,7 +27,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 def commands_of(cluster: LocalCluster, user: str, password: str) -> Run:
-    """What runs command lines as this user."""
+    """Return a function that runs command lines as this user."""
     unused: Any = None
 
     def connect(name: str) -> raftlog.Log:

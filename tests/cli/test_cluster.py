@@ -17,7 +17,7 @@ from raftlog.errors import NotRunning
 
 
 def started_with(*arguments: str) -> dict[str, Any]:
-    """Run it, and end where the cluster would start."""
+    """Run ``raftlog start`` up to the point where it would start the cluster, and return its options."""
     told: dict[str, Any] = {}
 
     def start(options: StartOptions) -> Any:

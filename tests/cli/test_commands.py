@@ -87,7 +87,7 @@ def test_topics_create_list_describe_delete(run: Run) -> None:
         assert "retention_ms = 1m" in described
         rows = [line.split() for line in described.splitlines() if line.startswith("orders ")]
         assert [row[1] for row in rows] == ["0", "1", "2"]
-        assert all(row[2] in "012" for row in rows), "every partition has a leader"
+        assert all(row[2] in "012" for row in rows), "every partition should have a leader"
 
     until_passes(is_described)
     assert run("topics", "delete", "orders", input="n\n").exit_code == 1
@@ -103,22 +103,26 @@ def test_topics_create_list_describe_delete(run: Run) -> None:
 def test_size_rate_and_lag_of_topics(
     run: Run, topic: str, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(activity, "RATE_S", 100_000)  # however slow this test is
+    # With a long window, the rate does not depend on test speed.
+    monkeypatch.setattr(activity, "RATE_S", 100_000)
     ok(run("produce", topic, "-p", "0", input="x\n" * 120))
     with cluster.log.producer(transactional_id="t") as producer, producer.transaction():
         producer.send(topic, b"y", partition=1)
     for group, offset in (("ahead", 120), ("behind", 90)):
-        cluster.log.commit_offsets(group, {(topic, 0): offset, (topic, 1): 1})  # before the marker
+        # In partition 1, offset 1 is the transaction marker.
+        cluster.log.commit_offsets(group, {(topic, 0): offset, (topic, 1): 1})
 
     def are_shown() -> None:
         (listed,) = (row for row in json.loads(ok(run("topics", "list", "--json"))) if row["name"] == topic)
-        assert listed["records_per_s"] == 122 / 100_000, "with the marker"
+        assert listed["records_per_s"] == 122 / 100_000, "the rate should include the transaction marker"
         assert listed["size_bytes"] == sum(each["size_bytes"] for each in listed["partitions"]) > 120
         assert listed["lag"] == {"ahead": 0, "behind": 30}
         (row,) = (line for line in ok(run("topics", "list", "--wide")).splitlines() if line.startswith(topic))
         assert row.endswith("behind 30, ahead 0")
         (row,) = (line for line in ok(run("topics", "list")).splitlines() if line.startswith(topic))
-        assert row.split() == [topic, "2", "3", "121"], "as scripts know it"
+        assert row.split() == [topic, "2", "3", "121"], (
+            "the default columns must not change, because scripts parse them"
+        )
 
     until_passes(are_shown)
 
@@ -137,7 +141,7 @@ def test_invalid_topic_names_and_counts_are_rejected(run: Run) -> None:
 
 
 def test_producing_empty_input_still_requires_the_topic_to_exist(run: Run, topic: str) -> None:
-    """A pipe may be empty today, and the name is mistyped all the same."""
+    """A mistyped topic name must be reported even if the input happens to be empty."""
     result = run("produce", topic, input="")
     assert (result.exit_code, result.stderr) == (0, "0 records acknowledged\n")
     result = run("produce", "no-such-topic", input="")
@@ -169,7 +173,9 @@ def test_binary_values_round_trip(run: Run, topic: str) -> None:
 def test_keys_and_headers(run: Run, topic: str) -> None:
     ok(run("produce", topic, "-K", "\\t", "-H", "a=1", "-H", "b=2", input="k\tv\tw\nk\tx\n"))
     assert ok(run("consume", topic, "--format", "%k|%v|%h")) == "k|v\tw|a=1,b=2\nk|x|a=1,b=2\n"
-    assert len(set(ok(run("consume", topic, "--format", "%p")).split())) == 1, "one key, one partition"
+    assert len(set(ok(run("consume", topic, "--format", "%p")).split())) == 1, (
+        "records with the same key should be in one partition"
+    )
     ok(run("produce", topic, "--key", "K", input="y\n"))
     assert "K=y\n" in ok(run("consume", topic, "--format", "%k=%v"))
 
@@ -247,9 +253,9 @@ def test_status(run: Run, topic: str) -> None:
         assert [row[1] for row in rows] == ["0", "1"]
         row = rows[1]
         assert row[2] in "012"
-        assert int(row[3]) >= 1, "the term"
+        assert int(row[3]) >= 1, "the term should be at least 1"
         assert sorted(row[4:7]) == ["0", "1", "2"]
-        assert row[7:] == ["0", "2", "2"], "start, committed, end, and nobody behind"
+        assert row[7:] == ["0", "2", "2"], "expected start 0, committed 2, end 2 and no lagging replicas"
 
     until_passes(is_shown)
     found = json.loads(ok(run("status", "--json")))
@@ -268,7 +274,8 @@ def test_status_lists_under_replicated_partitions(cluster: LocalCluster, run: Ru
     try:
         ok(run("produce", topic, "-p", "0", input="x\n"))
 
-        def are_named() -> None:  # each partition that broker 2 led has an election of its own
+        # This check is retried, because each partition that broker 2 led holds its own election.
+        def are_named() -> None:
             text = ok(run("status"))
             rows = [line.split() for line in text.splitlines() if line.startswith(f"{topic} ")]
             assert [row[-1] for row in rows] == ["2", "2"]
@@ -290,7 +297,7 @@ def test_upgrade_raises_the_feature_level_to_what_all_brokers_support(run: Run) 
 def test_negative_from_counts_records_and_not_transaction_markers(
     run: Run, topic: str, cluster: LocalCluster
 ) -> None:
-    """Ends of transactions, and what was aborted, take offsets and are no records."""
+    """Transaction markers and aborted records occupy offsets, but are not delivered to consumers."""
     with cluster.log.producer(transactional_id="last") as producer:
         for number in range(6):
             with producer.transaction() as txn:

@@ -25,12 +25,12 @@ from tests.cli.strange_names import make_names
 
 
 def completed(line: str, session: Session) -> list[str]:
-    """What bash offers at the end of a command line."""
+    """Return the completions that bash offers at the end of a command line."""
     return answer("bash", line, session).split()
 
 
 def answer(shell: str, line: str, session: Session) -> str:
-    """What a shell gets at the end of a command line."""
+    """Return the raw output that a shell receives when it requests completions for a command line."""
     asked = {
         "_RAFTLOG_COMPLETE": f"complete_{shell}",
         "COMP_WORDS": line,
@@ -68,8 +68,9 @@ def test_topic_and_group_names_are_completed(cluster: LocalCluster, monkeypatch:
 
 
 def test_only_names_without_shell_metacharacters_are_offered() -> None:
-    """Whoever may name a group could run commands otherwise: shells put what they are offered into the line,
-    and some evaluate it."""
+    """Shells insert completions into the command line, and some evaluate them. Without this filter, anyone
+    who can name a group could run commands in the user's shell.
+    """
     harmless = ["etl", "etl-1.eu_west@x/y+z", "größe"]
     others = [
         f"etl{end}" for end in ("$(id)", "`id`", "a b", "{a,b}", "'", '"', "\n", *"\\&|;<>*?!~#:=%\x1b")
@@ -88,7 +89,7 @@ def test_only_names_without_shell_metacharacters_are_offered() -> None:
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completions_are_safe_in_every_shell(shell: str) -> None:
-    """Of names that anybody may have made up, as the shell reads what it gets."""
+    """The completions for random hostile names are checked in the form in which each shell parses them."""
     names = make_names(random.Random(7), 500)
 
     class Cluster:
@@ -100,14 +101,14 @@ def test_completions_are_safe_in_every_shell(shell: str) -> None:
 
     connect: Any = lambda name: Cluster()  # noqa: E731
     text = answer(shell, "raftlog groups describe ", session_of(connect))
-    if shell == "zsh":  # it evaluates the text
+    if shell == "zsh":  # zsh evaluates the output as code.
         assert re.fullmatch(r"""_arguments '\*: :\(\(("[^"'`$\\\s]+"\s)*"[^"'`$\\\s]+"\)\)'\n""", text)
         offered = re.findall(r'"(.*)"', text)
     else:
         offered = text.removesuffix("\n").split("\n")
     assert offered[0] == "etl"
     assert set(offered) < {"etl", *names}
-    assert len(offered) > 10, "some are harmless"
+    assert len(offered) > 10, "the harmless names should still be offered"
     assert in_bash(" ".join(offered)) == offered
 
 
@@ -119,7 +120,7 @@ def test_a_name_can_be_copied_into_a_shell_as_one_word() -> None:
 
 
 def in_bash(words: str) -> list[str]:
-    """The arguments that a command gets from this text, in a folder where a glob finds something."""
+    """Return the arguments into which bash expands this text. Bash runs in /, so that globs match files."""
     done = subprocess.run(
         ["bash", "--norc", "-c", f"printf '%s\\0' {words}"],
         env={"LC_ALL": "C.UTF-8", "HOME": "/"},

@@ -29,7 +29,9 @@ Run = Callable[..., Any]
 
 
 async def send_malformed(cluster: LocalCluster, topic: str) -> None:
-    """A batch of three records whose header says two, from a client that claims to have counted them."""
+    """Send a batch of three records whose header says two. The request claims that the client has counted
+    them, so the broker accepts it.
+    """
     batch = bytearray(encode_batch([b"x", b"y", b"z"], None, 0))
     batch[23:27], batch[57:61] = (1).to_bytes(4, "big"), (2).to_bytes(4, "big")
     batch[17:21] = crc32c(memoryview(batch)[ATTRIBUTES_AT:]).to_bytes(4, "big")
@@ -44,7 +46,7 @@ async def send_malformed(cluster: LocalCluster, topic: str) -> None:
 
 @pytest.fixture(scope="module")
 def topic(cluster: LocalCluster) -> str:
-    """Offsets 2 and 3, and 5 and 6, cannot be read."""
+    """A topic with two malformed batches, at offsets 2 to 3 and 5 to 6."""
     cluster.log.create_topic("unreadable")
     with cluster.log.producer() as producer:
         producer.send_batch("unreadable", [b"0", b"1"]).result(PATIENCE_S)

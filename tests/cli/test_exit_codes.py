@@ -159,7 +159,7 @@ def test_a_bug_is_one_line_unless_the_traceback_is_asked_for() -> None:
 
 
 def test_stray_prints_of_other_code_stay_out_of_the_output() -> None:
-    """Ray's listener prints to sys.stdout when a node dies, whatever was asked of it."""
+    """When a node dies, Ray's listener prints to sys.stdout regardless of its logging settings."""
     code = (
         "import sys, raftlog\n"
         "from raftlog.cli.main import main\n"

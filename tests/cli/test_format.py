@@ -44,7 +44,7 @@ def test_template(text: str, printed: bytes) -> None:
 @pytest.mark.parametrize(
     ("timestamp_ms", "printed"),
     [
-        (-1, b"-\n"),  # the producer gave none
+        (-1, b"-\n"),  # The producer set no timestamp.
         (-86_400_000, b"1969-12-31T00:00:00.000+00:00\n"),
         (1_700_000_000_000_000, b"@1700000000000000\n"),
         (-(2**63), b"@-9223372036854775808\n"),

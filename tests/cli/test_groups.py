@@ -32,7 +32,9 @@ def rows(text: str, first: str) -> list[list[str]]:
 
 @pytest.fixture
 def read(run: Run, cluster: LocalCluster, request: pytest.FixtureRequest) -> tuple[str, str]:
-    """A topic of two partitions with ten records each, and a group that has read four of the first."""
+    """Create a topic with two partitions of ten records each, and a group that has committed offset 4 in the
+    first partition.
+    """
     topic = "t." + request.node.name[:40]
     group = "g." + request.node.name[:40]
     ok(run("topics", "create", topic, "--partitions", "2"))

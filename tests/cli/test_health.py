@@ -53,8 +53,8 @@ def test_health_fails_without_a_majority_and_names_the_missing_brokers(
     for broker in (1, 2):
         cluster.kill_broker(broker)
     try:
-
-        def fails() -> None:  # the leader of each group finds out by itself that it is alone
+        # This check is retried, because each Raft leader notices the loss of its majority separately.
+        def fails() -> None:
             result = run("health", "--probe")
             assert result.exit_code == 3
             assert "brokers 1, 2" in result.stdout

@@ -27,7 +27,7 @@ def commands(command: click.Command) -> Iterator[click.Command]:
 
 
 def test_help_has_no_line_ends_within_paragraphs() -> None:
-    """A terminal breaks the lines where it ends, and not also where the source does."""
+    """Help text must wrap at the terminal's width, and not also at the line breaks of the source."""
     found = list(commands(typer.main.get_command(app)))
     assert len(found) > 30
     for command in found:

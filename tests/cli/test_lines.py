@@ -50,7 +50,9 @@ def test_utf_16_input_is_rejected_with_a_clear_error(encoding: str) -> None:
 
 
 def test_binary_input_is_preserved() -> None:
-    """What is no text has neither encoding nor Windows' line ends; empty lines are records without keys."""
+    """Binary input is not decoded. CRLF is stripped only if the first line ends with it, and a byte order
+    mark after the start is kept. Without a key separator, an empty line is a record.
+    """
     assert read(b"\x00\x01\r\n\xff\r\n", None) == [Line(None, b"\x00\x01"), Line(None, b"\xff")]
     assert read(b"a\nb\r\n\n", None) == [Line(None, b"a"), Line(None, b"b\r"), Line(None, b"")]
     assert read(b"a\n\xef\xbb\xbfb\n", None)[1] == Line(None, b"\xef\xbb\xbfb")
@@ -97,7 +99,7 @@ def test_an_error_says_what_was_written_before_it(run: Run, cluster: LocalCluste
 
 
 def test_json_backup_is_restored_completely(run: Run, cluster: LocalCluster) -> None:
-    """Keys, values that are no text, headers, timestamps, tombstones, partitions."""
+    """The backup includes keys, binary values, headers, timestamps, tombstones and partition numbers."""
     for name in ("original", "restored"):
         ok(run("topics", "create", name, "--partitions", "3"))
     with cluster.log.producer() as producer:
@@ -112,7 +114,7 @@ def test_json_backup_is_restored_completely(run: Run, cluster: LocalCluster) -> 
             -1,
             2**63 - 1,
             -(2**63),
-        ):  # other clients write them
+        ):  # Other clients can write such timestamps.
             producer.send("original", b"", timestamp_ms=odd, partition=1)
         for number in range(200):
             producer.send("original", b"%d" % number, key=b"%d" % (number % 7))
@@ -187,7 +189,7 @@ def test_a_json_record_may_be_written_by_hand(run: Run) -> None:
 
 
 class Sent:
-    """A delivery."""
+    """A fake delivery."""
 
     def __init__(self, done: bool) -> None:
         self.is_done = done
@@ -210,9 +212,9 @@ def test_stalled_producer_warns_once() -> None:
         said.clear()
         return new
 
-    assert look_after(100) == [], "nothing to send yet"
+    assert look_after(100) == [], "no warning is expected before the first record"
     assert look_after(1, Sent(done=True)) == []
-    assert look_after(100) == [], "it waits for input"
+    assert look_after(100) == [], "no warning is expected while waiting for input"
     stuck = Sent(done=False)
     assert look_after(1, stuck) == []
     assert look_after(PATIENCE_S - 1, Sent(done=False)) == []
@@ -221,7 +223,9 @@ def test_stalled_producer_warns_once() -> None:
     stuck.is_done = True
     assert look_after(1, Sent(done=True)) == []
     assert look_after(1, is_sending=True) == []
-    assert len(look_after(PATIENCE_S, is_sending=True)) == 1, "the next record waits for its topic"
+    assert len(look_after(PATIENCE_S, is_sending=True)) == 1, (
+        "a send that blocks, as on a missing topic, should also warn"
+    )
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,9 @@ health.look_at = look_and_dump
 raftlog.connect = lambda name, timeout: log
 main()
 """
-"""The command as it attaches itself, and what else is in the process writes to the terminal."""
+"""A script that runs the command through its real entry point, with Ray faked. It also writes a message
+directly to stderr, as Ray's signal handler does.
+"""
 ROOT = Path(__file__).parents[2]
 
 
@@ -52,7 +54,7 @@ ROOT = Path(__file__).parents[2]
 def command(
     cluster: LocalCluster, *arguments: str, script: str = SCRIPT
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """The command in a process of its own, on the cluster of this one."""
+    """Run a command in a subprocess, connected to the test's cluster."""
     pickled = pickle.dumps(cluster.log).hex()
     process = subprocess.Popen(
         [sys.executable, "-c", script, pickled, *arguments],
@@ -72,7 +74,7 @@ def command(
 
 
 def end(process: subprocess.Popen[bytes]) -> tuple[int, bytes]:
-    """Exit code and stderr of a process that ends by itself."""
+    """Wait for a process to exit, and return its exit code and stderr."""
     assert process.stderr is not None
     code = process.wait(timeout=PATIENCE_S)
     return code, process.stderr.read()
@@ -130,7 +132,7 @@ def test_member_prints_and_commits_its_records_before_another_member_takes_over(
     consumer_of = Log.consumer
 
     def consumer(log: Log, *topics: str, **settings: Any) -> Any:
-        """Whose partitions are revoked after the fifth record."""
+        """Create a consumer that calls ``on_revoked`` after the fifth record."""
         made = consumer_of(log, *topics, **settings)
         records = made.records
 
@@ -159,7 +161,7 @@ def test_from_end_prints_only_new_records(cluster: LocalCluster, run: Callable[.
         assert process.stdout is not None
         with cluster.log.producer() as producer:
             offset = None
-            while not readable(process):  # until the consumer stands at the end
+            while not readable(process):  # Keep sending, because the consumer may not have found the end yet.
                 offset = producer.send(topic, b"new", key=b"k").result(PATIENCE_S).offset
         line = process.stdout.readline()
         assert end(process) == (0, b"")
@@ -180,7 +182,8 @@ def test_from_beyond_the_end_waits_there(cluster: LocalCluster, run: Callable[..
         assert int(process.stdout.readline()) >= 3
         code, said = end(process)
         assert code == 0
-        assert said == b"" or said.startswith(b"warning: --from 100 is an offset")  # unless 100 have come
+        # There is no warning if the topic already had 100 records when the command started.
+        assert said == b"" or said.startswith(b"warning: --from 100 is an offset")
 
 
 def readable(process: subprocess.Popen[bytes]) -> bool:
@@ -191,7 +194,7 @@ def readable(process: subprocess.Popen[bytes]) -> bool:
 def test_consume_exits_quietly_when_the_pipe_is_closed(
     cluster: LocalCluster, run: Callable[..., Any]
 ) -> None:
-    topic = topic_with(run, "headed", 50_000)  # far more than a pipe holds
+    topic = topic_with(run, "headed", 50_000)  # This is far more than a pipe's buffer holds.
     with command(cluster, "consume", topic) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"0\n"
@@ -287,7 +290,7 @@ def test_stalled_producer_says_why_within_seconds_and_keeps_trying(
             process.stdin.close()
             said = process.stderr.readline().decode()
             assert "nothing was acknowledged for" in said
-            assert "1, 2" in said, "who is missing"
+            assert "1, 2" in said, "the message should name the missing brokers"
             while away:
                 cluster.restart_broker(away.pop())
             assert end(process) == (0, b"1 record acknowledged\n")
@@ -330,7 +333,9 @@ main.main()
 
 @pytest.mark.slow
 def test_signals_stop_waiting_commands_which_report_what_was_lost() -> None:
-    """Each would wait for longer than the test does: for acknowledgements, or for its reader."""
+    """The consumer is blocked on a full pipe, and the producer waits for acknowledgements. Without the
+    signal, neither would exit before the test times out.
+    """
     with LocalCluster(brokers=3) as cluster:
         for topic in ("stuck", "large"):
             cluster.log.create_topic(topic)
@@ -359,7 +364,7 @@ def test_signals_stop_waiting_commands_which_report_what_was_lost() -> None:
 
 @pytest.mark.slow
 def test_interrupted_member_does_not_commit_unprinted_records(cluster: LocalCluster, run) -> None:
-    """The record fits into the stream's buffer, and its reader takes nothing."""
+    """The record fits into the buffer of stdout, but flushing that buffer blocks forever."""
     topic = topic_with(run, "unread", 1)
     stalled = """
 import io, os, signal, sys, threading

@@ -29,8 +29,9 @@ VALUES = [b"%d" % number for number in range(300)]
 
 @pytest.fixture
 def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The data of a stopped cluster of three: records, a group's position, a transaction."""
-    monkeypatch.setattr(store, "_RECOVERY_READ_BYTES_MAX", 0)  # all of it is flushed to segments at the end
+    """The data of a stopped three-broker cluster, with records, a group's offset and a transaction."""
+    # This makes the brokers flush everything to segments when they stop.
+    monkeypatch.setattr(store, "_RECOVERY_READ_BYTES_MAX", 0)
     with LocalCluster(3, data_dir=tmp_path) as cluster:
         fill(cluster, "orders", VALUES, partitions=2)
         with cluster.log.consumer("orders", group="billing") as consumer:
@@ -38,7 +39,7 @@ def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             consumer.commit()
         with cluster.log.producer(transactional_id="copy-1") as producer, producer.transaction() as txn:
             txn.send("orders", b"committed", partition=0)
-        until_level(cluster.log)  # any one of them can be the survivor
+        until_level(cluster.log)  # Any broker can then be the survivor.
     return tmp_path
 
 
@@ -49,7 +50,9 @@ def test_surviving_data_is_served_and_replicated_again(three: Path) -> None:
     assert done.exit_code == 0, done.output
     assert "orders/0: continues on brokers 1, with the log of broker 1" in done.output
     identity = parse_identity((three / "broker-1" / IDENTITY_PATH).read_bytes())
-    assert choose_plan("local", {1: identity}).brokers == (1,), "nobody waits for a majority of the founders"
+    assert choose_plan("local", {1: identity}).brokers == (1,), (
+        "a start should not wait for a majority of the original brokers"
+    )
     with LocalCluster(3, data_dir=three) as cluster:
         log = cluster.log
         assert sorted(read(cluster, "orders")) == sorted([*VALUES, b"committed"])
@@ -60,7 +63,7 @@ def test_surviving_data_is_served_and_replicated_again(three: Path) -> None:
         assert all(each.term > TERMS_PER_TIMELINE for each in log.describe_topic("orders").partitions)
         with log.consumer("orders", group="billing") as consumer:
             rest = list(consumer.records(until="end"))
-        assert len(rest) == len(VALUES) + 2 - 50, "the group goes on from its position"
+        assert len(rest) == len(VALUES) + 2 - 50, "the group should resume from its committed offset"
         with log.producer(transactional_id="copy-1") as producer, producer.transaction() as txn:
             txn.send("orders", b"again", partition=0)
         with log.consumer("orders") as consumer:
@@ -78,7 +81,7 @@ def test_recover_without_yes_changes_nothing(three: Path, arguments: tuple[str, 
     assert "how many is unknown" in said.output
     assert "copy the directories first" in said.output
     row = next(line.split() for line in said.output.splitlines() if line.startswith("orders/0"))
-    assert row[1:3] == ["1", "1"], "left on broker 1, from its log"
+    assert row[1:3] == ["1", "1"], "the partition should remain on broker 1, with that broker's log"
     assert "Nothing was changed" in said.output
     assert digest(three) == before
 
@@ -95,7 +98,7 @@ def test_recover_is_rejected_if_a_majority_survives(three: Path) -> None:
 
 @pytest.mark.slow
 def test_recover_is_rejected_if_a_sibling_directory_is_omitted(three: Path) -> None:
-    """Naming one of three that are all there would throw away the other two."""
+    """Recovering from one directory while all three exist would discard the other two."""
     refused = recover("--yes", data_dirs=[three / "broker-1"])
     assert refused.exit_code == 1
     assert "broker-0 belongs to this cluster too" in refused.output
@@ -103,7 +106,9 @@ def test_recover_is_rejected_if_a_sibling_directory_is_omitted(three: Path) -> N
 
 @pytest.mark.slow
 def test_recover_is_rejected_while_brokers_run(tmp_path: Path) -> None:
-    """Also where the directories that are named are those of stopped ones: the others answer."""
+    """The command is rejected even for the directory of a stopped broker, because the other
+    brokers respond.
+    """
     with LocalCluster(3, data_dir=tmp_path / "data") as cluster:
         fill(cluster, "orders", VALUES)
         refused = recover("--yes", data_dirs=[tmp_path / "data"])
@@ -133,7 +138,7 @@ def test_directories_of_two_clusters_or_duplicates_are_rejected(three: Path, tmp
 
 @pytest.mark.slow
 def test_consumers_and_producers_past_the_recovered_end_get_errors(tmp_path: Path) -> None:
-    """The survivor was away while the last records were acknowledged."""
+    """The surviving broker was down while the last records were acknowledged."""
     data = tmp_path / "data"
     with LocalCluster(3, data_dir=data) as cluster:
         fill(cluster, "orders", VALUES)
@@ -149,7 +154,8 @@ def test_consumers_and_producers_past_the_recovered_end_get_errors(tmp_path: Pat
     assert recover("--yes", data_dirs=[data]).exit_code == 0
     with LocalCluster(1, data_dir=data) as cluster:
         assert len(read(cluster, "orders")) == len(VALUES)
-        with cluster.log.producer() as new:  # lost nothing of its own, whatever identity it goes on under
+        # A new producer has lost no records, so it must get no error, whichever producer id it is given.
+        with cluster.log.producer() as new:
             new.send_batch("orders", [b"new"] * 50).result(PATIENCE_S)
         with log, consumer, earlier:
             with pytest.raises(OutOfOrderSequence):
@@ -189,7 +195,7 @@ def test_lost_disk_that_reappears_is_rejected(three: Path, tmp_path_factory: pyt
 def test_unsynced_topic_is_recovered_after_all_replicas_lose_power(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody is lost, and yet none of three that may have forgotten something can lead."""
+    """No disk is lost, but all three replicas may have lost unsynced records, so none can become leader."""
     with LocalCluster(3, data_dir=tmp_path) as cluster:
         fill(cluster, "fast", VALUES, config={"flush": "interval", "flush_interval_ms": 10})
         wait_for_replicas(cluster, "fast", [0, 1, 2])
@@ -212,8 +218,9 @@ def test_unsynced_topic_is_recovered_after_all_replicas_lose_power(
 
 @pytest.mark.slow
 def test_a_damaged_copy_is_kept(three: Path) -> None:
-    """What is left of one partition is damaged, and nobody else has it: the next start goes on around the
-    damage, and then it is a copy like any other."""
+    """The only remaining copy of a partition is damaged. The next start skips the damaged records, and a
+    later recovery treats the copy like any other.
+    """
     lose(three, 0, 2)
     with_records = max(
         (three / "broker-1" / "replicas").glob("*/*.seg"), key=lambda path: path.stat().st_size

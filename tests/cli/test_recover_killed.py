@@ -31,19 +31,23 @@ pytestmark = pytest.mark.slow
 KILLED = 9
 COUNT = 200
 STRIDE = 4
-"""The writes are spread over so many tests."""
+"""The number of test cases among which the kill points are divided."""
 
 
 ATTEMPTS = 3
 HANGS_S = 120.0
-"""A process that was forked while another thread held a lock may wait for it for ever, and uses no processor
-time for so long; another may not."""
+"""A child that is forked while another thread holds a lock can deadlock. If a child uses no CPU time for this
+many seconds, it is killed and the attempt is repeated.
+"""
 
 
 @pytest.fixture(scope="module")
 def two_of_five(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Brokers 0 and 1 of five are left. Of five partitions of three replicas each, one has lost all of them,
-    two a majority, two just one."""
+    """The data of a five-broker cluster of which only brokers 0 and 1 remain.
+
+    There are five partitions with three replicas each. One has lost all replicas, two have lost a majority,
+    and two have lost one replica.
+    """
     data = tmp_path_factory.mktemp("five") / "data"
     with LocalCluster(5, data_dir=data) as cluster:
         fill(cluster, "orders", [b"%d" % number for number in range(COUNT)], partitions=5)
@@ -67,7 +71,7 @@ def examined(data: Path) -> LossAssessment:
 
 
 def run_to_step(step: int, data: Path) -> None:
-    """In a process of its own: recover, and end as if by SIGKILL before that write."""
+    """Run the recovery in this child process, and exit abruptly before write number ``step``."""
     left = step
 
     def counted(name: str) -> None:
@@ -88,19 +92,21 @@ def run_to_step(step: int, data: Path) -> None:
 
 
 def processor_ticks(pid: int | None) -> int:
-    """The processor time that a process has used."""
+    """Return the CPU time that a process has used, in clock ticks."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return int(fields[11]) + int(fields[12])
 
 
 def killed_runs(source: Path, scratch: Path, first: int) -> Iterator[tuple[int, Path]]:
-    """A copy of the directories for each of these steps, after a run that was killed there."""
+    """Yield (step, directory) for every STRIDE-th write, starting at ``first``. Each directory is a copy of
+    the source on which a recovery was killed before that write.
+    """
     for step in range(first, 1000, STRIDE):
         data = scratch / f"step-{step}"
         for _ in range(ATTEMPTS):
             subprocess.run(
                 ["cp", "-a", "--sparse=always", source, data], check=True
-            )  # journals are mostly holes
+            )  # Journal files are sparse.
             process = multiprocessing.get_context("fork").Process(target=run_to_step, args=(step, data))
             process.start()
             used = -1
@@ -158,7 +164,7 @@ def test_recover_killed_at_any_write_and_rerun_gives_the_same_result(
         check_logs(data, held)
         if is_half_way and half_way == 3:
             check_served(data, lost)
-    assert 3 < half_way < steps, "most of the writes are in the middle of it"
+    assert 3 < half_way < steps, "more than three kills should have left the recovery half finished"
 
 
 def move(data: Path, broker: int, aside: Path) -> Path:
@@ -171,8 +177,11 @@ def move_back(data: Path, broker: int, aside: Path) -> None:
 
 
 def check_logs(data: Path, held: dict[int, int]) -> None:
-    """Every byte checks, no survivor has less than it had, and there is a gap where records may be lost. A
-    second run may make more gaps: it cannot tell what the first one knew."""
+    """Check that all data is intact, that no surviving log has shrunk, and that there is an offset gap
+    wherever records may have been lost.
+
+    A second recovery may add further gaps, because it cannot tell what the first one knew.
+    """
     ends: dict[int, int] = {}
     for folder in data.glob("broker-*"):
         report = asyncio.run(verify(RealDisk(folder)))
@@ -185,7 +194,7 @@ def check_logs(data: Path, held: dict[int, int]) -> None:
 
 
 def check_served(data: Path, lost: int) -> None:
-    """It starts, serves what is left, and takes more in every partition."""
+    """Check that the cluster starts, serves the remaining records, and accepts writes in every partition."""
     with LocalCluster(2, data_dir=data) as cluster:
         before = len(read(cluster, "orders"))
         with cluster.log.producer() as producer:
@@ -194,7 +203,9 @@ def check_served(data: Path, lost: int) -> None:
         assert len(read(cluster, "orders")) == before + 5
         with cluster.log.consumer(assign=[TopicPartition("orders", lost)]) as consumer:
             (record,) = consumer.records(until="end")
-        assert (record.offset > 0, record.offset % GAP_OFFSETS) == (True, 0), "it began anew, behind a gap"
+        assert (record.offset > 0, record.offset % GAP_OFFSETS) == (True, 0), (
+            "the lost partition should restart after an offset gap"
+        )
 
 
 def test_completely_lost_partition_is_reported(two_of_five: Path) -> None:

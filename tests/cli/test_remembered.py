@@ -28,7 +28,7 @@ FOUND = Bootstrap(
 
 @pytest.fixture
 def ray_addresses() -> Iterator[tuple[str, str]]:
-    """Two addresses of this test's own, at which Ray could be."""
+    """Two loopback addresses that this test owns, which stand in for Ray clusters."""
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
         first, second = (f"127.0.0.1:{each.getsockname()[1]}" for each in (one, other))
         yield first, second
@@ -105,7 +105,8 @@ def test_without_ray_address_the_cache_follows_the_local_ray_cluster(
     monkeypatch.delenv("RAY_ADDRESS")
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     (tmp_path / "ray").mkdir()
-    for address in ("127.0.0.1:1", "127.0.0.1:2"):  # the second `ray start` here
+    # The second address simulates another `ray start` on this machine.
+    for address in ("127.0.0.1:1", "127.0.0.1:2"):
         (tmp_path / "ray" / "ray_current_cluster").write_text(address)
         assert connection_cache.recall("default") is None
         connection_cache.remember(FOUND)
@@ -120,7 +121,7 @@ def test_old_cache_entries_are_removed(
     monkeypatch.setenv("RAY_ADDRESS", ray_addresses[1])
     connection_cache.remember(FOUND)
     assert connection_cache.recall("default") == FOUND
-    the_file(state)  # the only one
+    the_file(state)  # This fails unless exactly one cache file is left.
 
 
 def test_unwritable_cache_folder_is_not_an_error(state: Path) -> None:
@@ -134,7 +135,7 @@ def test_unwritable_cache_folder_is_not_an_error(state: Path) -> None:
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Has an entry for each time that Ray was asked, in vain."""
+    """Make every attempt to attach to Ray fail, and return a list that gets one entry per attempt."""
     times: list[str] = []
 
     def attach() -> None:
@@ -142,10 +143,11 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         raise NoRay("nobody asks the real one")
 
     monkeypatch.setattr(session, "_attach", attach)
-    monkeypatch.setattr(session, "_attach_quietly", attach)  # which clients keep, also after the test
+    # Clients keep using this function, even after the test.
+    monkeypatch.setattr(session, "_attach_quietly", attach)
     monkeypatch.setattr(
         session, "_real_stdout", sys.stdout
-    )  # the commands' output stays where CliRunner looks
+    )  # Keep the commands' output on the stream that CliRunner captures.
     monkeypatch.setattr(process_client, "is_attached", lambda: False)
     monkeypatch.setattr(process_client, "attach", None)
     return times
@@ -169,7 +171,7 @@ def test_a_command_connects_without_ray_as_long_as_the_cluster_answers(asked: li
 
         connection_cache.remember(
             msgspec.structs.replace(found, secret=bytes(32))
-        )  # another cluster is there now
+        )  # A different secret simulates another cluster at the same address.
         assert "nobody asks" in CliRunner().invoke(app, ["topics", "list"]).stderr
         assert asked == ["asked"]
         connection_cache.remember(found)

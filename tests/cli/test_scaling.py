@@ -35,7 +35,7 @@ def test_a_topic_is_altered_while_it_is_written_to(run: Run, cluster: LocalClust
         assert run("topics", "alter", "grows", "--partitions", "3").exit_code == 1
         ok(run("topics", "alter", "grows", "--partitions", "4"))
         used = set()
-        while used != {0, 1, 2, 3}:  # it hears of them within some seconds
+        while used != {0, 1, 2, 3}:  # The producer learns of the new partitions within a few seconds.
             used.add(producer.send("grows", b"after", key=b"%d" % len(used)).result(PATIENCE_S).partition)
             used.add(producer.send("grows", b"after").result(PATIENCE_S).partition)
     until(

@@ -35,7 +35,7 @@ def refused(result: Any) -> str:
 
 @pytest.fixture(autouse=True)
 def _without_rules(cluster: LocalCluster) -> Iterator[None]:
-    """Each test leaves a cluster in which all users have full access."""
+    """Remove all ACLs, users and quotas after each test, so that the next one has full access."""
     yield
     log = cluster.log
     found = log.describe_security()

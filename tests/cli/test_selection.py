@@ -60,7 +60,9 @@ def test_range_can_end_at_a_transaction_marker(run: Run, cluster: LocalCluster) 
 def test_range_beyond_the_end_starts_at_the_requested_offset(
     places: PartitionRange, printed: list[int]
 ) -> None:
-    """Reading begins at the end of the partition, which may be before the range."""
+    """If the range starts beyond the end of the partition, reading starts at the end. Records that then
+    arrive before the range must be skipped.
+    """
 
     class Reader:
         at = 3

@@ -73,7 +73,9 @@ def test_a_draining_broker_is_alive() -> None:
 
 
 class World:
-    """A cluster that is looked at, and a clock that only sleeping moves."""
+    """A fake cluster that returns one given snapshot per poll, with a clock that advances only in
+    ``sleep``.
+    """
 
     def __init__(self, *snapshots: tuple[ClusterDescription, list[TopicDescription]] | Exception) -> None:
         self.now = 1000.0
@@ -94,7 +96,7 @@ class World:
         return Watcher(self.look, self.sleep, lambda: self.now)
 
     def watch(self) -> list[StatusSnapshot]:
-        """All looks until Ctrl-C."""
+        """Run the watcher until the simulated Ctrl-C, and return the snapshots that it produced."""
         found: list[StatusSnapshot] = []
         try:
             for each in self.watcher().snapshots(forever=True):
@@ -122,7 +124,7 @@ def test_rates_are_per_second_between_two_polls() -> None:
     assert second.brokers is not None
     rates = second.brokers[0]
     assert (rates.records_in, rates.bytes_in, rates.bytes_out) == (200, 20_000, 40_000)
-    assert rates.elections == 1, "elections are counted, not divided"
+    assert rates.elections == 1, "elections should be a count, not a rate"
     assert second.brokers[1].records_in == 0
     assert second.partitions == {("orders", 0): 100, ("orders", 1): 100}
 
@@ -142,7 +144,7 @@ def test_a_broker_that_does_not_answer_has_no_rates() -> None:
     seen = world.watch()[1]
     assert seen.brokers is not None
     assert seen.brokers.keys() == {0}
-    assert list(seen.blocks()), "the table has a row for the broker without rates"
+    assert list(seen.blocks()), "the table should render although one broker has no rates"
 
 
 def test_watch_keeps_the_last_state_while_no_broker_responds() -> None:
@@ -151,9 +153,9 @@ def test_watch_keeps_the_last_state_while_no_broker_responds() -> None:
     )
     _, away, back = world.watch()
     assert "all are gone" in away.trouble
-    assert away.topics == [topic(5)], "what was seen before stays"
+    assert away.topics == [topic(5)], "the last known state should still be shown"
     assert back.brokers is not None
-    assert back.brokers[0].records_in == 100, "the time that nobody answered counts"
+    assert back.brokers[0].records_in == 100, "the rate should be averaged over the outage too"
 
 
 def test_watch_fails_if_no_broker_responds_at_the_start() -> None:
@@ -167,10 +169,10 @@ LOOKS = ((cluster(totals(0)), [topic(0)]), (cluster(totals(5000, 2)), [topic(246
 def test_watch_redraws_in_place_on_a_terminal() -> None:
     text = shown(World(*LOOKS), terminal=True)
     first, second = text.split("2,500", 1)[0], text
-    assert "\x1b[2K" in second, "lines are drawn over"
-    assert "\x1b[1A" in second, "from the top"
-    assert "records/s" not in first.split("orders")[0], "rates come with the second look"
-    assert "1,234" in second, "of the partition"
+    assert "\x1b[2K" in second, "the output should erase the previous lines"
+    assert "\x1b[1A" in second, "the output should move the cursor up"
+    assert "records/s" not in first.split("orders")[0], "rates should appear only after the second poll"
+    assert "1,234" in second, "the partition's rate should be shown"
 
 
 def test_watch_appends_blocks_when_not_on_a_terminal() -> None:
@@ -190,7 +192,7 @@ def test_names_cannot_inject_terminal_escapes(run: Run) -> None:
 
 @pytest.fixture
 def two_looks(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
-    """Let time pass at once, and Ctrl-C come at the second sleep."""
+    """Make sleeps return immediately, and raise KeyboardInterrupt at the second one."""
     slept: list[float] = []
 
     def sleep(seconds: float) -> None:
@@ -199,7 +201,8 @@ def two_looks(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
             raise KeyboardInterrupt
 
     monkeypatch.setattr(status.time, "sleep", sleep)
-    monkeypatch.setattr(topics, "STATUS_TIMEOUT_S", PATIENCE_S)  # a broker that is slow has its rates, too
+    # Wait for slow brokers, so that every broker has rates.
+    monkeypatch.setattr(topics, "STATUS_TIMEOUT_S", PATIENCE_S)
     return slept
 
 

@@ -74,12 +74,12 @@ def test_numbers_are_not_truncated_and_lines_fit_the_terminal(name: str, width: 
     text = printed(table, width)
     assert max(map(len, text.splitlines())) <= width
     for number in numbers:
-        assert number in re.split(r"\s+", text), f"{number} in\n{text}"
+        assert number in re.split(r"\s+", text), f"{number} is missing from\n{text}"
 
 
 def test_least_important_columns_are_dropped_first_and_listed() -> None:
     wide, narrow = printed(listed("orders"), 140), printed(listed("orders"), 80)
-    assert "under-" not in narrow, "it is empty"
+    assert "under-" not in narrow, "the empty under-replicated column should be dropped"
     assert "a wider terminal also shows: " in narrow.splitlines()[-1]
     assert "replicas" in narrow.splitlines()[-1]
     assert "wider" not in wide
@@ -132,7 +132,7 @@ def test_names_are_shortened_in_the_middle() -> None:
 
 
 def test_names_cannot_inject_terminal_escapes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a table, in a sentence, in a list of names, and in an error."""
+    """Names are printed in a table, a sentence, a plain list and an error message."""
 
     class Terminal(io.TextIOWrapper):
         def isatty(self) -> bool:
@@ -155,7 +155,7 @@ def test_names_cannot_inject_terminal_escapes(monkeypatch: pytest.MonkeyPatch) -
             shown = terminal.buffer.getvalue().decode()
             assert not name.startswith("billing") or "billing\\u001b[2J\\u009b1A" in shown
             assert not re.search("\x1b(?!\\[[0-9;]*m)|[\x07\x7f-\x9f\u202e\u2066]", shown), (
-                "only colours are left"
+                "the only control sequences in the output should be colours"
             )
 
 

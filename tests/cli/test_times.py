@@ -18,7 +18,7 @@ NINE = 1_767_258_000_000
 
 @pytest.fixture
 def far_east(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """The shell is nine hours ahead."""
+    """Set the local time zone to nine hours ahead of UTC."""
     monkeypatch.setenv("TZ", "UTC-9")
     time.tzset()
     yield

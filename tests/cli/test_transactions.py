@@ -53,17 +53,19 @@ def test_transactions_list_describe_abort(run: Run, cluster: LocalCluster) -> No
             txn.send("ledger", b"c", partition=0)
         with log.consumer("ledger") as consumer:
             assert next(consumer.records()).value == b"c"
-    # its records are visible before the coordinator calls it complete
+    # The records become visible before the coordinator marks the transaction as complete.
     deadline = time.monotonic() + PATIENCE_S
     while "payment-1" in ok(run("transactions", "list")):
-        assert time.monotonic() < deadline, "its last transaction was committed"
+        assert time.monotonic() < deadline, "the committed transaction is still listed as open"
     assert "payment-1" in ok(run("transactions", "list", "--all"))
 
 
 def test_hanging_transaction_is_listed_with_the_command_to_abort_it(
     run: Run, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A producer wrote without enlisting the partition, so that its coordinator ends nothing there."""
+    """A producer writes to a partition without adding it to its transaction, so the coordinator never writes
+    a marker there.
+    """
     ok(run("topics", "create", "stray", "--partitions", "1"))
     with Log(cluster.bootstrap) as log, monkeypatch.context() as patched:
         patched.setattr(TransactionManager, "begin_window", lambda self, view: (self._identity, 0))
@@ -75,7 +77,8 @@ def test_hanging_transaction_is_listed_with_the_command_to_abort_it(
     place = ("--topic", "stray", "--partition", str(found["partition"]))
     identity = ("--producer-id", str(found["producer_id"]), "--epoch", str(found["epoch"]))
     assert run("transactions", "abort", *place, *identity, input="n\n").exit_code == 1
-    ok(run("transactions", "abort", "lost-1", "--yes"))  # the producer may yet enlist it
+    # Abort the coordinator's transaction first, because the producer could still add the partition to it.
+    ok(run("transactions", "abort", "lost-1", "--yes"))
     ok(run("transactions", "abort", *place, *identity, "--yes"))
     assert json.loads(ok(run("transactions", "list", "--topic", "stray", "--json"))) == []
 
@@ -100,7 +103,7 @@ def test_out_of_range_epoch_is_rejected(run: Run) -> None:
 
 
 def test_decided_commit_is_not_reported_as_aborted(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may be decided while the command asks."""
+    """The transaction may commit while the command waits for confirmation."""
     states = [Mock(state="ongoing"), Mock(state="prepare_commit")]
     monkeypatch.setattr(Log, "describe_transaction", Mock(side_effect=states))
     monkeypatch.setattr(Log, "abort_transaction", Mock())

@@ -30,7 +30,9 @@ COUNTS = {
     *("batch_records", "inflight_messages_max", "internal_partitions", "max_in_flight", "max_poll_records"),
     *("metrics_series_max", "min_cleanable_dirty_ratio", "snapshots_sent_max"),
 }
-"""Numbers that are neither times nor sizes. Whoever adds another number decides what it is."""
+"""Numeric options and settings that are neither durations nor sizes. A new numeric option must either take
+units or be added here.
+"""
 
 
 def is_number(kind):
@@ -76,7 +78,7 @@ def test_no_environment_variable_is_a_number():
 
 
 def test_every_argument_that_sets_a_time_or_a_size_says_that_it_takes_units():
-    """A ``timeout`` sets nothing, and is seconds as everywhere in Python."""
+    """``timeout`` is exempt. It is not a setting, and is given in seconds as elsewhere in Python."""
     calls = [getattr(each, name) for each in (raftlog, aio) for name in each.__all__]
     calls += [
         call for each in (raftlog.Log, aio.Log) for name, call in inspect.getmembers(each) if name[0] != "_"

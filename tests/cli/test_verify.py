@@ -31,26 +31,27 @@ def verify(*arguments: Path | str) -> Any:
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The data of three brokers that were stopped in order."""
+    """The data of three brokers that were shut down cleanly."""
     folder = tmp_path_factory.mktemp("original")
     with (
         pytest.MonkeyPatch.context() as patch,
         LocalCluster(brokers=3, data_dir=folder) as cluster,
     ):
-        patch.setattr(store, "_RECOVERY_READ_BYTES_MAX", 0)  # everything is flushed to segments at the end
+        # This makes the brokers flush everything to segments when they stop.
+        patch.setattr(store, "_RECOVERY_READ_BYTES_MAX", 0)
         cluster.log.create_topic("orders")
         with cluster.log.producer() as producer:
             for number in range(RECORDS):
                 producer.send("orders", b"value %d" % number)
         until_level(cluster.log)
     for reserve in folder.glob("*/RESERVE"):
-        reserve.unlink()  # each copy would be three times as large
+        reserve.unlink()  # The reserve files would triple the size of each copy.
     return folder
 
 
 @pytest.fixture
 def data_dir(original: Path, tmp_path: Path) -> Path:
-    """A copy of it."""
+    """A copy of ``original`` that the test may modify."""
     subprocess.run(["cp", "-r", "--sparse=always", original, tmp_path / "data"], check=True)
     return tmp_path / "data"
 
@@ -143,8 +144,9 @@ def test_missing_data_gives_a_one_line_error(tmp_path: Path) -> None:
 
 
 def test_unreadable_batch_is_reported(tmp_path: Path) -> None:
-    """The first release wrote batches with a record more than they announce: nothing is damaged, and every
-    reader stops there."""
+    """The first release could write batches with one record more than their header says. Their checksums are
+    valid, but every reader stops at them.
+    """
     unpack("malformed", tmp_path)
     result = verify("--json", tmp_path)
     assert result.exit_code == 1

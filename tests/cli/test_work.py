@@ -57,7 +57,9 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def start(cluster: LocalCluster, tmp_path: Path) -> Iterator:
-    """Starts workers in the test's directory, which is not on their path. Kills those that are left."""
+    """Return a function that starts a worker in the test's directory, which is not on the worker's import
+    path. Remaining workers are killed after the test.
+    """
     started = []
     login = {"RAFTLOG_SERVERS": cluster.servers, "RAFTLOG_USER": "ann", "RAFTLOG_PASSWORD": "secret"}
     environment = {**os.environ, **login, "PYTHONPATH": str(ROOT)}
