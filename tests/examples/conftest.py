@@ -12,7 +12,7 @@ from ray_nodes import LOOPBACK, keep_to_itself
 def nobody_outside(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their Ray asks, tells and listens to nobody outside this machine."""
+    """Keep the examples' Ray clusters from contacting, or listening to, anything outside this machine."""
     if request.node.get_closest_marker("ray") is not None:
         home: Path = tmp_path_factory.mktemp("home")
         for name, value in (keep_to_itself(home) | LOOPBACK).items():

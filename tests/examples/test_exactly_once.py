@@ -19,7 +19,9 @@ IN_HAND = 500
 
 
 def test_example_passes_with_all_three_delivery_semantics() -> None:
-    """Killed at random: nothing lost or doubled. Killed at the worst moment: exactly what was in hand."""
+    """With exactly-once, random kills lose and duplicate nothing. With the other semantics, a kill at the
+    worst moment loses or duplicates exactly the records that the worker held.
+    """
     arguments = ["--flights", str(FLIGHTS), "--seconds", "10", "--deaths", str(DEATHS)]
     result = subprocess.run(
         [sys.executable, "examples/exactly_once.py", *arguments],
@@ -39,5 +41,5 @@ def test_example_passes_with_all_three_delivery_semantics() -> None:
         lines[-1],
     )
     assert killed is not None, lines[-1]
-    assert int(killed[1]) >= 3, "a broker, a worker and the metadata actor"
+    assert int(killed[1]) >= 3, "expected kills of at least a broker, a worker and the metadata actor"
     assert int(killed[1]) == sum(line.startswith("killed ") for line in lines)

@@ -53,7 +53,8 @@ def exit_code(
 def test_a_flight_is_stamped_with_its_real_departure() -> None:
     left, cancelled, early = SENT[:3]
     assert left.timestamp_ms == 1_357_035_420_000  # 2013-01-01 05:17 in New York
-    assert cancelled.timestamp_ms == 1_372_719_600_000  # never left: 2013-07-01 19:00 as scheduled
+    # This flight was cancelled, so it has its scheduled time, 2013-07-01 19:00.
+    assert cancelled.timestamp_ms == 1_372_719_600_000
     assert early.timestamp_ms == 1_357_037_700_000  # four minutes before 05:59
     assert (left.key, early.key) == (b"N14228", None)
     flight = msgspec.json.decode(left.value, type=Flight)

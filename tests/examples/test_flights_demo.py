@@ -20,7 +20,7 @@ FLIGHTS = 6_000
 
 
 def demo(data_dir: Path) -> tuple[int, list[str]]:
-    """Exit code and lines of one run."""
+    """Run the demo, and return its exit code and its lines of output."""
     result = subprocess.run(
         [sys.executable, "examples/flights.py", "--data-dir", str(data_dir), "--flights", str(FLIGHTS)],
         cwd=ROOT,
@@ -37,7 +37,9 @@ def test_second_run_on_the_same_directory_checks_the_first(tmp_path: Path) -> No
     assert code == 0, lines
     pattern = rf"{FLIGHTS} acknowledged, {FLIGHTS} consumed, 0 lost, 0 duplicated, failover \d+ ms"
     assert re.fullmatch(pattern, lines[-1])
-    assert sum(line.rstrip(" │").endswith("agrees") for line in lines) >= 15, "a line for each carrier"
+    assert sum(line.rstrip(" │").endswith("agrees") for line in lines) >= 15, (
+        "expected a line for each carrier"
+    )
 
     receipt = tmp_path / "receipt.json"
     places = json.loads(receipt.read_text())
@@ -49,5 +51,5 @@ def test_second_run_on_the_same_directory_checks_the_first(tmp_path: Path) -> No
         in lines
     )
     assert any("flight 41 was acknowledged at" in line for line in lines)
-    assert re.fullmatch(pattern, lines[-1]), "this run itself lost nothing"
+    assert re.fullmatch(pattern, lines[-1]), "the second run itself should have lost nothing"
     assert code == 1

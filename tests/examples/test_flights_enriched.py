@@ -101,7 +101,7 @@ def test_one_wrong_record_is_reported(tamper: Callable[[list[Record]], None]) ->
 
 
 def test_crash_without_the_expected_loss_or_duplicate_is_reported() -> None:
-    """What must be lost or doubled and is not: then the crash was not where it had to be."""
+    """If an expected loss or duplicate is absent, the crash did not happen at the intended point."""
     assert verdict(everything(), {7}, set()).problems() == [
         "at-some-times: flight 7 is not lost, although a worker crashed while holding it"
     ]

@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def run(*arguments: str) -> list[str]:
-    """What the example prints; it must end well."""
+    """Run an example, assert that it succeeds, and return its lines of output."""
     result = subprocess.run(
         [sys.executable, *arguments],
         cwd=ROOT,

@@ -29,7 +29,7 @@ def test_the_deployment_sends_a_record() -> None:
 
 
 class Serve:
-    """As much of ``ray.serve`` as the example takes: its replica is in this process."""
+    """A minimal fake of ``ray.serve`` that runs the example's replica in this process."""
 
     def deployment(self, **_options: Any) -> Self:
         return self
@@ -46,7 +46,7 @@ class Serve:
 
 
 async def ask_replica(log: Log, body: object) -> dict[str, int]:
-    """What the example for Ray Serve answers to a request with this body."""
+    """Return the response of the Ray Serve example to a request with this body."""
     serve, request = Serve(), AsyncMock()
     request.json.return_value = body
     with patch.dict(sys.modules, {"ray.serve": serve}), patch("ray.serve", serve, create=True):

@@ -22,7 +22,7 @@ CLASSES = ("retriable", "abortable", "fatal")
 
 
 def error_rows() -> dict[str, list[str]]:
-    """First cell -> error classes named in the last one."""
+    """Return the error classes that the manual's table lists for each kind of error."""
     rows = re.findall(r"^\| `?(error\.\w+|none of them)`? \|.*\| (.*) \|$", TEXT, re.MULTILINE)
     return {kind: names.split(", ") for kind, names in rows}
 
@@ -64,7 +64,8 @@ def log() -> Iterator[raftlog.Log]:
 
 def test_the_transaction_moves_records_and_positions(log: raftlog.Log) -> None:
     exec(manual.example("transaction"), {"log": log})
-    with log.consumer("payments", group="copy") as consumer:  # waits until the markers are there
+    # ``committed`` waits until the transaction markers are written.
+    with log.consumer("payments", group="copy") as consumer:
         copied = sum(consumer.committed(("payments", partition)) or 0 for partition in range(2))
     assert copied > 0
     for topic in ("receipts", "audit-trail"):
@@ -79,7 +80,8 @@ def test_sink_that_stores_its_offset_gets_each_record_once(log: raftlog.Log) -> 
     database = sqlite3.connect(":memory:")
     database.execute("create table bills (key, value)")
     database.execute("create table positions (topic, partition, next, primary key (topic, partition))")
-    for _ in range(2):  # the group has committed nothing: the second run begins where the sink is
+    # The group commits nothing, so the second run resumes from the offsets in the database.
+    for _ in range(2):
         exec(manual.example("stored_offsets"), {"log": log, "database": database})
         bills = database.execute("select value from bills").fetchall()
         assert sorted(bills) == [(b"order %d" % n,) for n in range(10)]

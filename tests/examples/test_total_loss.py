@@ -41,6 +41,6 @@ def test_all_sums_are_right_after_all_processes_and_disks_were_lost() -> None:
 
 
 def test_twenty_total_losses_are_survived_with_an_object_store(tmp_path: Path) -> None:
-    """Each cluster goes on from the one before, alternately with two brokers and three."""
+    """Each cluster is restored from the previous one's archive, with two and three brokers alternately."""
     with minio(tmp_path) as endpoint:
         run(LOSSES, "--archive", f"s3://{BUCKET}/demo", **environment(endpoint))
