@@ -1,4 +1,6 @@
-"""The failures that the manual shows, brought about in a LocalCluster by the pages' ``before`` comments."""
+"""Causes the failures that the manual shows in a LocalCluster. The pages' ``before`` comments call these
+functions.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ FULL_DISK_FREE_BYTES = 5_000_000
 
 
 def write(log: raftlog.Log, topic: str, records: int) -> None:
-    """To the topic's first partition."""
+    """Write records to the topic's first partition."""
     with log.producer() as producer:
         producer.send_batch(topic, [b"tea"] * records, partition=0)
 
@@ -25,7 +27,7 @@ def wait_until_well(log: raftlog.Log) -> None:
 
 
 def wait_for_leaders(log: raftlog.Log, without: int) -> None:
-    """Until all partitions are led by other brokers than this one."""
+    """Wait until every partition has a leader other than the broker ``without``."""
 
     def are_led() -> bool:
         topics = [*map(log.describe_topic, log.topics()), *log.describe_cluster().internal]
@@ -35,7 +37,7 @@ def wait_for_leaders(log: raftlog.Log, without: int) -> None:
 
 
 def fill_disk(cluster: LocalCluster, broker_id: int) -> Callable[[], None]:
-    """The broker's disk reports that it is full, until the returned function is called."""
+    """Make a broker's disk report that it is full, and return a function that undoes this."""
     disk = cluster._brokers[broker_id].store._disk
 
     async def free_bytes() -> int:
@@ -63,7 +65,7 @@ def keep_only(cluster: LocalCluster, broker_id: int, directory: str) -> Callable
         shutil.move(moved, folder)
         for each in brokers:
             cluster.restart_broker(each)
-        cluster.log.close()  # it knows only the former ports
+        cluster.log.close()  # The cached Log knows only the brokers' old ports.
         wait_until_well(cluster.log)
 
     return put_back

@@ -73,7 +73,7 @@ IMPOSSIBLE = {
     r"-completion": "it is for the user's shell",
 }
 TOOLS = ("cat", "cut", "grep", "head", "jq", "mkfifo", "mktemp", "seq", "sort", "tail", "wc", "zstd")
-"""The only programs that a line finds."""
+"""The only external programs that a command line can run."""
 SHELL = r"""
 set -o pipefail
 raftlog() {
@@ -85,7 +85,9 @@ raftlog() {
   return "$code"
 }
 """
-"""Pipes and files are bash's. The command itself runs in the test's process, where it needs no Ray."""
+"""A bash prelude that forwards each ``raftlog`` call to the test's process, where it needs no Ray. Bash still
+handles pipes and redirections.
+"""
 
 
 class Command(NamedTuple):
@@ -109,7 +111,7 @@ class Cause(NamedTuple):
 
 
 class WrongMark(Exception):
-    """A page's comments do not fit its blocks."""
+    """A page's HTML comments do not match its code blocks."""
 
 
 def steps(text: str) -> list[Command | Program | Cause]:
@@ -246,7 +248,7 @@ def run_page(text: str, folder: Path) -> None:
                 assert line is None, f"{step.code}printed:\n{printed}lacks: {line}"
             else:
                 code, printed = shell.run(step)
-                assert code == step.exit_code, f"$ {step.line}\n{printed}has ended with {code}"
+                assert code == step.exit_code, f"$ {step.line}\n{printed}exited with code {code}"
                 line = lacking(step.shown, printed)
                 assert line is None, f"$ {step.line}\n{printed}lacks: {line}"
 
@@ -263,7 +265,7 @@ class Shell:
             (self._calls / name).symlink_to(shutil.which(name))
 
     def run(self, command: Command) -> tuple[int, str]:
-        """(exit code, stdout and stderr)."""
+        """Run a command line, and return its exit code and its combined stdout and stderr."""
         for name in set(self._absent) & set(command.line.split()):
             pytest.skip(f"{name} is not installed")
         typed, output = self._calls / "typed", self._calls / "output"

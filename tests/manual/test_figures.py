@@ -1,4 +1,4 @@
-"""Figures in the manual follow the constants that they name."""
+"""Tests that the figures in the manual are kept in line with the constants that they name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The manual as a whole: its pages and its site."""
+"""Tests the manual's page names and its generated site."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tools import manual
 
 RELEASED = """ARCHITECTURE ARCHIVE CONSOLE DIVERGENCE FORMAT FROM_KAFKA GLOSSARY GUIDE KAFKA_CLIENTS LAYOUTS
 OPERATIONS PERFORMANCE PIPELINES PUBLISHED SECURITY SEMANTICS SERVE SETTINGS TESTING"""
-"""The pages in docs/ that a release has had."""
+"""The pages in docs/ that earlier releases had."""
 FOREIGN = re.compile(
     r"<(?!a\b)\w+\b[^>]*\b(?:src|href)=\"(?:https?:)?//[^>]*|(?:url\(|@import )[\"']?(?:https?:)?//"
 )
 
 
 def test_names_of_pages_differ_in_more_than_case():
-    """Otherwise a clone on macOS or Windows has only one of them."""
+    """Otherwise a clone on a case-insensitive file system (macOS, Windows) would have only one of them."""
     names = Counter(manual.name_of(page).lower() for page in manual.pages())
     assert [name for name, count in names.items() if count > 1] == []
 

@@ -1,4 +1,4 @@
-"""What the page of settings says of Kafka's names is true."""
+"""Checks what the settings reference says about Kafka's setting names."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def test_kafkas_names_are_understood(marker: str) -> None:
     for name in KAFKA_DEFAULTS[marker]:
         assert model.names_of([kafka_name_of(model, name)]) == {name}
     assert set(model.kafka_names.values()) <= set(KAFKA_DEFAULTS[marker]), (
-        "a name that is understood and not shown"
+        "a supported Kafka name is missing from the settings reference"
     )
 
 
