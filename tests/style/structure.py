@@ -1,6 +1,7 @@
-"""How much one has to know for a change of a broker: ``python -m tests.style.structure`` prints the measures.
+"""Measures how much code a maintainer must know in order to change the broker.
 
-``test_structure.py`` holds them to their limits. They are read from the source alone.
+``python -m tests.style.structure`` prints the measures, and ``test_structure.py`` enforces their limits. They
+are computed from the source alone.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ LAYERS: Final = (
     ("replication",),
     ("archiving.access", "tuning"),
 )
-"""The parts of ``broker/``, from the top down, as ``pyproject.toml`` has them."""
+"""The layers of ``broker/`` from top to bottom, as ``pyproject.toml`` defines them."""
 
 SENDING: Final = re.compile(r"(^|[._])((ask|send)(_\w+)?|(query|request)_\w+|call(_broker)?|probe)$")
 """Matches the names of functions that send a request."""
@@ -42,7 +43,9 @@ def sources(*packages: str) -> Iterator[tuple[str, ast.Module]]:
 
 
 def files_that_name_the_broker() -> list[str]:
-    """Files that import the class ``Broker``, also for its type alone: to read them one may need it all."""
+    """Return the files that import the class ``Broker``, even if only as a type. Understanding such a file
+    may require knowing the whole broker.
+    """
     return [
         file
         for file, tree in sources("")
@@ -74,7 +77,7 @@ def largest_circle() -> list[str]:
 
 
 def imports_upwards() -> list[str]:
-    """Pairs of parts of ``broker/`` where the lower one imports the upper one, types included."""
+    """Return the imports from a lower layer of ``broker/`` to a higher one, including imports for types."""
     level = {part: number for number, parts in enumerate(LAYERS) for part in parts}
     found = set()
     for file, tree in sources("broker"):
@@ -93,7 +96,9 @@ def _layer_of(path: Sequence[str]) -> str:
 
 
 def choices_between_brokers() -> list[str]:
-    """Functions that compare a broker's id with that of their own, and then answer or send a request."""
+    """Return the functions that compare a broker id with their own, and then either respond locally or send a
+    request.
+    """
     return [f"{file}: {name}" for file, tree in sources("broker", "kafka") for name in choices_in(tree)]
 
 
@@ -106,7 +111,7 @@ def choices_in(tree: ast.AST) -> list[str]:
 
 
 def notions_of_who_leads() -> list[str]:
-    """Functions that return a leader's broker id, and tables that remember it."""
+    """Return the functions that look up a leader's broker id, and the tables that cache it."""
     return [f"{file}: {name}" for file, tree in sources("broker", "kafka") for name in notions_in(tree)]
 
 
@@ -127,7 +132,7 @@ def notions_in(tree: ast.AST) -> list[str]:
 
 
 def _functions(tree: ast.AST) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    """Functions and methods, not those within them."""
+    """Yield all functions and methods, except nested functions."""
     for node in ast.iter_child_nodes(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             yield node
@@ -152,7 +157,7 @@ def _compares_with_own_id(node: ast.AST) -> bool:
 
 
 def lines() -> int:
-    """Lines of ``raftlog/``."""
+    """Return the number of lines in ``raftlog/``."""
     return sum(len(path.read_text().splitlines()) for path in PACKAGE.rglob("*.py"))
 
 

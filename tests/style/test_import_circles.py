@@ -1,4 +1,4 @@
-"""No module imports itself by way of others: ``python -m pytest tests/style/test_import_circles.py``.
+"""Checks that there are no import cycles: ``python -m pytest tests/style/test_import_circles.py``.
 
 Imports under ``if TYPE_CHECKING`` count too, apart from the few that are listed here.
 """
@@ -16,11 +16,11 @@ KNOWN_CYCLES = (
     ("kafka.connection", "kafka.listener"),
     ("storage.replica_log", "storage.store"),
 )
-"""One import from each cycle. In each, a part names the class of its owner in annotations."""
+"""One import from each permitted cycle. In each cycle, a component names its owner's class in annotations."""
 
 
 def circles(graph: ImportGraph) -> list[str]:
-    """The imports that lead back to their own module."""
+    """Return the imports that are part of a cycle."""
     return sorted(
         f"{module} -> {imported}"
         for module in graph.modules

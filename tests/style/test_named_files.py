@@ -18,7 +18,7 @@ PAGES = manual.hand_written()
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.name))
 def test_named_files_exist(page: Path) -> None:
-    """Also if the name leaves out the first folders."""
+    """A page may omit the leading folders of a path."""
     for name in NAMED.findall(page.read_text(encoding="utf-8")):
         assert any(path.endswith(f"/{name}") for path in FILES), name
 

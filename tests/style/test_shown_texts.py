@@ -1,4 +1,7 @@
-"""One function quotes for a shell, one in the console, and one shows addresses. Nothing else does."""
+"""Checks that shell quoting and the display of addresses are not reimplemented.
+
+Python has one function for each, and the console has one quoting function of its own.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +23,13 @@ SHOWN_AS_THEY_ARE = re.compile(r"(bucket|old|new|current|requested|served|comman
 `served` is the console's link, which the user needs in full, and a `shown_url` has already been redacted.
 """
 OWN_URLS = ("archive/folder_bucket.py", "archive/object_store.py")
-"""Buckets themselves."""
+"""The bucket implementations, which may print their own URLs."""
 SECRETS = {"secret", "password", "server_key", "stored_key"}
 JS_COMMAND = re.compile(r"(?<!function )\bcommand\((?!\"raftlog [a-z -]+\"[,)])")
 
 
 def own_quoting(tree: ast.AST) -> Iterator[ast.AST]:
-    """Uses of shlex, and commands into which a value is formatted."""
+    """Yield the imports of shlex, and the suggested commands that have a value formatted into them."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import | ast.ImportFrom) and "shlex" in ast.unparse(node).split():
             yield node
@@ -49,7 +52,9 @@ def is_logging(node: ast.AST) -> bool:
 
 
 def bare_addresses(tree: ast.AST) -> Iterator[ast.AST]:
-    """Addresses in messages and log lines. A text that only adds a folder to one is an address itself."""
+    """Yield the unredacted addresses in messages and log lines. An f-string that only appends a path to an
+    address builds a URL, and is allowed.
+    """
     for node in ast.walk(tree):
         values = []
         if isinstance(node, ast.JoinedStr):
@@ -66,7 +71,7 @@ def bare_addresses(tree: ast.AST) -> Iterator[ast.AST]:
 
 
 def open_secrets(tree: ast.AST) -> Iterator[ast.AST]:
-    """Fields with secrets that the repr of their class would have."""
+    """Yield the secret fields that would appear in their class's repr."""
     for node in ast.walk(tree):
         if isinstance(node, ast.ClassDef) and all(
             getattr(one, "name", "") != "__repr__" for one in node.body
@@ -83,7 +88,9 @@ RULES = {
     bare_addresses: (r"(url|uri|endpoint|servers|oauth_keys)(!r)?[},)]", OWN_URLS),
     open_secrets: (rf"(?m)^ +({'|'.join(SECRETS)}):.*[^,]$", ()),
 }
-"""Each with what a file has to have for it, because to parse all takes long, and with who may break it."""
+"""Maps each rule to a regular expression and to the files that are exempt. Only files that match the
+expression are parsed, because parsing all of them is slow.
+"""
 
 
 @pytest.mark.parametrize("rule", RULES)
@@ -100,7 +107,9 @@ def test_python(rule) -> None:
 def test_the_console_makes_commands_in_one_place() -> None:
     for path in (PACKAGE / "console" / "static").rglob("*.js"):
         text = path.read_text()
-        assert not JS_COMMAND.search(text), f"{path.name}: the first words of a command are fixed"
+        assert not JS_COMMAND.search(text), (
+            f"{path.name}: command() must start with a literal raftlog command"
+        )
         if path.name != "controls.js":
             assert not re.search(r"\bquoted\b|class: \"command\"|raftlog [a-z -]+\$\{", text), path.name
 

@@ -1,4 +1,6 @@
-"""The measures of ``structure.py`` stay below these limits. Whoever lowers one lowers its limit."""
+"""Checks that the measures of ``structure.py`` stay within their limits. If you reduce a measure, lower its
+limit too.
+"""
 
 from __future__ import annotations
 
