@@ -31,7 +31,7 @@ PASSWORDS = ["se/cret", "12/cret", "se#cret", "se?cret", "se,cret", "se[cret", "
 
 
 def split_by_bash(words: str) -> list[str]:
-    """The arguments that bash makes of this."""
+    """Return the arguments into which bash expands this text."""
     command = ["bash", "-c", f"printf '%s\\0' {words}"]
     return subprocess.check_output(command, env={"LC_ALL": "C.UTF-8"}).decode().split("\0")[:-1]
 

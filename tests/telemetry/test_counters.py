@@ -1,4 +1,4 @@
-"""Counters of hot paths, how samples are merged, and that metric names are unique."""
+"""Tests the counters on hot paths, the merging of samples, and the uniqueness of metric names."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LAG = Metric("lag", Kind.GAUGE, "", ("group", "topic", "partition"))
 
 
 def measure(latency: Latency, times: int) -> int:
-    """Let something happen so often; how often it was timed."""
+    """Simulate ``times`` events, and return how many of them were timed."""
     timed = 0
     for _ in range(times):
         latency.count += 1
@@ -41,13 +41,13 @@ def test_all_events_are_timed_when_there_are_few() -> None:
 def test_evenly_spread_sample_is_timed_when_there_are_many() -> None:
     latency = Latency()
     measure(latency, 100_000)
-    assert len(latency.take()) <= 2 * SAMPLES_PER_INTERVAL, "whatever happens, memory is bounded"
+    assert len(latency.take()) <= 2 * SAMPLES_PER_INTERVAL, "the number of stored samples should be bounded"
     assert SAMPLES_PER_INTERVAL * 0.9 <= measure(latency, 100_000) <= SAMPLES_PER_INTERVAL * 1.1
-    assert latency.count == 200_000, "all are counted"
+    assert latency.count == 200_000, "every event should be counted, even if it is not timed"
     latency.take()
     measure(latency, 10)
     latency.take()
-    assert measure(latency, 10) >= 9, "when it is quiet again, all are timed again"
+    assert measure(latency, 10) >= 9, "events should be timed again once the rate has dropped"
 
 
 def test_traffic_counts_outlive_their_replicas() -> None:

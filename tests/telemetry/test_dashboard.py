@@ -31,7 +31,7 @@ def expressions() -> list[str]:
 
 
 def metric_of(name: str) -> Metric:
-    """The metric of a series; a histogram's are its buckets."""
+    """Return the metric of a series name. A histogram must be queried by its ``_bucket`` series."""
     found = METRICS.get(name) or METRICS[name.removesuffix("_bucket")]
     assert (found.kind is Kind.HISTOGRAM) == name.endswith("_bucket"), name
     return found
@@ -42,7 +42,7 @@ def labels(text: str) -> set[str]:
 
 
 def check(expression: str) -> set[Metric]:
-    """Hold an expression against the catalogue; which metrics are in it."""
+    """Check a PromQL expression against the metric catalogue, and return the metrics that it uses."""
     used = set()
     for name, _, selector in USE.findall(expression):
         metric = metric_of(name)
@@ -52,7 +52,9 @@ def check(expression: str) -> set[Metric]:
         for by in re.findall(r"by \(([^)]*)\)", expression):
             assert set(by.replace(" ", "").split(",")) <= known | {"le"}, expression
         if metric.kind is Kind.COUNTER:
-            assert re.search(rf"(rate|increase)\({name}", expression), "a sum since the start says nothing"
+            assert re.search(rf"(rate|increase)\({name}", expression), (
+                "a counter must be queried with rate() or increase()"
+            )
         elif metric.kind is Kind.HISTOGRAM:
             assert "histogram_quantile" in expression
             assert re.search(r"by \([^)]*\ble\b", expression)
@@ -142,8 +144,8 @@ def test_the_docs_name_every_event_and_no_other() -> None:
         for name in re.findall(r"`([a-z_]+)`", row.split("|")[1] if row else "")
     }
     assert len(documented) > 20
-    assert documented <= logged, "what is documented is logged"
+    assert documented <= logged, "the manual lists events that are never logged"
     for path in (ROOT / "raftlog").rglob("*.py"):
         for call in re.findall(r"(?:log_event|replica_event|_log)\(([^)]*)", path.read_text()):
             for name in re.findall(r'"([a-z]+_[a-z_]+)"', call):
-                assert name in documented, f"{path}: {name}"
+                assert name in documented, f"{path}: the event {name} is not documented"

@@ -1,4 +1,4 @@
-"""Log lines with fields, in three formats."""
+"""Tests structured log lines in the text, logfmt and JSON formats."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftlog.telemetry.logs import FORMATS, configure, formatter, log_event
 
 @pytest.fixture
 def logger() -> Iterator[logging.Logger]:
-    """The logger of all, put back afterwards."""
+    """Yield a raftlog logger, and restore the configuration of the ``raftlog`` logger afterwards."""
     ours = logging.getLogger("raftlog")
     handlers, level, propagate = ours.handlers[:], ours.level, ours.propagate
     yield logging.getLogger("raftlog.broker")
@@ -92,7 +92,7 @@ def test_lines_without_an_event_are_formatted_too(log_format: str, logger: loggi
     assert "so" in line
     if log_format == "text":
         return
-    assert line.count("\n") == 1, "whatever is in the message, it is one line"
+    assert line.count("\n") == 1, "a newline in the message should not split the log line"
     if log_format == "json":
         assert json.loads(line)["message"] == 'it is so\n"so"'
 
@@ -127,7 +127,7 @@ def test_all_goes_to_the_file_and_warnings_to_stderr(
 ) -> None:
     file = tmp_path / "raftlog-default-broker-0.log"
     configure("logfmt", "INFO", file)
-    configure("json", "INFO", file)  # again: a metadata actor that is started anew, say
+    configure("json", "INFO", file)  # Logging can be configured twice, as when a metadata actor is restarted.
     logger.info("quiet")
     logger.debug("silent")
     logger.warning("loud")

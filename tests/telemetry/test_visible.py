@@ -21,7 +21,7 @@ names = st.text(st.characters() | st.sampled_from("".join((*OBEYED, *LINES))), m
 
 
 def is_harmless(text: str) -> bool:
-    """No character of it is a control character or turns the direction of what follows."""
+    """Return whether the text has no control characters, line separators or bidirectional overrides."""
     turning = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
     return not any(
         unicodedata.category(c) in ("Cc", "Cs", "Zl", "Zp") or unicodedata.bidirectional(c) in turning
@@ -64,7 +64,7 @@ def test_name_cannot_inject_a_log_line(log_format: str, name: str) -> None:
 
 
 def check_traceback(log_format: str, name: str) -> None:
-    """A name in the text of an exception does not begin a line either."""
+    """Assert that a name in an exception's message cannot start an unindented log line."""
     try:
         raise ValueError(name)
     except ValueError:
