@@ -19,7 +19,7 @@ KEYS = 20
 
 
 def _produce(log: raftlog.Log, rounds: range) -> dict[bytes, bytes]:
-    """Send a value of each key in every round; returns the newest ones."""
+    """Send one value per key in every round, and return the newest value of each key."""
     newest: dict[bytes, bytes] = {}
     with log.producer(linger_ms=0, compression="none") as producer:
         for number in rounds:
@@ -31,7 +31,7 @@ def _produce(log: raftlog.Log, rounds: range) -> dict[bytes, bytes]:
 
 
 def _read_as_kafka_client(servers: str) -> list[tuple[int, bytes, bytes]]:
-    """Offset, key and value of all records, as a client finds them that reads to the end."""
+    """Read the topic to its end with a Kafka client, and return the offset, key and value of each record."""
     consumer = Consumer({"bootstrap.servers": servers, "group.id": "kafka", "enable.partition.eof": True})
     consumer.assign([TopicPartition(TOPIC, 0, OFFSET_BEGINNING)])
     found = []
@@ -69,7 +69,9 @@ def test_newest_values_survive_restarts_and_reach_new_brokers(tmp_path: Path) ->
 
 @pytest.mark.slow
 def test_all_readers_of_a_compacted_topic_get_the_same_records() -> None:
-    """Consumers, tables, ``log.process`` and Kafka clients; and the topic's description fits."""
+    """The readers are consumers, tables, ``log.process`` and Kafka clients. The topic's description must
+    agree with them too.
+    """
     with LocalCluster(brokers=1, kafka=True) as cluster:
         log = cluster.log
 

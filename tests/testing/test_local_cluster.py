@@ -29,7 +29,7 @@ def test_tested_code_connects_by_itself(
 ) -> None:
     raftlog.connect("any").create_topic(raftlog_topic)
     with raftlog.start(ephemeral=True).producer() as producer:
-        raftlog.connect().close()  # as a helper of the tested code does
+        raftlog.connect().close()  # A helper in the code under test might do this.
         producer.send(raftlog_topic, b"").result()
 
     async def names() -> list[str]:
@@ -42,7 +42,9 @@ def test_tested_code_connects_by_itself(
 
 
 def test_partitions_are_not_limited_by_the_soft_limit_of_open_files() -> None:
-    """Each that is written to keeps a file open; a device that could open no more would be out of service."""
+    """Each partition that is written to keeps a file open. A broker that ran out of file descriptors would
+    take its storage out of service.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     files = len(os.listdir("/dev/fd"))
     resource.setrlimit(resource.RLIMIT_NOFILE, (files + 60, hard))
@@ -98,7 +100,7 @@ def test_a_wiped_directory_is_a_new_broker_in_the_place_of_the_old_one(tmp_path:
         with cluster.log.producer() as producer:
             producer.send_batch("kept", [b"%d" % n for n in range(100)]).result(PATIENCE_S)
     shutil.rmtree(tmp_path / "broker-1")
-    for _ in range(2):  # and it stays so
+    for _ in range(2):  # The replacement must also survive a restart.
         with LocalCluster(brokers=3, data_dir=tmp_path) as cluster:
 
             def brokers(cluster: LocalCluster = cluster) -> list[int]:

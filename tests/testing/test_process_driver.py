@@ -1,4 +1,4 @@
-"""``raftlog.testing.ProcessDriver``. The tests of joins use it too."""
+"""Tests ``raftlog.testing.ProcessDriver``, which the tests of joins also use."""
 
 from __future__ import annotations
 
