@@ -1,4 +1,4 @@
-"""How bench/regress.py orders its runs and judges their costs."""
+"""Tests how bench/regress.py orders its runs and compares their costs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def verdicts(baseline, current):
 
 
 def noisy(rng, factor):
-    """Return costs that vary by a tenth, and of which one in ten is several times too high."""
+    """Return a function that generates costs with about 10% noise. One cost in ten is five times too high."""
     return lambda: {"elapsed": factor * rng.lognormvariate(0, 0.1) * rng.choice([1] * 9 + [5])}
 
 

@@ -38,7 +38,7 @@ def kafka_figures():
 
 @pytest.fixture
 def part(tmp_path, monkeypatch):
-    """Return a function that creates a part from the source of its script."""
+    """Return a function that creates a benchmark part from the source of its script."""
     monkeypatch.setattr("_conditions.SYNCS", 1)
 
     def create(name, source, **options):

@@ -63,6 +63,6 @@ def test_a_server_ends_with_a_parent_that_is_killed(tmp_path: Path) -> None:
     try:
         parent.kill()
         parent.wait(PATIENCE_S)
-        assert select.select([child], [], [], PATIENCE_S)[0], "the server survives"
+        assert select.select([child], [], [], PATIENCE_S)[0], "the server outlived its killed parent"
     finally:
         os.close(child)
