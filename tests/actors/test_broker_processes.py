@@ -266,7 +266,9 @@ def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_goes_and_says_s
     assert "brokers run on 30 of 1000 nodes, and more join" in str(origin)
     assert len({node.node_id for node in placed.values()} & nodes.keys()) == 30
     assert not any(node.is_transient for node in placed.values())
-    assert [len(addresses) for addresses in told] == list(range(1, 31)), "one call for each broker"
+    assert [len(addresses) for addresses in told] == list(range(1, 31)), (
+        "each broker's address should be announced in exactly one call"
+    )
 
 
 def test_settings_that_differ_from_the_running_cluster_are_listed() -> None:

@@ -34,7 +34,7 @@ class Instrument:
 
 class FakeCounter(Instrument):
     def inc(self, value: float, tags: dict[str, str]) -> None:
-        assert value > 0, "Ray refuses it"
+        assert value > 0, "Ray rejects increments that are not positive"
         self._record(value, tags)
 
 

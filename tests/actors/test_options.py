@@ -13,7 +13,7 @@ from raftlog.actors.options import broker_options, processor_options
 def test_actors_reserve_memory_but_no_cpu() -> None:
     for options in (broker_options("c", 0, "node"), processor_options({})):
         assert options["num_cpus"] == 0
-        assert options["memory"] > 0, "else its node is idle to the autoscaler"
+        assert options["memory"] > 0, "without a reservation, the autoscaler considers the node idle"
 
 
 def test_workers_keep_off_nodes_that_offer_no_cpus() -> None:

@@ -1,4 +1,6 @@
-"""A metadata actor that Ray has restarted only adopts or recovers. The nodes' tasks run here, without Ray."""
+"""Tests that a metadata actor which Ray has restarted only adopts or recovers an existing cluster. The tasks
+that would run on the nodes run in this process, without Ray.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +88,9 @@ def test_only_a_start_with_new_intentions_replaces_an_actor_that_waits_for_its_n
 
     assert not replaces()
     assert not replaces(DataNotFound, config={})
-    assert replaces(DataNotFound), "the user may restore from the archive"
+    assert replaces(DataNotFound), (
+        "the actor should be replaced, so that the user can restore from the archive"
+    )
     assert all(replaces(**each) for each in ({"take_over": True}, {"new_id": "id"}, {"data_dir": "/other"}))
 
 

@@ -1,5 +1,6 @@
-"""Starting a cluster without ``data_dir``, through the metadata actor. The nodes' tasks run here, without
-Ray."""
+"""Tests starting a cluster without ``data_dir`` through the metadata actor. The tasks that would run on the
+nodes run in this process, without Ray.
+"""
 
 from __future__ import annotations
 
@@ -78,9 +79,9 @@ def test_a_new_cluster_is_bootstrapped_only_once(metadata: Any, tmp_path: Path) 
     first = metadata(tmp_path / "named")
     new = metadata(new_id="new")
     assert new == "new" != first
-    assert metadata(new_id="new") == "new", "an actor that Ray has started again goes on with it"
+    assert metadata(new_id="new") == "new", "a restarted actor should resume the cluster that it bootstrapped"
     with pytest.raises(DataNotNew, match="usual"):
         metadata(new_id="newer")
-    assert metadata() == "new", "it ran last"
+    assert metadata() == "new", "a plain start should choose the cluster that ran last"
     assert metadata(tmp_path / "named") == first
     assert metadata() == first
