@@ -17,7 +17,8 @@ import raftlog
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     here = f"{Path(__file__).parent}/"
     for item in items:
-        if str(item.path).startswith(here):  # of thousands of items, so without pathlib
+        # Comparing strings is faster than pathlib for thousands of items.
+        if str(item.path).startswith(here):
             item.add_marker(pytest.mark.ray)
             # Ray warns about itself (unclosed files, deprecations); our own warnings are errors elsewhere.
             item.add_marker(pytest.mark.filterwarnings("ignore"))
@@ -25,7 +26,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def ray_session() -> Iterator[None]:
-    """A Ray cluster of this session's own."""
+    """A Ray cluster that is private to this test session."""
     with ray_of_all():
         yield
 

@@ -50,11 +50,11 @@ STEP_S: Final = 300.0
 LOOK_S: Final = 0.1
 STEADY_S: Final = 3.0
 REPLACE_AFTER_S: Final = 30.0
-"""raftlog's default."""
+"""This is raftlog's default."""
 
 
 class Nodes:
-    """The Ray cluster, at first the head and two more. Each node has a directory that outlives it."""
+    """A Ray cluster that starts with a head and two workers. Each node's data directory outlives the node."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -70,9 +70,9 @@ class Nodes:
         return {"num_cpus": 1, "env_vars": {"RAFTLOG_DISK": str(disk)}}
 
     def add(self, disk: Path | None = None) -> Any:
-        """A node joins, on an empty disk or on that one."""
+        """Add a node with the given disk, or with an empty one."""
         disk = disk or self._new_disk()
-        # On a busy machine a raylet ends, because its agents have not begun within 15 seconds.
+        # On a busy machine, a raylet exits if its agents do not start within 15 seconds.
         timed_out = retry_if_exception_message(match="The current node timed out")
         attempts = Retrying(retry=timed_out, stop=stop_after_attempt(_START_ATTEMPTS), reraise=True)
         node = attempts(self.cluster.add_node, **self._arguments(disk))
@@ -80,20 +80,22 @@ class Nodes:
         return node
 
     def kill(self, node: Any) -> Path:
-        """All of its processes die at once; its disk."""
+        """Kill all of a node's processes at once, and return its disk."""
         self.cluster.remove_node(node, allow_graceful=False)
         return self._disks.pop(node)
 
 
 class Readers:
-    """A group of consumers that read along and commit."""
+    """A consumer group that reads and commits throughout the scenario."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._read, daemon=True) for _ in range(READERS)]
         self.seen: list[int] = []
-        """Numbers, as they were delivered; again where a member took over before a commit."""
+        """The delivered record numbers. A number repeats if another member took over before it
+        was committed.
+        """
         for thread in self._threads:
             thread.start()
 
@@ -113,12 +115,12 @@ class Readers:
 
 
 class Scenario:
-    """The steps, and what is measured of each.
+    """Runs the steps of the scenario, and measures each one.
 
     Args:
-        nodes: of Ray.
-        log: the cluster on them.
-        stream: the producer.
+        nodes: The Ray nodes.
+        log: The raftlog cluster on those nodes.
+        stream: The producer.
     """
 
     def __init__(self, nodes: Nodes, log: Log, stream: Stream) -> None:
@@ -128,7 +130,7 @@ class Scenario:
         self._stream = stream
 
     def run(self) -> None:
-        """Everything, one after another."""
+        """Run all steps in order."""
         nodes, others = self._nodes, self._nodes.others
         begin = time.perf_counter()
         self._until("nothing happens", lambda: time.perf_counter() - begin > STEADY_S)
@@ -150,7 +152,7 @@ class Scenario:
             self._wait(lambda: broker not in self._alive(), "it is missed")
             others.append(nodes.add(disk))
             self._settled(4)
-            assert broker in self._alive(), "the broker is another one"
+            assert broker in self._alive(), "the broker should return with the same id"
         with self._step("a node is killed for good"):
             nodes.kill(others.pop(0))
             self._settled(3)
@@ -161,7 +163,8 @@ class Scenario:
             before = self._metadata_pid()
             ray.kill(metadata_actor(NAME), no_restart=False)
             self._wait(lambda: self._metadata_pid() not in (None, before), "it is back")
-            ray.get(metadata_actor(NAME).bootstrap.remote(), timeout=STEP_S)  # it has found the brokers
+            # This returns once the actor has found the brokers.
+            ray.get(metadata_actor(NAME).bootstrap.remote(), timeout=STEP_S)
             self._settled(4)
         with self._step("all brokers are restarted, one after another"):
             for broker in sorted(self._alive()):
@@ -211,7 +214,7 @@ class Scenario:
         except TimeoutError as error:
             raise TimeoutError(f"{error}, but: {self._log.describe_cluster()}") from None
 
-    # -- looking ---------------------------------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------------------------
 
     def _alive(self) -> set[int]:
         return {each.id for each in self._log.describe_cluster().brokers if each.state == "alive"}
@@ -220,8 +223,12 @@ class Scenario:
         return [set(each.replicas) for each in self._log.describe_topic(TOPIC).partitions]
 
     def _is_balanced(self) -> bool:
-        """Over all topics, those of the brokers' own included. Who leads two more than another may have none
-        that it could hand to it."""
+        """Return whether replicas and leaders are balanced over all topics, including internal ones, and the
+        test topic is fully replicated.
+
+        Leader counts may differ by two, because the busier broker may lead no partition that the other one
+        has a replica of.
+        """
         brokers = [each for each in self._log.describe_cluster().brokers if each.state == "alive"]
         held, led = [each.replicas for each in brokers], [each.leaders for each in brokers]
         is_even = max(held) - min(held) <= 1 and max(led) - min(led) <= 2
@@ -244,7 +251,7 @@ class Scenario:
 
 
 def measure(directory: Path, replace_after: float) -> dict[str, Any]:
-    """Run the scenario; what became of it."""
+    """Run the scenario, and return the measurements of each step and the record counts."""
     nodes = Nodes(directory)
     ray.init(
         address=nodes.cluster.address, namespace="raftlog", log_to_driver=False, logging_level=logging.ERROR
@@ -277,7 +284,9 @@ def measure(directory: Path, replace_after: float) -> dict[str, Any]:
 
 
 def main() -> int:
-    """Measure, print, write; 1 if a send failed, or a record was lost, doubled or moved."""
+    """Run the scenario and report its results. Return 1 if a send failed, or if a record was lost, duplicated
+    or moved.
+    """
     parser = arguments(__doc__)
     parser.add_argument(
         "--replace-after",

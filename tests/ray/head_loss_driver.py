@@ -31,7 +31,7 @@ def tell(line: str) -> None:
 
 
 def told(line: str) -> str:
-    """Wait until the test says that; returns what comes behind it."""
+    """Wait for a line from the test that starts with this prefix, and return the rest of it."""
     said = sys.stdin.readline()
     assert said.startswith(line), said
     return said.removeprefix(line).strip()
@@ -43,7 +43,7 @@ def attach(address: str) -> raftlog.Log:
 
 
 def copy(log: raftlog.Log, count: int) -> int:
-    """Move that many records on, exactly once; returns how many of them there were."""
+    """Copy up to ``count`` orders to the topic "copies" exactly once, and return how many were copied."""
     moved = 0
     with (
         log.consumer("orders", group="copy") as consumer,
@@ -61,7 +61,9 @@ def copy(log: raftlog.Log, count: int) -> int:
 
 
 def values(log: raftlog.Log, topic: str, count: int = 0) -> list[bytes | None]:
-    """All of a topic, once that is so much: markers of transactions come a moment after the commit."""
+    """Return all values of a topic once it has at least ``count``. Transaction markers are written shortly
+    after the commit returns, so the first read may be short.
+    """
     deadline = time.monotonic() + PATIENCE_S
     while True:
         with log.consumer(topic) as consumer:
@@ -71,7 +73,7 @@ def values(log: raftlog.Log, topic: str, count: int = 0) -> list[bytes | None]:
 
 
 def end(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """Say what went wrong, and end at once, whatever threads there still are."""
+    """Print an uncaught exception and exit immediately, without waiting for other threads."""
     traceback.print_exception(kind, error, trace)
     sys.stderr.flush()
     os._exit(1)
@@ -105,7 +107,7 @@ def main(address: str) -> None:
 
     ray.shutdown()
     log = attach(told("address"))
-    # Handles from before go on with the brokers that have come back.
+    # Handles from before the failure must work with the restarted brokers.
     producer.send("orders", b"again").result(PATIENCE_S)
     late = [b"late %d" % number for number in range(11)]
     try:
@@ -118,17 +120,17 @@ def main(address: str) -> None:
     with log.producer(transactional_id="left-open") as after, after.transaction() as txn:
         txn.send("copies", b"after")
     orders = values(log, "orders")
-    assert sorted(set(orders) - {b"into the void"}) == sorted([*numbers, b"again"]), "lost"
-    assert len(orders) == len(set(orders)), "doubled"
+    assert sorted(set(orders) - {b"into the void"}) == sorted([*numbers, b"again"]), "orders were lost"
+    assert len(orders) == len(set(orders)), "orders were duplicated"
     with log.consumer("orders", group="billing") as consumer:
         rest = list(consumer.records(until="end"))
-    assert len(rest) == len(orders) - COPIED, "the group goes on from its position"
+    assert len(rest) == len(orders) - COPIED, "the group should resume from its committed offset"
     left = len(orders) - COPIED
     assert copy(log, left) == left
     expected = [*orders, *late, b"after"]
     copies = values(log, "copies", len(expected))
     assert sorted(copies) == sorted(expected), (
-        f"not once each, or half of what was left open: {set(copies) ^ set(expected)}"
+        f"the copies are not exactly once, or the open transaction is torn: {set(copies) ^ set(expected)}"
     )
     with log.producer() as anew:
         anew.send("orders", b"more").result(PATIENCE_S)

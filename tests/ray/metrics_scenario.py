@@ -31,7 +31,7 @@ from raftlog.stateful import EventTime
 CLUSTER = "metered"
 RECORDS = 1000
 PARTITIONS = 2 + 2 + 8 + 8
-"""Of orders, jobs and its dead letters, __groups and __transactions."""
+"""The partitions of orders (2), jobs and its dead-letter topic (2), __groups (8) and __transactions (8)."""
 AT_REST = {
     "partitions": PARTITIONS,
     "leaders": PARTITIONS + 1,
@@ -41,17 +41,17 @@ AT_REST = {
     "leaderless_replicas": 0,
     "open_transactions": 0,
 }
-"""Metrics of a cluster in which nothing happens."""
+"""The expected metrics of an idle cluster."""
 
 
 class Scrape(NamedTuple):
-    """What Prometheus would get, raftlog's part: (name, labels, value) of each series."""
+    """The raftlog series of one Prometheus scrape, each as (name, labels, value)."""
 
     series: list[tuple[str, dict[str, str], float]]
 
     @classmethod
     def parse(cls, text: str) -> Scrape:
-        """From the text that Ray's agent answers with."""
+        """Parse the response of Ray's metrics agent."""
         series = []
         for line in text.splitlines():
             if line.startswith("ray_raftlog_"):
@@ -66,7 +66,7 @@ class Scrape(NamedTuple):
         return {name for name, _, _ in self.series}
 
     def find(self, name: str, **labels: str) -> list[float]:
-        """Values of all series of that name (without prefixes) with these labels."""
+        """Return the values of all series with this name (without the prefix) and these labels."""
         return [
             value
             for each, has, value in self.series
@@ -74,14 +74,16 @@ class Scrape(NamedTuple):
         ]
 
     def sum(self, name: str, **labels: str) -> float:
-        """Of all series with these labels; there is one at least."""
+        """Return the sum of all series with this name and these labels. At least one must exist."""
         found = self.find(name, **labels)
-        assert found, f"no {name} with {labels}"
+        assert found, f"there is no series {name} with the labels {labels}"
         return sum(found)
 
 
 def ask(port: int) -> str:
-    """What Ray's agent answers; nothing while nobody listens yet. It asks for the token of this Ray."""
+    """Return the response of Ray's metrics agent, or "" if it is not listening yet. The agent requires this
+    Ray cluster's token.
+    """
     request = urllib.request.Request(
         f"http://127.0.0.1:{port}/metrics", headers={"Authorization": f"Bearer {SECRET['RAY_AUTH_TOKEN']}"}
     )
@@ -94,8 +96,9 @@ def ask(port: int) -> str:
 
 
 def missing(scrape: Scrape) -> dict[str, float]:
-    """Metrics that do not show yet what was done, or a cluster at rest: each broker tells them by its own
-    clock."""
+    """Return the metrics that do not yet have their expected values. Each broker reports on its own schedule,
+    so the values arrive at different times.
+    """
     at_least = {
         "records": (scrape.find("produced_records_total", topic="orders"), RECORDS + 1),
         "begun": (scrape.find("transactions_total", outcome="begun"), 2),
@@ -114,7 +117,9 @@ def missing(scrape: Scrape) -> dict[str, float]:
 
 
 def work(log: Log) -> None:
-    """Records, a group that is half through, transactions that end either way, a task, a dead letter."""
+    """Produce records, consume half of them in a group, commit one transaction and abort another, finish a
+    task, and write a dead letter.
+    """
     log.create_topic("jobs")
     log.create_topic("jobs.dead")
     with log.queue("jobs") as queue, log.producer() as producer:
@@ -141,7 +146,7 @@ def work(log: Log) -> None:
 
 
 def lose_a_leader(log: Log) -> int:
-    """Kill the broker that leads a partition, and wait until it is back; which one that was."""
+    """Kill the broker that leads a partition, wait until it has restarted, and return its id."""
     leader = leader_of(log, "orders")
     pid = {broker.id: broker.pid for broker in log.describe_cluster().brokers}[leader]
     os.kill(pid, signal.SIGKILL)
@@ -153,7 +158,7 @@ def lose_a_leader(log: Log) -> int:
 
 
 def seen(port: int, what: str, is_so: Callable[[Scrape], bool]) -> str:
-    """What the agent answers, once that holds of it."""
+    """Poll the metrics agent until the condition holds, and return that response."""
     text = ""
 
     def look() -> bool:
@@ -178,7 +183,7 @@ def with_a_processor(log: Log, port: int) -> str:
 
 
 def run(folder: Path, port: int) -> None:
-    """Do it, and write down what is to be seen."""
+    """Run the scenario, and save the scraped metrics and the log files to the folder."""
     config: dict[str, object] = {"metrics_interval_ms": 500, "log_format": "json"}
     log = Log(launch.start(StartOptions(CLUSTER, 3, folder / "data", config=config)))
     work(log)

@@ -30,31 +30,38 @@ from raftlog.errors import RaftlogError
 
 BIN = Path(sys.executable).parent
 START_ATTEMPTS = 5
-"""Of a node: its ports are free when they are chosen, and may not stay so; and a raylet ends if its dashboard
-agent, which imports half of Ray first, does not listen within 15 seconds."""
+"""How many times to try starting a node. A port that was free when it was chosen may be taken before the node
+binds it. A raylet also exits if its dashboard agent, which first imports much of Ray, is not listening within
+15 seconds.
+"""
 PORTS = (
     "dashboard-agent-listen-port",
     "dashboard-agent-grpc-port",
     "runtime-env-agent-port",
     "metrics-export-port",
 )
-"""Of a node's agents: who chooses its own must tell the raylet in time."""
+"""The port options of a node's agents. They are set explicitly, because an agent that chooses its own port
+must report it to the raylet before a timeout.
+"""
 PATIENT = {
-    "RAY_worker_niceness": "0",  # workers run at 15, and beside anything else hardly at all
+    "RAY_worker_niceness": "0",  # At the default niceness of 15, workers starve on a busy machine.
     "RAY_agent_register_timeout_ms": "600000",
     "RAY_worker_register_timeout_seconds": "600",
-    "RAY_health_check_timeout_ms": "60000",  # of a node that is slow; one that has died refuses at once
+    # This affects only slow nodes, because a dead node refuses connections immediately.
+    "RAY_health_check_timeout_ms": "60000",
 }
 SECRET = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "cd" * 32}
 LOOPBACK = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
-"""Without it Ray replaces 127.0.0.1 by the machine's address, and listens there. Its clients need it, too."""
+"""Without this setting, Ray replaces 127.0.0.1 with the machine's address and listens there. Ray's clients
+need the setting too.
+"""
 _RAY_WITH_WORKERS = """
 import types
 from ray.scripts import scripts
 scripts.ray_constants = types.SimpleNamespace(**vars(scripts.ray_constants) | {"ENABLE_RAY_CLUSTER": True})
 scripts.main()
 """
-"""The command ``ray``, which with LOOPBACK would refuse to start any node but the head."""
+"""A patched ``ray`` command. With LOOPBACK, the real command refuses to start any node except the head."""
 
 
 def free_port() -> int:
@@ -81,10 +88,10 @@ def values_of(log: raftlog.Log, topic: str) -> list[bytes]:
 
 
 def descendants(pid: int) -> list[int]:
-    """The processes that a process has started, and those that these have, as Linux lists them."""
+    """Return the ids of all direct and indirect child processes, as listed in /proc."""
     children: dict[int, list[int]] = {}
     for status in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # it has just ended
+        with contextlib.suppress(OSError):  # The process has just exited.
             fields = status.read_text().rpartition(")")[2].split()
             children.setdefault(int(fields[1]), []).append(int(status.parent.name))
     found = list(children.get(pid, ()))
@@ -94,8 +101,11 @@ def descendants(pid: int) -> list[int]:
 
 
 def keep_to_itself(home: Path) -> dict[str, str]:
-    """Environment of a head node that asks and tells nobody outside this machine. Otherwise it asks clouds'
-    metadata addresses where it runs, and reports to Ray's makers, if only that it reports nothing."""
+    """Return environment variables that keep a head node from contacting anything outside this machine.
+
+    By default, Ray queries cloud metadata addresses to find out where it runs. It also sends a usage report
+    even if usage statistics are disabled.
+    """
     home.mkdir(exist_ok=True)
     (home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
     nowhere = f"http://127.0.0.1:{free_port()}/"
@@ -104,10 +114,10 @@ def keep_to_itself(home: Path) -> dict[str, str]:
 
 @contextlib.contextmanager
 def local_ray(**environment: str) -> Iterator[RayNodes]:
-    """A Ray of one node, to which this process is attached, quietly.
+    """Start a one-node Ray cluster, and attach this process to it with Ray's logging turned down.
 
     Args:
-        environment: what else the node's processes find in theirs.
+        environment: Additional environment variables for the node's processes.
     """
     with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as path:
         environment = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))} | environment
@@ -128,23 +138,23 @@ def local_ray(**environment: str) -> Iterator[RayNodes]:
 
 
 def ray_of_all() -> contextlib.AbstractContextManager[object]:
-    """The Ray that tests share in which nothing happens to Ray itself: the one that runs, or a local one."""
+    """Use the running Ray cluster, or start a local one. Tests that do not disturb Ray itself share it."""
     return contextlib.nullcontext() if ray.is_initialized() else local_ray()
 
 
 def start_node(
     arguments: Sequence[str], output: Path, environment: Mapping[str, str], wrapper: Sequence[str] = ()
 ) -> tuple[subprocess.Popen[bytes], dict[str, int]]:
-    """Run ``ray start`` at the loopback interface, until the node's processes run.
+    """Run ``ray start`` on the loopback interface, and wait until the node is running.
 
     Args:
-        arguments: of ``ray``, with all that the node needs but the ports of its agents.
-        output: file for what it prints.
-        environment: of its processes.
-        wrapper: a command that runs ``ray`` in its turn, for example in a container.
+        arguments: The arguments of ``ray``, except for the ports of the node's agents.
+        output: The file that receives the command's output.
+        environment: The environment of the node's processes.
+        wrapper: A command prefix, for example to run ``ray`` in a container.
 
     Returns:
-        The process, in a session of its own, and the agents' ports by name.
+        The process, which has its own session, and the agents' ports by name.
     """
 
     def runs() -> bool:
@@ -165,7 +175,7 @@ def start_node(
             )
         try:
             until("the node runs", runs)
-        except BaseException as error:  # also interrupted: nothing of it may stay
+        except BaseException as error:  # Clean up on KeyboardInterrupt too.
             kill_tree(node)
             if not isinstance(error, AssertionError) or attempt == START_ATTEMPTS - 1:
                 raise
@@ -175,10 +185,11 @@ def start_node(
 
 
 def kill_tree(*nodes: subprocess.Popen[bytes]) -> None:
-    """SIGKILL these processes and all that they have started, by their ids."""
+    """Send SIGKILL to these processes and all their descendants, and wait until they are gone."""
     pids = [pid for node in nodes if node.poll() is None for pid in (node.pid, *descendants(node.pid))]
     for pid in pids:
-        with contextlib.suppress(ProcessLookupError):  # it went with another one
+        # The process has already exited along with another one.
+        with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     for node in nodes:
         node.wait()
@@ -186,15 +197,15 @@ def kill_tree(*nodes: subprocess.Popen[bytes]) -> None:
 
 
 class RayNodes:
-    """A Ray cluster.
+    """A Ray cluster whose nodes all run on this machine.
 
     Args:
-        disks: folder of the nodes' disks; node N's is ``$RAFTLOG_DISK``, its ``disk-N``.
-        sessions: where Ray keeps its own; a short path, for there are sockets below it.
-        count: how many nodes.
-        cpus: of each.
-        dashboard: whether the head runs Ray's dashboard, which deployments need.
-        environment: what else their processes find in theirs.
+        disks: The folder for the nodes' disks. On node N, ``$RAFTLOG_DISK`` is its subfolder ``disk-N``.
+        sessions: Ray's temporary directory. The path must be short, because Ray creates sockets under it.
+        count: The number of nodes.
+        cpus: The number of CPUs per node.
+        dashboard: Whether the head runs Ray's dashboard, which deployments need.
+        environment: Additional environment variables for the nodes' processes.
     """
 
     def __init__(
@@ -207,12 +218,13 @@ class RayNodes:
         dashboard: bool = False,
         **environment: str,
     ) -> None:
-        assert " " not in sys.executable, "`ray start` ends by itself where the path of Python has a space"
+        assert " " not in sys.executable, "`ray start` fails if the path of Python contains a space"
         self.address = f"127.0.0.1:{free_port()}"
         self.client_address = f"ray://127.0.0.1:{free_port()}"
         self.metrics_ports: dict[int, int] = {}
         self.settings = {**SECRET, **PATIENT, **LOOPBACK, **environment}
-        ray_constants.ENABLE_RAY_CLUSTER = False  # LOOPBACK for this process, which has imported Ray
+        # Apply LOOPBACK to this process, which has already imported Ray.
+        ray_constants.ENABLE_RAY_CLUSTER = False
         self.environment = {**os.environ, **self.settings, "RAY_ADDRESS": self.address}
         self._cpus = cpus
         self._disks = disks
@@ -225,20 +237,22 @@ class RayNodes:
             f"--include-dashboard={str(dashboard).lower()}",
             *([f"--dashboard-port={free_port()}"] if dashboard else []),
             f"--temp-dir={sessions}",
-            *([] if count > 1 else ["--no-monitor"]),  # each process less leaves more of the 15 seconds
+            # With fewer processes, the agents are more likely to start within their 15 seconds.
+            *([] if count > 1 else ["--no-monitor"]),
         ]
         try:
             for number in range(count):
                 self.start(number)
             if count > 1:
                 self.until_alive(count)
-        except BaseException:  # also interrupted: nothing of it may stay
+        except BaseException:  # Clean up on KeyboardInterrupt too.
             self.kill()
             raise
 
     def start(self, number: int, *options: str) -> None:
-        """Start Ray on a node; node 0 is the head. Returns when its processes run: two that start at a time
-        on one machine get in each other's way."""
+        """Start Ray on a node and wait until it is running, because nodes that start concurrently on one
+        machine interfere with each other. Node 0 is the head.
+        """
         self._nodes[number], ports = start_node(
             [
                 "start",
@@ -259,12 +273,12 @@ class RayNodes:
         self.metrics_ports[number] = ports["metrics-export-port"]
 
     def run(self, *command: str, input: str | None = None) -> subprocess.CompletedProcess[str]:
-        """A command of Ray or raftlog, as its user."""
+        """Run a ``ray`` or ``raftlog`` command against this cluster, as a user would."""
         program = [str(BIN / command[0]), *command[1:]]
         return subprocess.run(program, capture_output=True, text=True, env=self.environment, input=input)
 
     def raftlog(self, *arguments: str, input: str | None = None) -> str:
-        """What a command of raftlog prints that ends well."""
+        """Run a ``raftlog`` command, assert that it succeeds, and return its output."""
         done = self.run("raftlog", *arguments, input=input)
         assert done.returncode == 0, (arguments, done.stdout, done.stderr)
         return done.stdout

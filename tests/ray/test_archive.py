@@ -39,12 +39,15 @@ def test_all_data_is_restored_after_all_disks_are_lost(ray_session: None, tmp_pa
 
 
 def test_unmounted_archive_is_not_recreated(ray_session: None, tmp_path: Path) -> None:
-    """Otherwise volumes would go to the disk below, where other nodes do not see them, and nobody later."""
+    """Otherwise volumes would be written to the local disk under the mount point. Other nodes could not see
+    them, and mounting the share would hide them.
+    """
     share = tmp_path / "share"
     options = {"brokers": 1, "data_dir": str(tmp_path / "data")}
     raftlog.start("unmounted", **options).close()
     raftlog.shutdown("unmounted")
-    raftlog.start("unmounted", **options, archive=share.as_uri()).close()  # it had none before
+    # The cluster had no archive before.
+    raftlog.start("unmounted", **options, archive=share.as_uri()).close()
     raftlog.shutdown("unmounted")
 
     share.rename(tmp_path / "unmounted")

@@ -22,13 +22,13 @@ from raftlog.actors.launch import metadata_actor
 from raftlog.errors import NotRunning
 
 PARTITIONS = 12
-"""They are saved one after another, each by a process of its own."""
+"""The partitions are archived one after another, each by a separate process."""
 CLUSTER = "interrupted"
 
 
 @pytest.fixture
 def archive(ray_session: None, tmp_path: Path) -> str:
-    """Of a cluster that runs, and has a record in each partition."""
+    """The archive URL of a running cluster that has one record in each partition."""
     url = (tmp_path / "archive").as_uri()
     with raftlog.start(CLUSTER, brokers=1, data_dir=str(tmp_path / "data"), archive=url) as log:
         log.create_topic("orders", partitions=PARTITIONS)
@@ -40,7 +40,7 @@ def archive(ray_session: None, tmp_path: Path) -> str:
 
 @contextmanager
 def being_saved(archive: str) -> Iterator[subprocess.Popen[bytes]]:
-    """`raftlog shutdown`, which has saved a partition and not yet all."""
+    """Start `raftlog shutdown`, and yield its process once it has archived the first partition."""
     volumes = Path(archive.removeprefix("file://")) / CLUSTER / "volumes"
     environment = os.environ | {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
     command = [sys.executable, "-m", "raftlog.cli.main", "shutdown", "--cluster", CLUSTER]

@@ -37,12 +37,12 @@ def test_a_job_runs_the_console(log: raftlog.Log, cluster_name: str) -> None:
     log.create_topic("orders", exist_ok=True)
     environment = {
         **os.environ,
-        "RAY_ADDRESS": ray.get_runtime_context().gcs_address,  # as Ray tells the processes of jobs
+        "RAY_ADDRESS": ray.get_runtime_context().gcs_address,  # Ray sets this variable for jobs.
         "RAFTLOG_CLUSTER": cluster_name,
         "PYTHONPATH": str(ROOT),
     }
     command = [sys.executable, "-m", "raftlog.cli.main", "console", "--no-open", "--port=0"]
-    for _ in range(2):  # the second one remembers where the brokers are
+    for _ in range(2):  # The second run uses the cached broker addresses.
         with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as job:
             assert job.stdout is not None
             try:

@@ -44,9 +44,11 @@ def test_the_driver_produces_and_consumes(log: raftlog.Log) -> None:
     assert {(record.partition, record.offset) for record in records} == offsets
     for key in {record.key for record in records}:
         mine = [record for record in records if record.key == key]
-        assert len({record.partition for record in mine}) == 1, "one key, one partition"
+        assert len({record.partition for record in mine}) == 1, (
+            "records with the same key should be in one partition"
+        )
         numbers = [int(record.value.split(b"-")[1]) for record in mine]
-        assert numbers == sorted(numbers), "in the order sent"
+        assert numbers == sorted(numbers), "records with the same key should be in send order"
 
 
 def test_a_handle_in_a_task_fails_with_advice_in_the_last_line(log: raftlog.Log) -> None:
@@ -87,7 +89,7 @@ def test_tasks_and_actors_find_the_cluster_by_its_name(log: raftlog.Log, cluster
     @ray.remote(num_cpus=0)
     class Reader:
         def __init__(self, log: raftlog.Log) -> None:
-            self._log = log  # a Log pickles
+            self._log = log  # A Log can be pickled.
 
         def read(self) -> list[bytes]:
             with self._log.consumer("tasks") as consumer:
@@ -112,16 +114,16 @@ def test_short_tasks_take_a_producer_id_for_each_worker_process(log: raftlog.Log
     taken: dict[int, set[int]] = {}
     for process, ids in ray.get([produce.remote(log, number) for number in range(60)], timeout=PATIENCE_S):
         taken.setdefault(process, set()).update(ids)
-    assert len(taken) < 20, "a few workers carry out all tasks"
+    assert len(taken) < 20, "the tasks should have shared a few worker processes"
     assert {len(ids) for ids in taken.values()} == {1}
-    assert len(set.union(*taken.values())) == len(taken), "no two processes share one"
+    assert len(set.union(*taken.values())) == len(taken), "two processes share a producer id"
     with log.consumer("short-tasks") as consumer:
         values = [record.value for record in consumer.records(until="end")]
     assert sorted(values) == sorted(b"%d" % number for number in range(60))
 
 
 def test_what_a_task_sent_before_it_returned_is_delivered(log: raftlog.Log) -> None:
-    """Nobody closes the producer, nor waits for anything."""
+    """The task neither closes its producer nor waits for the delivery."""
     log.create_topic("left-behind")
 
     @ray.remote(num_cpus=0.5)
@@ -138,7 +140,9 @@ def test_what_a_task_sent_before_it_returned_is_delivered(log: raftlog.Log) -> N
 
 
 def test_a_task_that_is_cancelled_while_it_sends_leaves_whole_batches(log: raftlog.Log) -> None:
-    """All records of it can be read, each once, and those after them."""
+    """The cancelled task's records must be readable without duplicates, and so must the records
+    after them.
+    """
     log.create_topic("cancelled")
 
     @ray.remote(num_cpus=0, max_retries=0)
@@ -154,7 +158,8 @@ def test_a_task_that_is_cancelled_while_it_sends_leaves_whole_batches(log: raftl
             assert consumer.poll(timeout=PATIENCE_S)
 
         def has_ended(sending: ray.ObjectRef = sending) -> bool:
-            ray.cancel(sending)  # Python drops an interrupt that comes while it removes garbage
+            # Cancel repeatedly, because Python drops an interrupt that arrives during garbage collection.
+            ray.cancel(sending)
             return bool(ray.wait([sending], timeout=1.0)[0])
 
         until("it is cancelled", has_ended)
@@ -169,7 +174,9 @@ def test_a_task_that_is_cancelled_while_it_sends_leaves_whole_batches(log: raftl
             found.setdefault(task, []).append(number)
     assert list(found) == list(range(5))
     for numbers in found.values():
-        assert numbers == list(range(len(numbers))), "each once, in the order sent, and none left out"
+        assert numbers == list(range(len(numbers))), (
+            "the records should be in send order, without gaps or duplicates"
+        )
 
 
 def test_start_attaches_to_a_running_cluster(log: raftlog.Log, cluster_name: str) -> None:
@@ -203,7 +210,9 @@ def test_a_topic_is_created_once(log: raftlog.Log) -> None:
 
 
 def test_five_thousand_pending_refs_do_not_block_other_producers(log: raftlog.Log) -> None:
-    """Brokers answer at once meanwhile, and every ref resolves to the offset acknowledged."""
+    """Brokers keep responding while the refs are pending, and every ref resolves to its
+    acknowledged offset.
+    """
     log.create_topic("refs", partitions=3)
     with log.producer(linger_ms=60_000) as producer:
         deliveries = [producer.send("refs", b"%d" % n) for n in range(5000)]
@@ -229,8 +238,9 @@ def test_delivery_ref_can_be_passed_to_a_task(log: raftlog.Log) -> None:
 
 
 def make_attempts() -> Callable[[raftlog.Log], dict[str, str]]:
-    """A function that tries several things, and says what has come of each. It travels whole: workers do not
-    have this module."""
+    """Return a function that tries several operations and returns the outcome of each. It is local so that it
+    is pickled by value, because workers cannot import this module.
+    """
 
     def attempts(mine: raftlog.Log) -> dict[str, str]:
         def write_and_read(topic: str) -> str:
@@ -259,7 +269,9 @@ def make_attempts() -> Callable[[raftlog.Log], dict[str, str]]:
 def test_tasks_and_actors_with_a_token_have_its_users_permissions(
     log: raftlog.Log, cluster_name: str, tmp_path: Path
 ) -> None:
-    """And no more: whether the token travels or a Log that has logged in, and over either transport."""
+    """They get no further permissions. This holds on both transports, and whether they receive the token or a
+    logged-in Log.
+    """
     for name in ("billed", "payroll"):
         log.create_topic(name)
         with log.producer() as producer:

@@ -22,13 +22,13 @@ from tests.event_time_cases import CASES, HOUR, Case, results_in
 
 PARTITIONS = 4
 PIPELINES = {name: CASES[name] for name in ("tumbling-hour", "hopping")} | {
-    # Which records of a join are late depends on timing, and SQL cannot say it for sessions. With this
-    # lateness none is, because no flight was delayed by a whole day.
+    # Which records of a join are late depends on timing, and SQL cannot express lateness for sessions. With
+    # 24 hours of lateness no record is late, because no flight was delayed by a whole day.
     name: replace(CASES[name], lateness_ms=24 * HOUR)
     for name in ("session", "interval-inner", "interval-left", "as-of-weather")
 }
 
-# A record counts in each window that ends after its partition's watermark, as earlier records have left it.
+# A record counts in each window that ends after the watermark set by its partition's earlier records.
 FIXED = """
     WITH marked AS (
         SELECT *, max(time) OVER earlier - {lateness} AS watermark FROM input0

@@ -111,7 +111,7 @@ def test_ray_data_reads_and_writes_topics(data_dir: str) -> None:
 def test_the_demo(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(flights, "start_ray", lambda: None)  # it runs
+    monkeypatch.setattr(flights, "start_ray", lambda: None)  # Ray is already running.
     assert flights.run(tmp_path, COUNT, Console(file=sys.stdout, width=110)) == 0
     last = capsys.readouterr().out.splitlines()[-1]
     assert last.startswith(f"{COUNT} acknowledged, {COUNT} consumed, 0 lost, 0 duplicated, failover ")

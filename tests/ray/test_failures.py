@@ -33,7 +33,7 @@ def test_a_killed_leader_costs_no_record(log: raftlog.Log, cluster_name: str, ho
         after = [producer.send(topic, b"%d" % n) for n in range(1000, 1500)]
         producer.flush(timeout=PATIENCE_S)
     offsets = [delivery.result().offset for delivery in before + during + after]
-    assert offsets == list(range(1500)), "in order, nothing lost, nothing doubled"
+    assert offsets == list(range(1500)), "the offsets should be in order, without gaps or duplicates"
     assert values_of(log, topic) == [b"%d" % n for n in range(1500)]
     until("all have caught up", lambda: all_caught_up(log, topic))
 
@@ -52,7 +52,7 @@ def test_pending_refs_of_a_killed_leader_resolve(log: raftlog.Log, cluster_name:
 
 
 def test_refs_of_a_killed_producer_raise(log: raftlog.Log, cluster_name: str) -> None:
-    """Whoever holds refs of a producing process that is killed hears of it, long before any timeout."""
+    """The holder of the refs gets an error when the producing process is killed."""
     log.create_topic("orphans", partitions=1)
 
     @ray.remote(num_cpus=0)
@@ -88,7 +88,7 @@ def test_a_killed_promises_actor_leaves_the_deliveries_alone(log: raftlog.Log) -
         with pytest.raises(ray.exceptions.RayActorError):
             ray.get(lost, timeout=PATIENCE_S)
         assert ray.get(producer.send("promises", b"b").ref, timeout=PATIENCE_S).offset == 1, (
-            "a new actor takes over"
+            "a new promises actor should have taken over"
         )
 
 
@@ -118,7 +118,7 @@ def test_producing_and_consuming_continue_without_the_metadata_actor(
 
 
 def test_the_metadata_actor_comes_back_by_itself(log: raftlog.Log, cluster_name: str) -> None:
-    """Killed as a process: Ray restarts it, and it still brings brokers back."""
+    """After a SIGKILL, Ray restarts the metadata actor, and the new process restarts failed brokers."""
     actor = metadata_actor(cluster_name)
     pid = ray.get(actor.pid.remote(), timeout=PATIENCE_S)
     os.kill(pid, signal.SIGKILL)

@@ -79,7 +79,9 @@ def test_the_head_dies_and_all_is_recovered(tmp_path: Path, sessions: str) -> No
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(Node, "_is_rocksdb_gcs"), reason="this Ray has no RocksDB storage")
 def test_with_rocksdb_brokers_outlive_the_head(tmp_path: Path, sessions: str) -> None:
-    """With the variables that KubeRay sets for deploy/kuberay/raycluster-rocksdb.yaml."""
+    """Ray runs with the environment variables that KubeRay sets for
+    deploy/kuberay/raycluster-rocksdb.yaml.
+    """
     storage = {
         "RAY_gcs_storage": "rocksdb",
         "RAY_gcs_storage_path": str(tmp_path / "gcs"),
@@ -100,7 +102,8 @@ def test_with_rocksdb_brokers_outlive_the_head(tmp_path: Path, sessions: str) ->
         nodes.kill(0)
         nodes.raftlog("produce", "orders", input="1\n2\n")
         assert nodes.raftlog("health", "--ready") == "ready\n"
-        # By this note and the worker's processes, which share the machine, Ray would think that a head runs.
+        # This file and the worker's processes on the same machine would make Ray think that a head is
+        # running.
         Path(sessions, "1", "ray_current_cluster").unlink()
         nodes.start(0)
         until("the metadata actor is back", lambda: nodes.run("raftlog", "rebalance").returncode == 0)
@@ -114,7 +117,7 @@ def test_with_rocksdb_brokers_outlive_the_head(tmp_path: Path, sessions: str) ->
 
 
 def test_a_node_comes_back_with_its_disk(tmp_path: Path, sessions: str) -> None:
-    """Ray knows it as another node. Its broker is found by its data, and catches up."""
+    """Ray gives the returning node a new id. Its broker is identified by its data, and catches up."""
     nodes = RayNodes(tmp_path, f"{sessions}/1", NODES)
     try:
 
@@ -153,8 +156,9 @@ def test_a_node_comes_back_with_its_disk(tmp_path: Path, sessions: str) -> None:
 
 
 def test_background_call_does_not_reattach_after_ray_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thread looks for the cluster again while the user goes from one Ray to another: Ray's own way is to
-    begin anew with the old one at the next call."""
+    """A background thread may look up the cluster while the user switches to another Ray cluster. Any Ray
+    call at that point would automatically reconnect to the old one.
+    """
 
     class Remote:
         def __getattr__(self, method: str) -> Any:

@@ -43,14 +43,18 @@ def test_cluster_is_recovered_from_its_last_disk(tmp_path: Path, sessions: str) 
         assert refused.returncode == 1
         assert "so there is no majority" in refused.stderr
         assert "raftlog recover" in refused.stderr
-        assert list(tmp_path.glob("disk-[12]/data/*")) == [], "nothing is founded beside it"
+        assert list(tmp_path.glob("disk-[12]/data/*")) == [], (
+            "the failed start should not bootstrap brokers on the empty disks"
+        )
 
         recovered = nodes.raftlog("recover", "--data-dir", str(survivor.parent), "--yes")
         assert "lost: brokers" in recovered
         started = nodes.raftlog("start", *DATA_DIR)
         assert started.count("alive") >= 1
         produce(500, 600)
-        assert nodes.values("orders") == list(range(600)), "what the survivor had, and what is new"
+        assert nodes.values("orders") == list(range(600)), (
+            "expected the survivor's records followed by the new ones"
+        )
         until("new brokers have what it has", is_whole)
     finally:
         nodes.kill()

@@ -26,15 +26,15 @@ pytestmark = pytest.mark.skipif(
 
 
 class Seen(NamedTuple):
-    """What came of the scenario."""
+    """The results of metrics_scenario.py."""
 
     before: Scrape
-    """A broker was killed."""
+    """The metrics before a broker was killed."""
     after: Scrape
     with_processor: Scrape
     killed: int
     events: dict[str, list[dict[str, Any]]]
-    """Log file -> its lines."""
+    """The parsed lines of each log file, by file name."""
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +77,9 @@ def test_all_metrics_have_cluster_and_broker_labels(seen: Seen) -> None:
 def test_throughput_is_what_was_sent_and_read(seen: Seen) -> None:
     scrape = seen.before
     records = scrape.sum("produced_records_total", topic="orders")
-    assert records in (RECORDS + 1, RECORDS + 2), "what was aborted may never have been sent"
+    assert records in (RECORDS + 1, RECORDS + 2), (
+        "expected RECORDS, the committed record, and possibly the aborted one"
+    )
     assert scrape.sum("produced_bytes_total", topic="orders") > 100
     assert scrape.sum("fetched_bytes_total", topic="orders") > 100
     assert scrape.sum("produced_batches_total") >= 2
@@ -100,7 +102,9 @@ def test_latencies_are_plausible(seen: Seen) -> None:
 def test_groups_and_transactions(seen: Seen) -> None:
     scrape = seen.before
     lag = scrape.sum("group_lag_records", group="billing", topic="orders")
-    assert RECORDS // 2 <= lag <= RECORDS // 2 + 4, "records, and what transactions left: two and two markers"
+    assert RECORDS // 2 <= lag <= RECORDS // 2 + 4, (
+        "the lag should be half of RECORDS, plus at most two transactional records and two markers"
+    )
     assert scrape.sum("transactions_total", outcome="committed") == 1
     assert scrape.sum("transactions_total", outcome="aborted") >= 1
     assert scrape.sum("transactions_total", outcome="begun") >= 2
@@ -110,7 +114,9 @@ def test_groups_and_transactions(seen: Seen) -> None:
 def test_metrics_of_a_healthy_cluster(seen: Seen) -> None:
     scrape = seen.before
     assert scrape.sum("partitions") == PARTITIONS
-    assert scrape.sum("leaders") == PARTITIONS + 1, "the metadata's is one"
+    assert scrape.sum("leaders") == PARTITIONS + 1, (
+        "expected one leader per partition, plus the metadata leader"
+    )
     assert scrape.sum("replicas") == 3 * PARTITIONS
     assert scrape.sum("elections_won_total") >= PARTITIONS + 1
     assert scrape.sum("brokers", state="alive") == 3
@@ -138,7 +144,7 @@ def test_the_log_files_hold_the_events(seen: Seen) -> None:
         if line.get("event") == "leader_won" and line["topic"] == "orders"
     ]
     assert {partition for _, partition in won} == {0, 1}
-    assert len(won) >= 3, "one of them twice"
+    assert len(won) >= 3, "one partition should have had a second election"
     killed = seen.events[f"raftlog-{CLUSTER}-broker-{seen.killed}.log"]
     assert [line["clean"] for line in killed if line.get("event") == "broker_started"] == [True, False]
     metadata = [line.get("event") for line in seen.events[f"raftlog-{CLUSTER}-metadata.log"]]

@@ -1,4 +1,4 @@
-"""How the workers of ``log.process`` are placed, loaded and replaced on a real Ray."""
+"""Tests how the workers of ``log.process`` are placed, loaded and replaced on a real Ray cluster."""
 
 from __future__ import annotations
 
@@ -49,7 +49,9 @@ def make_worker(log, topic):
 
 
 def make_model(folder):
-    """Return a model that notes its process id in a folder, and cannot load while the file "down" exists."""
+    """Return a model class that records its process id in a folder, and fails to load while the file "down"
+    exists.
+    """
 
     class Model:
         def __init__(self):

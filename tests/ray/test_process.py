@@ -1,4 +1,4 @@
-"""``log.process`` with worker actors on a real Ray."""
+"""Tests ``log.process`` with worker actors on a real Ray cluster."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ COUNT = 400
 
 
 def make_function() -> Callable[[Record], bytes]:
-    """A function inside of a function travels whole: workers do not have this module."""
+    """Return a local function, which is pickled by value. Workers cannot import this module."""
 
     def enclose(record: Record) -> bytes:
         return b"<%s>" % record.value
@@ -82,7 +82,9 @@ def test_what_a_worker_ends_with_is_raised(log: raftlog.Log) -> None:
 
 
 def make_model(loads: Path, bad: Callable[[int], bool] = lambda _: False) -> type:
-    """Return a model that notes each load in a folder. Among bad records, number 5000 kills the process."""
+    """Return a model class that records each load in a folder. It raises for bad records, except for bad
+    record 5000, which kills the process.
+    """
 
     class Model:
         def __init__(self) -> None:

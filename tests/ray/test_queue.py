@@ -21,11 +21,13 @@ WORKERS = 4
 
 
 def make_worker() -> Any:
-    """What each worker does, until it is killed. A function inside of a function travels whole: workers do
-    not have this module."""
+    """Return the loop that each worker runs until it is killed. It is local so that it is pickled by value,
+    because workers cannot import this module.
+    """
 
     def work(log: raftlog.Log) -> None:
-        for task in log.queue("jobs", retries=20):  # a lost worker counts for all that it had
+        # A killed worker costs each task that it held one attempt.
+        for task in log.queue("jobs", retries=20):
             with task:
                 task.result = b"done " + task.value
 
@@ -33,14 +35,14 @@ def make_worker() -> Any:
 
 
 def kill_broker(log: raftlog.Log, number: int) -> None:
-    """Kill one, as soon as the others can do without it."""
+    """Wait until all replicas have caught up, then kill a broker."""
     until("all have caught up", lambda: all_caught_up(log, "jobs"))
     brokers = log.describe_cluster().brokers
     os.kill(brokers[number % len(brokers)].pid, signal.SIGKILL)
 
 
 def kill_worker(log: raftlog.Log) -> None:
-    """Kill the one that has the most tasks. Brokers know those that have just died for another second."""
+    """Kill the live worker that holds the most tasks. Brokers still list a dead worker for about a second."""
 
     def is_killed() -> bool:
         for client_id, _ in Counter(log.describe_queue("jobs").workers).most_common():

@@ -1,4 +1,6 @@
-"""A pool whose model calls an HTTP service that is down, then limits its rate, and then hangs."""
+"""Tests a worker pool whose model calls an HTTP service that is first down, then rate-limited, and then
+hangs.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ def make_class(load, port):
 
 
 class Service(ThreadingHTTPServer):
-    """Responds according to ``mode``."""
+    """A fake HTTP service whose behaviour depends on ``mode``."""
 
     request_queue_size = 128
 

@@ -35,14 +35,16 @@ DONE = {"SUCCESS", "FAILURE", "REVOKED"}
 
 @pytest.fixture(scope="module")
 def serving(log: raftlog.Log) -> Iterator[None]:
-    """Serve without its HTTP proxy."""
+    """Start Ray Serve without its HTTP proxy."""
     serve.start(proxy_location="Disabled")
     yield
     serve.shutdown()
 
 
 def deployment(config: TaskProcessorConfig, version: str, **options: Any) -> Any:
-    """An application as it would be written for Celery. A class inside of a function travels whole."""
+    """Return a Serve application as it would be written for Celery. Its classes are local, so that they are
+    pickled by value.
+    """
 
     @serve.deployment(ray_actor_options={"num_cpus": 0})
     class Power:
@@ -73,7 +75,7 @@ def deployment(config: TaskProcessorConfig, version: str, **options: Any) -> Any
 
 
 def results(log: raftlog.Log, queue: str) -> Counter[bytes | None]:
-    """How many results there are by task."""
+    """Count the result records of each task."""
     with log.consumer(f"{queue}.results") as consumer:
         return Counter(record.key for record in consumer.records(until="end"))
 
@@ -106,7 +108,7 @@ def test_replicas_and_a_broker_are_killed(serving: None, log: raftlog.Log, clust
         serve.run(deployment(config, "2", num_replicas=1), name="squares", route_prefix=None)
 
     steps: tuple[Callable[[], None], ...] = (kill_a_replica, kill_a_leader, replace_all, kill_a_replica)
-    with ThreadPoolExecutor(16) as callers:  # as a web application has
+    with ThreadPoolExecutor(16) as callers:  # Enqueue concurrently, as a web application does.
         for step in steps:
             tasks += callers.map(enqueue, range(len(tasks), len(tasks) + TASKS // len(steps)))
             step()
@@ -128,7 +130,7 @@ def test_replicas_and_a_broker_are_killed(serving: None, log: raftlog.Log, clust
 
 @pytest.mark.slow
 def test_long_tasks_survive_ten_redeployments(serving: None, cluster_name: str, tmp_path: Path) -> None:
-    """Serve kills a replica sooner than ``stop_timeout`` is over."""
+    """Serve kills each replica before raftlog's ``stop_timeout`` expires."""
     config = TaskProcessorConfig(
         queue_name="films", adapter="raftlog.serve.TaskQueue", adapter_config={"cluster": cluster_name}
     )
@@ -194,7 +196,7 @@ def test_replicas_autoscale_with_the_backlog(serving: None, cluster_name: str) -
 def test_examples_in_the_serve_documentation_work(serving: None, cluster_name: str) -> None:
     page = (Path(__file__).parents[2] / "docs" / "SERVE.md").read_text()
     application, scaling, *_ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-    names: dict[str, Any] = {"__name__": "__main__"}  # so that its classes travel whole
+    names: dict[str, Any] = {"__name__": "__main__"}  # Classes in __main__ are pickled by value.
     application = application.replace("log = raftlog.start()", "")  # the fixture has started a cluster
     for program in (application, scaling):
         exec(program.replace('"cluster": "default"', f'"cluster": "{cluster_name}"'), names)

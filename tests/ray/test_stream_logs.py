@@ -1,4 +1,4 @@
-"""What ``raftlog.stream`` lets Ray Data print, and its warning about actor pools."""
+"""Tests that ``raftlog.stream`` silences Ray Data's output, and warns about actor pools."""
 
 from __future__ import annotations
 

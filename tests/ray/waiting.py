@@ -11,20 +11,22 @@ if TYPE_CHECKING:
     from raftlog.client.log import Log
 
 PATIENCE_S = 600.0
-"""For whatever must come to be: in seconds, and only what never comes takes it all."""
+"""The timeout in seconds for anything that must eventually happen. Only a failing test waits this long."""
 
 
 def until(what: str, condition: Callable[[], object], seconds: float = PATIENCE_S) -> None:
-    """Look again and again until it holds."""
+    """Poll a condition until it holds, and fail after the timeout."""
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, f"not within {seconds:.0f} s: {what}"
+        assert time.monotonic() < deadline, f"timed out after {seconds:.0f} s waiting until: {what}"
         threading.Event().wait(0.02)
 
 
 def until_passes(check: Callable[[], None]) -> None:
-    """Call a function of assertions until all of them hold at once: for states that come about one by
-    one, and may change for a moment, as in an election."""
+    """Retry a function until all of its assertions pass in one call.
+
+    Use this for conditions that become true one by one or may briefly change, as during an election.
+    """
     deadline = time.monotonic() + PATIENCE_S
     while True:
         try:
@@ -36,7 +38,9 @@ def until_passes(check: Callable[[], None]) -> None:
 
 
 def leader_of(log: Log, topic: str, partition: int = 0) -> int:
-    """Wait until a partition has a leader, for there may be an election at any time; returns its broker."""
+    """Return the id of a partition's leader. An election can happen at any time, so wait until
+    there is one.
+    """
     found: list[int] = []
 
     def has_leader() -> bool:
@@ -49,8 +53,9 @@ def leader_of(log: Log, topic: str, partition: int = 0) -> int:
 
 
 def until_level(log: Log) -> None:
-    """Wait until every broker answers, and in each group, also those of the metadata and of internal topics,
-    there is a leader and all replicas have what is committed."""
+    """Wait until no broker is lost, and every Raft group has a leader and no lagging replica. This includes
+    the metadata group and the internal topics.
+    """
 
     def is_level() -> bool:
         cluster = log.describe_cluster()
