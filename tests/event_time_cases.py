@@ -63,7 +63,9 @@ def flights(
 
 
 def weather() -> list[Event]:
-    """Return each airport's hourly weather, with delays of up to four hours. Fog deletes the airport."""
+    """Return each airport's hourly weather, with delays of up to four hours. An hour with a visibility below
+    one mile is a tombstone.
+    """
     table, chance = pd.read_csv(data_file("weather.csv")).query("month == 1"), random.Random(0)
     rows = zip(table.index, table["origin"], _ms(table["time_hour"]), table["visib"], strict=True)
     events = [Event(1, name, -1 if miles < 1 else number, at) for number, name, at, miles in rows]
@@ -105,7 +107,9 @@ class Case:
         return [f"{name}-{index}" for index in range(1 if self.how is None else 2)]
 
     def function(self) -> Any:
-        """Return the argument of ``log.process``. Its parts are local, so that Ray can send them whole."""
+        """Return the function to pass to ``log.process``. Its callbacks are local functions, so that Ray
+        pickles them by value.
+        """
 
         def add(ids, record):
             return [*ids, int(record.value)]

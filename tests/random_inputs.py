@@ -1,4 +1,4 @@
-"""How many random inputs a test gets."""
+"""Helpers that set the number of random inputs for a test, and that derive further inputs."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from hypothesis import settings
 from hypothesis import strategies as st
 
 MORE: Final = int(os.environ.get("INPUTS", "0"))
-"""So many more inputs for each parser, see :func:`recombined`."""
+"""The number of additional inputs for each parser test. See :func:`recombined`."""
 _USUAL: Final = 100
-"""What Hypothesis draws if nothing else is said."""
+"""The default number of examples that Hypothesis draws."""
 _KNOWN_MAX: Final = 5000
-"""So many values of an argument are combined with each other."""
+"""The maximum number of values per argument that are kept for recombination."""
 _ATTEMPTS: Final = 20
-"""To make an input that was not there before."""
+"""The number of attempts to generate an input that has not been used before."""
 
 
 def examples(count: int) -> int:
@@ -30,12 +30,12 @@ def examples(count: int) -> int:
 
 
 def inputs(count: int, *, parts: int = 1) -> int:
-    """For ``settings(max_examples=…)``.
+    """Return the number of examples for ``settings(max_examples=…)``.
 
     Args:
-        count: how many usually. If a profile wants more, it gets them.
-        parts: the test runs so many times, and each run draws its part of what the profile wants, or of
-            ``MORE``: such tests draw while they run, so nothing can be recombined.
+        count: The usual number. The active Hypothesis profile can raise it.
+        parts: The number of times that the test runs. Each run draws its share of the profile's examples, or
+            of ``MORE``, because such tests draw interactively and their inputs cannot be recombined.
     """
     wanted = max(settings.default.max_examples, MORE if parts > 1 else 0)
     return count if wanted <= _USUAL else max(count, wanted // parts)
@@ -43,10 +43,11 @@ def inputs(count: int, *, parts: int = 1) -> int:
 
 @contextmanager
 def recombined(test: Any, count: int) -> Iterator[None]:
-    """Run a test of Hypothesis within this context. Afterwards the test is called with ``count`` inputs more,
-    which are made of those that it got.
+    """Record the inputs of a Hypothesis test that runs in this context, then call the test with ``count``
+    further inputs that are derived from them.
 
-    To draw an input takes Hypothesis a millisecond, and to read it most parsers a tenth of that.
+    This is faster than drawing more inputs. Hypothesis needs a millisecond to draw one, and most parsers need
+    a tenth of that to read it.
     """
     inner: Callable[..., None] = test.hypothesis.inner_test
     drawn: list[dict[str, Any]] = []
@@ -61,7 +62,7 @@ def recombined(test: Any, count: int) -> Iterator[None]:
     finally:
         test.hypothesis.inner_test = inner
     if any(isinstance(value, st.DataObject) for value in drawn[0].values()):
-        return  # it draws while it runs
+        return  # The test draws interactively, so its inputs cannot be recombined.
     known = {name: [arguments[name] for arguments in drawn] for name in drawn[0]}
     source = random.Random()
     seen: set[int] = set()
@@ -82,8 +83,11 @@ def recombined(test: Any, count: int) -> Iterator[None]:
 
 
 def _made_of(values: list[Any], source: random.Random) -> Any:
-    """One of these values, or the begin of one and the end of another, no longer than both. In bytes, one may
-    change."""
+    """Return one of the values, or the start of one spliced with the end of another.
+
+    The length of a spliced value lies between those of its two sources. If it is a byte string, one byte may
+    also be changed.
+    """
     first, second = source.choice(values), source.choice(values)
     if type(first) is not type(second) or not isinstance(first, (bytes, str, list)) or source.random() < 0.2:
         return first
@@ -104,16 +108,16 @@ _TRICKY: Final = (
     b"\xb0" + 8 * b"\xff" + b"\x01",
     11 * b"\xff",
 )
-"""As numbers of variable length these are small, negative, huge, or too long."""
+"""Byte sequences that decode to small, negative, huge or overlong varints."""
 damages: Final = st.lists(
     st.tuples(st.integers(0, 999), st.integers(0, 3), st.sampled_from(_TRICKY) | st.binary(max_size=3)),
     max_size=3,
 )
-"""For :func:`damaged`: where, how many bytes go, and what comes."""
+"""A strategy for the changes that :func:`damaged` applies: (position, bytes to remove, bytes to insert)."""
 
 
 def damaged(sound: bytes, changes: list[tuple[int, int, bytes]]) -> bytes:
-    """Bytes that are nearly right get further in a parser than random ones."""
+    """Apply changes to valid bytes. Almost valid input reaches deeper into a parser than random input."""
     for place, count, instead in changes:
         at = place % (len(sound) + 1)
         sound = sound[:at] + instead + sound[at + count :]

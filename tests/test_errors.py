@@ -65,9 +65,11 @@ def test_every_error_class_has_a_docstring_message_and_hint(cls: type[RaftlogErr
     assert cls.__doc__
     assert str(error).startswith("what happened")
     assert (error.hint in str(error)) == bool(error.hint) or not error.hint
-    assert error.retriable + error.abortable + error.fatal <= 1, "there is one thing to do about it"
+    assert error.retriable + error.abortable + error.fatal <= 1, (
+        "an error must be at most one of retriable, abortable and fatal"
+    )
     if (error.abortable or error.fatal) and not isinstance(error, errors.DataDirError):
-        assert error.hint, "what is over says how to go on"
+        assert error.hint, "an abortable or fatal error needs a hint on how to continue"
     assert isinstance(error, RaftlogError)
 
 

@@ -1,4 +1,4 @@
-"""docs/contributing/FORMAT.md describes what brokers write and send: its tables are enough to read it."""
+"""Tests that the tables in docs/contributing/FORMAT.md are enough to parse what brokers write and send."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ LARGE = 100_000
 
 
 def header(section: str, data: bytes, at: int = 0, *, table: int = 0) -> dict[str, Any]:
-    """The fields of a header: numbers, and bytes where there are more than eight."""
+    """Parse a header by its table on the page. The magic and fields longer than 8 bytes stay bytes, and the
+    other fields become integers.
+    """
     body = re.split(r"^##+ ", PAGE.split(f"# {section}\n")[1], flags=re.MULTILINE)[0]
     rows = body.split("| at | size | field | |\n")[1 + table].split("\n\n")[0].splitlines()[1:]
     found: dict[str, Any] = {}
@@ -41,7 +43,7 @@ def header(section: str, data: bytes, at: int = 0, *, table: int = 0) -> dict[st
     for row in rows:
         place, size, name, _ = (cell.strip() for cell in row.strip("|").split("|", 3))
         if not size:
-            break  # what follows has no fixed size
+            break  # The remaining fields have no fixed size.
         assert int(place) == end, row
         part = data[at + end : at + end + int(size)]
         found[name] = int.from_bytes(part, "big") if int(size) <= 8 and name != "magic" else part
@@ -50,7 +52,7 @@ def header(section: str, data: bytes, at: int = 0, *, table: int = 0) -> dict[st
 
 
 def checked(data: bytes, magic: str, at: int = 0) -> tuple[bytes, int]:
-    """The body of a checked file, and where it ends."""
+    """Verify the header and CRC of a checked file, and return its body and end position."""
     head = header("Checked files", data, at)
     end = at + head["size"] + head["length"]
     assert (head["magic"], head["reserved"]) == (magic.encode(), 0)
@@ -59,7 +61,9 @@ def checked(data: bytes, magic: str, at: int = 0) -> tuple[bytes, int]:
 
 
 def decoded(data: bytes, name: str, magic: str, at: int = 0) -> tuple[list[Any], int]:
-    """The fields of a checked file, as docs/contributing/LAYOUTS.md lists them."""
+    """Return the fields of a checked file and its end position. The number of fields must match
+    docs/contributing/LAYOUTS.md.
+    """
     body, end = checked(data, magic, at)
     values = msgspec.msgpack.decode(body)
     assert len(values) == len([*fields(FILES[name][1])])
@@ -67,7 +71,7 @@ def decoded(data: bytes, name: str, magic: str, at: int = 0) -> tuple[list[Any],
 
 
 def frames(data: bytes, at: int, seen: Counter[str]) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Log frames without gaps, up to the first bytes that are none."""
+    """Yield the position and header of consecutive log frames, until the data is no longer a valid frame."""
     while len(data) >= at + 38:
         head = header("The log frame", data, at)
         end = at + head["length"]
@@ -83,7 +87,7 @@ def frames(data: bytes, at: int, seen: Counter[str]) -> Iterator[tuple[int, dict
 
 
 def read_segment(disk: SimDisk, path: str, seen: Counter[str]) -> None:
-    """A segment, whose frames form a chain, and its index."""
+    """Verify a segment's header, the CRC chain of its frames, and its index file."""
     data = disk.content(path)
     head = header("Segments", data)
     assert (head["magic"], head["version"], head["crc"]) == (b"RLOGSEGM", 1, crc32c(data[:64]))
@@ -105,14 +109,14 @@ def read_segment(disk: SimDisk, path: str, seen: Counter[str]) -> None:
 
 
 def arrays_of(data: bytes, count: int) -> list[list[int]]:
-    """Arrays of the same number of 8-byte integers."""
+    """Split the data into ``count`` equally long arrays of 8-byte integers."""
     numbers = [int.from_bytes(data[at : at + 8], "big") for at in range(0, len(data), 8)]
     size = len(numbers) // count
     return [numbers[at : at + size] for at in range(0, len(numbers), size)]
 
 
 def read_journal(disk: SimDisk, path: str, seen: Counter[str]) -> None:
-    """A file of the journal, up to the first invalid record."""
+    """Verify a journal file up to its first invalid record."""
     data = disk.content(path)
     head = header("Write-ahead log", data)
     assert (head["magic"], head["version"], head["crc"]) == (b"RLOGJRNL", 1, crc32c(data[:44]))
@@ -131,7 +135,7 @@ def read_journal(disk: SimDisk, path: str, seen: Counter[str]) -> None:
 
 
 def read_volume(disk: SimDisk, path: str, seen: Counter[str]) -> None:
-    """A volume, whose trailer and index have checksums of everything else."""
+    """Verify a volume against the checksums in its header, index and trailer."""
     data = disk.content(path)
     assert path.endswith(f"-{sha256(data).hexdigest()}.vol")
     head, trailer = header("Volumes", data), header("Volumes", data, len(data) - 76, table=1)
@@ -147,7 +151,7 @@ def read_volume(disk: SimDisk, path: str, seen: Counter[str]) -> None:
 
 @pytest.fixture(scope="module")
 def disk() -> Iterator[SimDisk]:
-    """Of a broker with a compacted topic."""
+    """The disk of a broker that has a compacted topic."""
     host = Compacted(1, brokers=1)
     host.put(30)
     host.send([(b"0", b"x" * LARGE)])

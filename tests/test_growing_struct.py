@@ -1,4 +1,4 @@
-"""Pickles of structs to which releases add fields."""
+"""Tests that pickles of a struct stay readable across releases that add fields to it."""
 
 from __future__ import annotations
 

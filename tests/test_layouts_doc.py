@@ -86,7 +86,9 @@ MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
     ),
     "Transactional ids": (transactions, transactions._codec, ("_Snapshot",)),
 }
-"""Title -> module of the commands, their codec, and the layouts of snapshots, the oldest version first."""
+"""Maps each section title to the state machine's command module, its codec, and its snapshot layouts (oldest
+version first).
+"""
 
 FILES: Final[dict[str, tuple[Any, type]]] = {
     "IDENTITY": (identity, identity.Identity),
@@ -108,7 +110,9 @@ INSIDE: Final = {
     message_codec._Rows,
     joins._Row,
 }
-"""What stays in memory, or between the processes of one broker, or is described in FORMAT.md."""
+"""Structs that the page omits, because they stay in memory, pass only between the processes of one broker, or
+are described in FORMAT.md.
+"""
 
 _PLAIN: Final = {int: "int", str: "str", bytes: "bytes", bool: "bool", float: "float", Any: "any"}
 
@@ -117,7 +121,7 @@ _PLAIN: Final = {int: "int", str: "str", bytes: "bytes", bool: "bool", float: "f
 
 
 def notation(kind: Any, parts: dict[type, None]) -> str:
-    """How a type is written. Types with fields of their own are added to ``parts``."""
+    """Return the page's notation for a type. Types that have fields of their own are added to ``parts``."""
     if kind in _PLAIN:
         return _PLAIN[kind]
     origin, args = typing.get_origin(kind), typing.get_args(kind)
@@ -136,7 +140,7 @@ def notation(kind: Any, parts: dict[type, None]) -> str:
 
 
 def fields(cls: type) -> Iterator[tuple[str, Any, Any]]:
-    """Name, type and default of each field."""
+    """Yield the name, type and default of each field."""
     if issubclass(cls, msgspec.Struct):
         for each in msgspec.structs.fields(cls):
             made = each.default_factory
@@ -147,8 +151,7 @@ def fields(cls: type) -> Iterator[tuple[str, Any, Any]]:
 
 
 def layout(cls: type, parts: dict[type, None], below: type | None = None) -> str:
-    """The fields of a type, or the values of an enumeration. ``below``: its first fields are those of this
-    one, and are left out."""
+    """Format the fields of a type, or the values of an enum. Fields that ``below`` also has are omitted."""
     if issubclass(cls, IntEnum):
         return ", ".join(f"{each.value} {each.name}" for each in cls)
     found = []
@@ -169,29 +172,31 @@ def _value(default: Any) -> str:
 
 
 def table(*rows: Sequence[object]) -> str:
-    """A table whose first row is its head."""
+    """Format a Markdown table. The first row is its header."""
     head, *others = rows
     lines = [head, ["---"] * len(head), *others]
     return "\n".join(f"| {' | '.join(map(str, line))} |" for line in lines)
 
 
 def parts_of(parts: dict[type, None], known: Iterable[type]) -> list[tuple[str, str]]:
-    """Rows for all types that occur in others, and for those that occur nested type."""
+    """Return a table row for each type in ``parts`` and for the types nested in those, except ``known``
+    types.
+    """
     rows: dict[type, tuple[str, str]] = {}
     while missing := [each for each in parts if each not in rows and each not in known]:
         for each in missing:
             rows[each] = each.__name__, layout(each, parts)
-    assert len({name for name, _ in rows.values()}) == len(rows), "two types of a table have one name"
+    assert len({name for name, _ in rows.values()}) == len(rows), "two types in one table have the same name"
     return list(rows.values())
 
 
 def source(*modules: Any) -> str:
-    """Where to read what the fields mean."""
+    """Format the paths of the modules that explain the fields."""
     return ", ".join(f"`{each.__name__.replace('.', '/')}.py`" for each in modules)
 
 
 def machine_section(title: str) -> str:
-    """Commands and snapshots of a state machine."""
+    """Return the section on a state machine's commands and snapshots."""
     module, codec, snapshots = MACHINES[title]
     parts: dict[type, None] = {}
     commands = list(codec._types.values())
@@ -212,7 +217,7 @@ def machine_section(title: str) -> str:
 
 
 def files_section() -> str:
-    """Bodies of checked files."""
+    """Return the section on the bodies of checked files."""
     parts: dict[type, None] = {}
     rows = [(name, source(module), layout(cls, parts)) for name, (module, cls) in FILES.items()]
     rows.append(("VOLUMES", source(volume_list), f"`{notation(tuple[Volume, ...], parts)}`"))
@@ -224,7 +229,7 @@ def files_section() -> str:
 
 
 def requests_section() -> str:
-    """Headers of requests, their responses, and one-way messages."""
+    """Return the section on request headers, responses and one-way messages."""
     parts: dict[type, None] = {}
     rows: list[tuple[object, ...]] = [("api", "request", "fields", "response fields")]
     for api, cls in sorted((ONE_WAY | REQUESTS).items()):
@@ -237,7 +242,7 @@ def requests_section() -> str:
 
 
 def messages_section() -> str:
-    """The handshake, errors, and the messages of Raft."""
+    """Return the sections on the handshake, errors and Raft messages."""
     parts: dict[type, None] = {}
     rows = [
         (each.__name__, layout(each, parts)) for each in (handshake.Hello, handshake.Proof, rpc.WireError)
@@ -257,7 +262,6 @@ def messages_section() -> str:
 
 
 def page() -> str:
-    """The whole page."""
     machines = (machine_section(title) for title in MACHINES)
     return (
         "\n\n".join([HEAD.rstrip(), *machines, files_section(), requests_section(), messages_section()])
@@ -269,11 +273,13 @@ def page() -> str:
 
 
 def test_the_page_shows_what_is_written_today() -> None:
-    assert PAGE.read_text(encoding="utf-8") == page(), "regenerate it: python -m tests.test_layouts_doc"
+    assert PAGE.read_text(encoding="utf-8") == page(), (
+        "LAYOUTS.md is out of date: run python -m tests.test_layouts_doc"
+    )
 
 
 def array_structs(cls: type[msgspec.Struct]) -> Iterator[type[msgspec.Struct]]:
-    """All structs below this one that have fields and are encoded as arrays."""
+    """Yield all direct and indirect subclasses that have fields and are encoded as arrays."""
     for each in cls.__subclasses__():
         if each.__struct_config__.array_like and each.__struct_fields__:
             yield each

@@ -1,4 +1,4 @@
-"""The manual's examples of queues run as they stand there."""
+"""Runs the manual's queue examples exactly as they are printed."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def run_command(log, *words):
 
 
 def run_commands(name, log):
-    """What each command prints."""
+    """Run the shell commands of an example, and return the output of each."""
     lines = manual.example(name).splitlines()
     return [run_command(log, *shlex.split(line, comments=True)[2:]) for line in lines]
 

@@ -20,7 +20,9 @@ HEAD = "10.0.0.4:6379"
 
 @pytest.fixture
 def files(tmp_path, monkeypatch):
-    """A raylet seems to run. Returns its socket, and the file with its cluster's address."""
+    """Fake a running raylet, and return the paths of its socket and of the file with its
+    cluster's address.
+    """
     process = tmp_path / "proc" / "77"
     socket = process / "root" / "ray" / "raylet"
     socket.parent.mkdir(parents=True)
@@ -52,7 +54,9 @@ def test_error_names_the_deleted_raylet_socket(files, monkeypatch):
         monkeypatch.setenv("RAY_ADDRESS", address)
         with pytest.raises(NotRunning, match="/ray/raylet was deleted") as caught:
             raylets.check_sockets()
-        assert not isinstance(caught.value, NoRay), "raftlog.start() would start a second Ray"
+        assert not isinstance(caught.value, NoRay), (
+            "NoRay would make raftlog.start() start a second Ray cluster"
+        )
     for another in ("head:6380", "ray://head:6379", "local"):
         monkeypatch.setenv("RAY_ADDRESS", another)
         raylets.check_sockets()
@@ -70,7 +74,7 @@ def test_starting_raylet_is_not_said_to_have_lost_its_socket(files, monkeypatch)
     monkeypatch.setattr(raylets, "_SOCKET_WAIT_S", 1000)
     monkeypatch.setattr(raylets.time, "sleep", lambda _: files[0].touch())
     raylets.check_sockets()
-    assert files[0].exists(), "the check waits for the socket"
+    assert files[0].exists(), "the check should have waited for the socket"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")

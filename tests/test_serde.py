@@ -46,7 +46,7 @@ def test_json_takes_plain_values_and_structures_and_returns_plain_values() -> No
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), -float("inf")])
 def test_nan_and_infinity_are_rejected_in_json(number: float) -> None:
-    """Encoders write null instead, and the reader would get None."""
+    """JSON encoders would silently write null, which the reader would receive as None."""
 
     class Model(pydantic.BaseModel):
         x: list[float]
