@@ -184,7 +184,10 @@ class PartitionDetails(msgspec.Struct, frozen=True, array_like=True):
     next_life: int
     queues: tuple[tuple[str, QueueDetails], ...]
     labels: tuple[bytes, ...]
-    """The label of each result in the outbox, or an empty tuple if none has a label."""
+    """One label for each task result in the :class:`Outbox`, which holds the results that are not in the
+    results topic yet. A label names the group and the queue life that produced the result (see
+    :func:`result_label`). The tuple is empty if no result has a label.
+    """
 
 
 class TransactionTasks(msgspec.Struct, frozen=True, array_like=True):

@@ -505,8 +505,8 @@ class TransactionalFinisher:
                 batch = self._next_batch()
                 try:
                     await self._write(batch)
-                # The event loop is shutting down. Keep the batch, so that it is written when this coroutine
-                # is restarted.
+                # Keep the batch. Unless the cancellation came from stop() or from closing the client, _start
+                # runs this coroutine again, which then writes the batch.
                 except asyncio.CancelledError:
                     self._waiting_completions = batch + self._waiting_completions
                     raise

@@ -359,7 +359,9 @@ def _missing_frame(spec: ReplicaSpec, entry: JournaledEntry) -> BrokenLog:
     assert entry.location is not None
     header, place = entry.header, entry.location
     segment = Segment(spec, place.base_index, place.base_offset, 0, 0, 1)
-    segment.header_written = True  # The flusher writes the header if it is missing.
+    # Only the frame needs repair, so the header counts as intact. If the header is missing too, the flusher
+    # writes it later, through the Segment that recovery loads after the repair.
+    segment.header_written = True
     segment.end_position = segment.append_position = place.position
     segment.last_index, segment.last_crc = header.index - 1, header.prev_crc
     return BrokenLog.at(
