@@ -41,7 +41,7 @@ pydantic itself is not listed, because Typer imports it to validate the argument
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    """The environment of a user whose last command has reached a cluster."""
+    """The environment of a user whose connection cache already points to a running cluster."""
     with pytest.MonkeyPatch.context() as patch, socket.create_server(("127.0.0.1", 0)) as ray:
         patch.setenv("RAFTLOG_STATE_DIR", str(tmp_path_factory.mktemp("state")))
         patch.setenv("RAY_ADDRESS", f"127.0.0.1:{ray.getsockname()[1]}")

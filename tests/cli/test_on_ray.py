@@ -27,17 +27,17 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture(scope="module")
 def ray_address() -> Iterator[str]:
-    """A Ray of this module's own."""
+    """The address of a Ray cluster that is private to this module."""
     with local_ray() as nodes:
         yield nodes.address
 
 
 class Shell:
-    """Runs commands on a Ray, each in a process of its own.
+    """Runs raftlog commands against a Ray cluster, each in its own process.
 
     Args:
-        ray_address: that of the Ray.
-        cluster: the cluster's name.
+        ray_address: The address of the Ray cluster.
+        cluster: The name of the raftlog cluster.
     """
 
     def __init__(self, ray_address: str, cluster: str) -> None:
@@ -56,7 +56,7 @@ class Shell:
         return output if code == 0 else errors
 
     def begin(self, *arguments: str) -> subprocess.Popen[str]:
-        """Start a command."""
+        """Start a command without waiting for it."""
         pipe = subprocess.PIPE
         command = [sys.executable, "-m", "raftlog.cli.main", *arguments]
         return subprocess.Popen(
@@ -105,7 +105,8 @@ def test_command_connected_without_ray_finds_brokers_at_new_addresses(
         reader.send_signal(signal.SIGINT)
         output, errors = reader.communicate()
         assert output == ""
-        assert all(line.startswith("waiting for ") for line in errors.splitlines())  # if the start was slow
+        # These notices appear if the restart was slow.
+        assert all(line.startswith("waiting for ") for line in errors.splitlines())
     assert reader.returncode == 130
     raftlog("shutdown", "--force")
 
@@ -114,7 +115,7 @@ def test_commands_without_ray_explain_how_to_start_it(monkeypatch: pytest.Monkey
     import ray
 
     def refuse(*_: Any, **options: Any) -> NoReturn:
-        assert options["address"] == "auto", "the command never starts a Ray of its own"
+        assert options["address"] == "auto", "a command must never start its own Ray cluster"
         raise ConnectionError("no Ray here")
 
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
@@ -124,7 +125,7 @@ def test_commands_without_ray_explain_how_to_start_it(monkeypatch: pytest.Monkey
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setattr(
         "raftlog.actors.ray_connection._wait_for_recorded_ray_address", lambda: None
-    )  # this module's may still run
+    )  # This module's Ray cluster may still be running.
     for command in (["start"], ["status"], ["shutdown"]):
         result = CliRunner().invoke(app, command)
         assert result.exit_code == 1
@@ -132,7 +133,7 @@ def test_commands_without_ray_explain_how_to_start_it(monkeypatch: pytest.Monkey
         assert "ray start --head" in result.stderr
     monkeypatch.setattr(
         "raftlog.actors.ray_connection._check_grpc", lambda _: None
-    )  # the listener passes for a head
+    )  # Let the plain listener below pass as a Ray head.
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         monkeypatch.setenv("RAY_ADDRESS", address)
@@ -145,4 +146,4 @@ def test_commands_without_ray_explain_how_to_start_it(monkeypatch: pytest.Monkey
         result = CliRunner().invoke(app, command)
         assert f"no Ray cluster responds at RAY_ADDRESS={address}" in result.stderr
     with pytest.raises(NoRay, match=address):
-        raftlog.start()  # and does not start one of its own instead
+        raftlog.start()  # This must not fall back to starting a local Ray cluster.
