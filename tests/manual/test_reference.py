@@ -1,4 +1,4 @@
-"""docs/reference/ is complete, and as the source is now."""
+"""Checks that docs/reference/ is complete and up to date with the source."""
 
 from __future__ import annotations
 
@@ -18,9 +18,12 @@ NAMED = re.compile(r"\b(_?RAFTLOG_[A-Z_]*[A-Z])\b|(?:environ(?:\.\w+\(|\[)|geten
 NEAR_ENVIRON = re.compile(r"(?<!sysconf\()\"([A-Z][A-Z0-9]*(?:_[A-Z0-9]+)+)\"")
 
 
-@pytest.mark.filterwarnings("ignore::pydantic.PydanticDeprecatedSince20")  # when ray.serve is imported
+# Importing ray.serve causes this warning.
+@pytest.mark.filterwarnings("ignore::pydantic.PydanticDeprecatedSince20")
 def test_the_reference_and_the_figures_are_those_of_the_source():
-    assert [manual.name_of(page) for page in pages.stale()] == [], f"write them anew: {pages.COMMAND}"
+    assert [manual.name_of(page) for page in pages.stale()] == [], (
+        f"these pages are out of date: run {pages.COMMAND}"
+    )
 
 
 def test_each_error_has_a_cause_and_a_remedy():
@@ -37,7 +40,9 @@ def test_causes_and_remedies_are_not_inherited():
 
 
 def variables_in(source: str) -> set[str]:
-    """Also constants that look like variables, in a file that reads any."""
+    """Return the environment variables that a source file names. If the file uses ``os.environ``, string
+    constants that look like variable names count too.
+    """
     found = {own or other for own, other in NAMED.findall(source)}
     return found | set(NEAR_ENVIRON.findall(source) if "os.environ" in source else ())
 
