@@ -33,7 +33,7 @@ PUBLIC = (
     "actors/launch.py",
     "storage/verify.py",
 )
-"""What users import, or read because they import it."""
+"""The modules that users import, or whose source they read as a result."""
 
 LEFT_OVER = re.compile(r"\b(TODO|FIXME|XXX|HACK|NotImplementedError|breakpoint\(\))")
 MACHINE_PATH = re.compile(r"(?<![\w.~}/])/(work|root|home(?!/ray/)|Users|mnt)/\w")
@@ -41,7 +41,7 @@ MACHINE_PATH = re.compile(r"(?<![\w.~}/])/(work|root|home(?!/ray/)|Users|mnt)/\w
 
 
 def breaches(paths: list[Path], pattern: re.Pattern[str]) -> Iterator[str]:
-    """file:line for each line that matches, this file left out."""
+    """Yield "file:line: text" for each matching line. This file itself is skipped."""
     for path in paths:
         if path == Path(__file__):
             continue
@@ -51,7 +51,7 @@ def breaches(paths: list[Path], pattern: re.Pattern[str]) -> Iterator[str]:
 
 
 def guards(tree: ast.AST) -> Iterator[ast.Assert]:
-    """Asserts that do more than to narrow types."""
+    """Yield the asserts that do more than narrow a type, except those in ``check_invariants``."""
     for node in ast.iter_child_nodes(tree):
         if isinstance(node, ast.Assert) and not narrows(node.test):
             yield node
@@ -73,7 +73,7 @@ def narrows(test: ast.expr) -> bool:
 
 
 def refuse(found: Iterable[str]) -> None:
-    """Fail with everything that was found, a line each."""
+    """Fail if anything was found, and show one finding per line."""
     lines = list(found)
     assert not lines, "\n" + "\n".join(lines)
 
@@ -83,7 +83,9 @@ def test_nothing_is_left_unfinished() -> None:
 
 
 def test_what_guards_data_is_checked_in_optimised_programs() -> None:
-    """``python -O`` leaves asserts out. They may narrow types, and stand in ``check_invariants``."""
+    """``python -O`` removes asserts, so they are allowed only for narrowing types and in
+    ``check_invariants``.
+    """
     refuse(
         f"{path.relative_to(ROOT)}:{each.lineno}: write ensure(…)"
         for path in SOURCES
@@ -115,7 +117,7 @@ def test_tests_wait_for_conditions_and_not_for_time() -> None:
 @pytest.mark.parametrize("package", PACKAGES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_a_package_says_what_it_is_for(package: Path) -> None:
     docstring = ast.get_docstring(ast.parse((package / "__init__.py").read_text()))
-    assert docstring, f"{package} has no docstring: what is it for, where to begin?"
+    assert docstring, f"{package} needs a docstring that says what it is for and where to start reading"
 
 
 def test_what_users_import_is_documented() -> None:
@@ -138,7 +140,7 @@ def test_the_patterns_can_fail() -> None:
 
 
 def test_a_ray_of_tests_or_benchmarks_keeps_to_itself() -> None:
-    """Otherwise it asks clouds' metadata addresses, and reports to Ray's makers."""
+    """Without ``keep_to_itself``, Ray queries cloud metadata addresses and sends usage reports."""
     starts = re.compile(r"ray\.cluster_utils|ray\.init\(\s*(address=)?\"local\"")
     own = [path for path in SOURCES if path.relative_to(ROOT).parts[0] in ("tests", "bench", "tools")]
     texts = {path: path.read_text() for path in own}
