@@ -1,4 +1,4 @@
-"""Stand-ins for what the metadata actor asks Ray about itself, because these tests run without Ray."""
+"""Fakes for the metadata actor's queries to Ray, because these tests run without Ray."""
 
 from __future__ import annotations
 

@@ -53,7 +53,9 @@ def test_the_configuration_is_that_of_this_clusters_monitor(tmp_path):
 
 
 class KubeRay:
-    """A metadata actor on KubeRay, in virtual time. Kubernetes' API gives ``response`` after ``delay_s``."""
+    """A metadata actor on KubeRay, in virtual time. The fake Kubernetes API returns ``response`` after
+    ``delay_s``.
+    """
 
     def __init__(self, monkeypatch):
         from ray.autoscaler._private.kuberay import autoscaling_config
@@ -134,7 +136,9 @@ def test_kuberays_minimum_comes_from_the_raycluster_and_survives_an_outage(kuber
     kuberay.response, kuberay.delay_s = http_error(503), 20
     observed = run(kuberay.observe_for(100))
     assert (groups_of(observed), observed.is_joining) == (expected, False)
-    assert kuberay.requests <= 4, "the pause counts from the end of a request"
+    assert kuberay.requests <= 4, (
+        "the interval between requests should count from the end of the previous one"
+    )
 
 
 @pytest.mark.parametrize("error", [http_error(503), requests.ConnectionError("refused")])
@@ -143,7 +147,9 @@ def test_no_broker_joins_until_kubernetes_has_answered(kuberay, run, error):
     kuberay.processes.record_broker_data(1, "a")
     observed = run(kuberay.observe_for(30))
     assert observed.is_joining
-    assert observed.nodes["a"].disks == {1}, "the controller can still start the broker there"
+    assert observed.nodes["a"].disks == {1}, (
+        "the controller should still be able to start the broker on its node"
+    )
     assert str(error) in observed.unusable["by hand"]
     assert "a" not in observed.unusable
     kuberay.response = answer

@@ -108,7 +108,9 @@ def test_kafka_clients_are_named_as_users_of_a_cluster(launch: Any) -> None:
         assert host._broker is not None
         assert host._broker.kafka is not None
         listener = host._broker.kafka
-        assert await asyncio.to_thread(until, lambda: listener.is_open), "it knows the metadata"
+        assert await asyncio.to_thread(until, lambda: listener.is_open), (
+            "the listener should open once the broker has the metadata"
+        )
         client = await asyncio.to_thread(Client, "{}:{}".format(*host._broker.kafka.address))
         await asyncio.to_thread(client.ask, "api_versions", 0)
         assert await host.clients() == []

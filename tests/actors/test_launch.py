@@ -78,7 +78,7 @@ def test_a_locked_data_dir_error_suggests_an_ephemeral_cluster(monkeypatch: pyte
     monkeypatch.setattr(launch, "call_actor", refuse)
     with pytest.raises(DataDirLocked, match=r"process 7.*ephemeral=True \(--ephemeral\) uses"):
         raftlog.start()
-    assert killed, "the next start is another attempt"
+    assert killed, "the actor should be killed, so that the next start tries again"
 
 
 def test_a_command_is_silent_about_what_actors_print(init_calls: list[dict[str, Any]]) -> None:
@@ -155,7 +155,7 @@ def test_the_ray_that_ran_last_was_killed(
         monkeypatch.setattr(services, "find_gcs_addresses", lambda: ["127.0.0.1:1"])
         with pytest.raises(NoRay, match=r"the Ray cluster at 127\.0\.0\.1:1 did not respond"):
             raftlog.connect("nobody")
-        assert init_calls[-1]["address"] == "auto", "Ray takes the one that runs"
+        assert init_calls[-1]["address"] == "auto", "Ray should be left to find the running cluster"
 
 
 def test_the_ray_that_ran_last_was_on_another_machine(
