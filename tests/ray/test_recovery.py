@@ -66,14 +66,16 @@ def test_a_cluster_survives_the_sigkill_of_all_its_brokers(ray_session: None, tm
 
 
 def metadata_voters(log: raftlog.Log) -> list[int]:
-    """Brokers that vote in the metadata group, as its leader says."""
+    """Return the voters of the metadata group, as reported by its leader."""
     brokers: Any = log.describe_cluster().brokers
     statuses = log._call(log._admin()._statuses(brokers, ["__metadata"]))
     return next((row.voters for status in statuses for row in status.replicas if row.role == "leader"), [])
 
 
 def test_a_wiped_disk_comes_back_as_a_new_broker(ray_session: None, tmp_path: Path) -> None:
-    """Once while the cluster is stopped, once under it; the new ones hold what the old ones held."""
+    """One disk is wiped while the cluster is stopped, and another while it runs. Each new broker takes over
+    the old one's replicas.
+    """
     log = raftlog.start("wiped", brokers=3, data_dir=str(tmp_path))
     log.create_topic("kept", partitions=2)
     with log.producer() as producer:
@@ -86,7 +88,7 @@ def test_a_wiped_disk_comes_back_as_a_new_broker(ray_session: None, tmp_path: Pa
             brokers = [broker.id for broker in log.describe_cluster().brokers]
             topic = log.describe_topic("kept")
             holders = [sorted(partition.replicas) for partition in topic.partitions]
-            # the next one can only be spared once the new one votes on the metadata too
+            # The next disk may be wiped only after the new broker has become a metadata voter.
             return brokers == expected and holders == [expected] * 2 and metadata_voters(log) == expected
 
         until(f"another has the place of broker {gone}", is_so)
@@ -162,7 +164,9 @@ def test_a_cluster_in_use_is_not_stopped(ray_session: None) -> None:
     with pytest.raises(ClusterInUse) as caught:
         raftlog.shutdown("in-use")
     assert len(caught.value.clients) == 1
-    assert ray.get(user.topics.remote(), timeout=PATIENCE_S) == ["t"], "it still runs"
+    assert ray.get(user.topics.remote(), timeout=PATIENCE_S) == ["t"], (
+        "the cluster should still be running after the rejected shutdown"
+    )
     raftlog.shutdown("in-use", force=True)
     with pytest.raises(NotRunning):
         raftlog.connect("in-use", timeout=1.0)

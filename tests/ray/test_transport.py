@@ -21,7 +21,7 @@ from raftlog.net.network import RealNetwork
 
 @pytest.fixture
 def no_ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What this process dials is refused from now on."""
+    """Refuse every new TCP connection that raftlog opens from this process."""
 
     async def refuse(self: RealNetwork, factory: Any, host: str, port: int, **_options: Any) -> Any:
         raise ConnectionLost(f"cannot connect to {host}:{port}: a test forbids it")
@@ -43,7 +43,9 @@ def test_auto_falls_back_to_the_actor_transport_and_logs_it(
         auto = raftlog.connect(cluster_name, transport="auto")
     assert auto.transport == "actor"
     assert "reached over transport='actor'" in caplog.text
-    assert raftlog.connect(cluster_name).transport == "actor", "and is what this process has from now on"
+    assert raftlog.connect(cluster_name).transport == "actor", (
+        "later connections of this process should use the actor transport too"
+    )
     auto.create_topic("auto")
     with auto.producer() as producer:
         assert producer.send("auto", b"1").result(PATIENCE_S).offset == 0
@@ -64,7 +66,8 @@ def test_auto_uses_streams_if_the_ports_are_reachable(
 def test_unreachable_streams_suggest_the_actor_transport(
     log: raftlog.Log, cluster_name: str, no_ports: None
 ) -> None:
-    streams = raftlog.Log(replace(log.bootstrap, transport="streams"))  # not the one that has connections
+    # Use a new Log, because the fixture's already has open connections.
+    streams = raftlog.Log(replace(log.bootstrap, transport="streams"))
     assert streams.transport == "streams"
     with pytest.raises(RaftlogError, match="transport='actor'"):
         streams.create_topic("nowhere", timeout=2.0)
@@ -88,7 +91,7 @@ def test_actor_transport_survives_a_broker_crash(
         after = [producer.send("through", b"%d" % n) for n in range(1000, 1500)]
         producer.flush(timeout=PATIENCE_S)
     offsets = [delivery.result().offset for delivery in before + during + after]
-    assert offsets == list(range(1500)), "in order, nothing lost, nothing doubled"
+    assert offsets == list(range(1500)), "the offsets should be in order, without gaps or duplicates"
     assert values_of(through, "through") == [b"%d" % n for n in range(1500)]
     until("all have caught up", lambda: all_caught_up(through, "through"))
 
@@ -160,4 +163,4 @@ def test_brokers_count_clients_of_the_actor_transport(
         for client in ray.get(broker_actor(cluster_name, broker.id).clients.remote(), timeout=PATIENCE_S)
     }
     producer.close()
-    assert len(ids) == 1, "this process"
+    assert len(ids) == 1, "this process should be the only client"
