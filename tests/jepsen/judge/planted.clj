@@ -1,14 +1,14 @@
 (ns judge.planted
-  "Would the checker notice? One thing at a time is falsified in a copy of a valid history, and it has to call
-  that copy invalid for the right reason."
+  "Tests the checker itself. Each anomaly is planted in its own copy of a valid history, and the checker must
+  reject that copy for the right reason."
   (:require [jepsen.checker :as checker]
             [jepsen.history :as history]
             [jepsen.tests.kafka :as kafka]
             [judge.records :as records]))
 
 (defn- neighbours
-  "Two records that were acknowledged to different operations and read, one after the other in the middle of the
-  fullest partition. nil if there are none."
+  "Returns two consecutive records from the middle of the fullest partition, which were both read and were
+  acknowledged to different operations. Returns nil if there is no such pair."
   [ops]
   (let [identify (juxt :key :offset :value)
         was-read (comp (set (map identify (records/polled ops))) identify)
@@ -19,7 +19,7 @@
          first)))
 
 (defn- also-reads
-  "The operation at a place has also polled these records of one partition."
+  "Adds a poll of these records, which are in one partition, to the operation at index `place`."
   [ops place & seen]
   (let [poll [:poll {(:key (first seen)) (mapv (juxt :offset :value) seen)}]]
     (update ops place #(assoc % :f :txn, :value (conj (vec (:value %)) poll)))))
@@ -32,7 +32,7 @@
     (mapv #(if (records/ended? %) (update % :value (partial mapv without)) %) ops)))
 
 (defn- falsified
-  "Jepsen's name of an anomaly -> a history that has it."
+  "Returns a map from Jepsen's name of each anomaly to a copy of the history that contains it."
   [ops a b]
   (let [far-behind (+ 1000 (apply max (keep :offset (records/acknowledged ops))))]
     {:lost-write            (never-read ops a)

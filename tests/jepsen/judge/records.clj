@@ -1,6 +1,6 @@
 (ns judge.records
-  "The records that a history names. Each is a map of :key (Jepsen's number for a partition), :offset, :value,
-  and :op, the place in the history of the operation that saw it.")
+  "Extracts the records from a history. Each is a map of :key (Jepsen's number for a partition), :offset,
+  :value, and :op, which is the index in the history of the operation that saw the record.")
 
 (defn ended?
   "Whether an operation is the end of a send, a poll or a transaction."
@@ -8,7 +8,7 @@
   (and (#{:send :poll :txn} (:f op)) (not= :invoke (:type op))))
 
 (defn- steps
-  "[place, step] for the steps of one kind in the operations that succeeded."
+  "Returns [operation index, step] for each step of one kind in the successful operations."
   [kind ops]
   (for [[place op] (map-indexed vector ops)
         :when (and (ended? op) (= :ok (:type op)))

@@ -1,6 +1,6 @@
 (ns judge.run
-  "Runs Jepsen's workload for Kafka, with its client and its checker, against brokers that somebody else starts
-  and troubles. workload.py is the other side."
+  "Runs Jepsen's Kafka workload, with its client and checker. The Python side (workload.py and its callers)
+  starts the brokers and injects the faults."
   (:require [clojure.edn :as edn]
             [clojure.java.io :as io]
             [clojure.string :as string]
@@ -15,39 +15,40 @@
             [judge.records :as records]))
 
 (def last-read-s
-  "How long new clients may take to read everything. They take all of it if they wait for the offset of a
-  transaction whose end nobody learned, and which was aborted."
+  "The time limit for the final reads. They use all of it if they wait for an offset of a transaction whose
+  outcome no client learned, and which was aborted."
   60)
 
 (def choices
-  {;; Clients ask for every promise that Kafka's protocol has.
+  {;; The clients use the strongest guarantees of Kafka's protocol.
    :acks               "all"
    :idempotence        true
    :retries            1000
    :isolation-level    "read_committed"
    :enable-auto-commit false
    :auto-offset-reset  "earliest"
-   ;; With the order of writes among its edges, Jepsen would allow every G1c.
+   ;; If write-write dependencies were included, Jepsen would allow every G1c anomaly.
    :ww-deps            false
    :concurrency        10
-   ;; Then a partition is left for another one, so topics are made during faults, too.
+   ;; After this many writes Jepsen moves to a new partition, so topics are also created during faults.
    :max-writes-per-key 256
    :ssh                {:dummy? true}
    :logging            {:overrides {"org.apache.kafka" :error}}})
 
 (defn- add-settings!
-  "Every Kafka client that Jepsen opens gets these."
+  "Adds these settings to every Kafka client that Jepsen opens."
   [settings]
   (alter-var-root #'client/->properties (fn [convert] #(convert (merge % settings)))))
 
 (defn- draw-no-plots!
-  "They take gnuplot and Graphviz, and no verdict depends on them."
+  "Disables the plots, which need gnuplot and Graphviz and do not affect the verdict."
   []
   (doseq [plot [#'kafka/plot-unseen! #'kafka/plot-realtime-lags! #'elle.viz/plot-analysis!]]
     (alter-var-root plot (constantly (constantly nil)))))
 
 (defn- until-healed
-  "A generator's operations, until the file `healed` is there. The first success makes the file `begun`."
+  "Emits a generator's operations until the file `healed` exists. The first successful operation creates the
+  file `begun`."
   [generator]
   (reify gen/Generator
     (op [_ test context]
@@ -62,7 +63,7 @@
 (defn- describe-test [{:strs [nodes rate transactions subscribe]}]
   (let [chosen    (assoc choices :txn? transactions, :sub-via #{(if subscribe :subscribe :assign)})
         workload  (queue/workload chosen)
-        ;; That operation asks Redpanda's own interface for notes, which the checker does not read.
+        ;; Skip the operation that queries Redpanda's debug API. The checker does not use its result.
         last-read (gen/filter #(not= :debug-topic-partitions (:f %)) (:final-generator workload))]
     (merge tests/noop-test
            chosen
@@ -102,7 +103,7 @@
      :found     (vec (when (true? (:valid? results)) (planted/found test)))}))
 
 (defn- json
-  "Of maps, vectors, numbers, and plain words."
+  "Encodes maps, vectors, numbers and plain words as JSON."
   [x]
   (cond (map? x)    (str "{" (string/join "," (for [[k v] x] (str (json k) ":" (json v)))) "}")
         (vector? x) (str "[" (string/join "," (map json x)) "]")
