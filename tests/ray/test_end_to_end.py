@@ -269,8 +269,8 @@ def make_attempts() -> Callable[[raftlog.Log], dict[str, str]]:
 def test_tasks_and_actors_with_a_token_have_its_users_permissions(
     log: raftlog.Log, cluster_name: str, tmp_path: Path
 ) -> None:
-    """They get no further permissions. This holds on both transports, and whether they receive the token or a
-    logged-in Log.
+    """Tasks and actors get only that user's permissions. This holds on both transports, and whether they
+    receive the token or a logged-in Log.
     """
     for name in ("billed", "payroll"):
         log.create_topic(name)
