@@ -34,6 +34,7 @@ from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.log import Log
 from raftlog.config import BrokerConfig
 from raftlog.errors import Busy, ConfigError, NotRunning, RaftlogError, RequestTimeout
+from raftlog.telemetry.visible import shell_command
 
 _POLL_S: Final = 0.5
 _DESCRIBE_TIMEOUT_S: Final = 10.0
@@ -158,7 +159,7 @@ class RollingRestart:
             if broker.node_id in excluded and broker.replicas:
                 raise ConfigError(
                     f"broker {broker.id} holds replicas on a node that does not match the label selector",
-                    hint=f"move them away first with `raftlog drain {broker.id}`",
+                    hint=f"move them away first with {shell_command('raftlog drain', str(broker.id))}",
                 )
 
     def _has_settings(self, broker_id: int, spec: ClusterSpec) -> bool:
