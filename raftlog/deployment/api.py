@@ -239,7 +239,7 @@ def _has_ended(job: JobStatus) -> bool:
 
 
 def choose_job(status: DeploymentStatus, replica: int, *, previous: bool) -> JobStatus:
-    """Return a replica's current job, or the one that has ended most recently apart from it.
+    """Return a replica's current job, or the one that has ended most recently.
 
     The current job is the newest one that has not ended, or else the one that has ended last.
 
@@ -251,7 +251,7 @@ def choose_job(status: DeploymentStatus, replica: int, *, previous: bool) -> Job
     ended = sorted(
         filter(_has_ended, jobs), key=lambda each: (each.ended_ms or 0, each.attempt), reverse=True
     )
-    candidates = [*active[:1], *ended][int(previous) :]
+    candidates = ended if previous else [*active, *ended]
     subject = f"replica {replica} of deployment {status.name!r}"
     if not candidates:
         raise RaftlogError(f"Ray knows no {'earlier ' if previous else ''}run of {subject}")
