@@ -23,7 +23,11 @@ _RETRY_S: Final = 0.5
 
 
 def join_gate(
-    work: Work, stop: Callable[[], object], stats: ProcessStats, last_error: Callable[[], str | None]
+    work: Work,
+    stop: Callable[[], object],
+    stats: ProcessStats,
+    last_error: Callable[[], str | None],
+    obstacle: Callable[[], str | None] = lambda: None,
 ) -> GatedLoop | None:
     """Add a call of ``log.process`` to the gate, or return None outside a deployment.
 
@@ -31,6 +35,7 @@ def join_gate(
         stop: Makes the workers end after their current calls. It must be thread-safe.
         stats: The counters that the workers keep up to date.
         last_error: Returns the workers' latest error. It must be thread-safe.
+        obstacle: Returns why no worker can start yet. It must be thread-safe.
     """
 
     def progress() -> Progress:
@@ -38,10 +43,8 @@ def join_gate(
         succeeded = max(stats.records_in - stats.dead_letters, min(stats.records_out, 1))
         error = last_error()
         # The workers do not count a failed call until they have repeated it or given up on it.
-        has_failed = error is not None and stats.workers > 0
-        return Progress(
-            succeeded, max(stats.retries + stats.dead_letters, has_failed), stats.dead_letters, error
-        )
+        failed_calls = max(stats.retries + stats.dead_letters, int(error is not None))
+        return Progress(succeeded, failed_calls, stats.dead_letters, error or obstacle())
 
     return gate.join(LoopId("process", work.group, work.source), stop, progress)
 

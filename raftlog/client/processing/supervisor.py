@@ -142,7 +142,8 @@ class Supervisor:
         self._look_up_topics: Callable[[], Awaitable[None]] | None = None
         self._gate_passed = asyncio.Event()
         self._last_error: str | None = None
-        """In a deployment, why no worker is running yet, or why no record has succeeded yet."""
+        """In a deployment, why no record has succeeded yet."""
+        self._has_placed = False
 
     def join_gate(self, stop: Callable[[], object], look_up_topics: Callable[[], Awaitable[None]]) -> None:
         """In a deployment, make the pool wait at the gate as soon as one worker has loaded.
@@ -153,8 +154,13 @@ class Supervisor:
             stop: calls :meth:`stop` thread-safely.
             look_up_topics: raises if a topic does not exist.
         """
-        self.gated = join_gate(self._work, stop, self.stats, lambda: self._last_error)
+        self.gated = join_gate(self._work, stop, self.stats, lambda: self._last_error, self._obstacle)
         self._look_up_topics = look_up_topics
+
+    def _obstacle(self) -> str | None:
+        if self._has_placed:
+            return None
+        return f"Ray has not placed a worker of log.process, which needs {self._first[0].resources}"
 
     def stop(self) -> None:
         """Make all workers end after their current calls. Must be called on the event loop."""
@@ -310,18 +316,18 @@ class Supervisor:
             was_idle=slot.phase == "running" and self.stats.lag == 0,
         )
         log.warning("group %s: replacing worker %d: %s", self._work.group, slot.number, reason_of(error))
+        if slot.phase == "running":  # a function that kills its worker leaves no error of its own
+            self._last_error = reason_of(error)
         return replacements.backoff_s
 
     async def _load(self, slot: _Slot) -> None:
         loop = asyncio.get_running_loop()
         warning = loop.call_later(UNPLACED_WARNING_S, self._warn_unplaced, slot)
-        self._note_unplaced(slot)
         try:
             await slot.worker.place()
         finally:
             warning.cancel()
-        if not self._has_loaded:
-            self._last_error = None
+        self._has_placed = True
         slot.phase, placed_at = "loading", loop.time()
         await slot.worker.load()
         if slot.failed_loads:
@@ -381,21 +387,18 @@ class Supervisor:
                 added = getattr(slot.report.stats, name) - getattr(before.stats, name)
                 setattr(self.stats, name, getattr(self.stats, name) + added)
             if self.gated is not None:
-                has_succeeded = self.stats.records_in > self.stats.dead_letters
-                self._last_error = (
-                    None if has_succeeded else await slot.worker.last_error() or self._last_error
-                )
+                await self._update_last_error(slot)
             # A worker also reports partitions that it has given up, but watermarks never move back.
             marks = [*self.stats.watermarks.items(), *slot.report.stats.watermarks.items()]
             self.stats.watermarks = dict(
                 sorted(marks, key=lambda each: (each[0], each[1] is not None, each[1] or 0))
             )
 
-    def _note_unplaced(self, slot: _Slot) -> None:
-        if not self._has_loaded:
-            self._last_error = (
-                f"Ray has not placed a worker of log.process, which needs {slot.worker.resources}"
-            )
+    async def _update_last_error(self, slot: _Slot) -> None:
+        if self.stats.records_in > self.stats.dead_letters:
+            self._last_error = None  # the deploy is confirmed, so further calls to the workers are saved
+        else:
+            self._last_error = await slot.worker.last_error() or self._last_error
 
     def _warn_unplaced(self, slot: _Slot) -> None:
         log.warning(

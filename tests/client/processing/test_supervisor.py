@@ -15,6 +15,8 @@ from raftlog.client.processing.arguments import describe_work
 from raftlog.client.processing.meter import Backlog
 from raftlog.client.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
 from raftlog.client.processing.work import ProcessStats
+from raftlog.deployment import gate as gate_module
+from raftlog.deployment.protocol import VARIABLE, Instruction, JobIdentity
 from raftlog.errors import ProcessingFailed
 from simulator.environment.sim_cluster import SimCluster
 
@@ -61,6 +63,7 @@ class Pool:
             lambda: asyncio.ensure_future(measure()),
             recommit,
         )
+        self.supervisor.join_gate(self.supervisor.stop, lambda: asyncio.sleep(0))
         self.run = self.loop.run_as("driver", run())
 
     def sizes(self, seconds: int, arriving: int = 0) -> list[int]:
@@ -115,6 +118,9 @@ class FakeWorker:
         has_ended = self.is_stopped or (pool.until is not None and not pool.lag)
         self.is_closed = has_ended
         return Report(ProcessStats(self.records), self.records / RECORDS_PER_S, has_ended)
+
+    async def last_error(self) -> str | None:
+        return None
 
     async def result(self) -> None:
         pass
@@ -394,3 +400,47 @@ def test_the_warning_about_idle_workers_suggests_no_order_that_state_forbids(poo
     pool.sizes(1)
     assert "use a topic with more partitions" in caplog.text
     assert "order='none'" not in caplog.text
+
+
+@pytest.fixture
+def gate(monkeypatch: pytest.MonkeyPatch) -> gate_module.Gate:
+    """The gate of a deployment, without the thread that reports to the deployment supervisor."""
+    gate = gate_module.Gate(JobIdentity("default", "embed", 1, 0, "job"))
+    monkeypatch.setenv(VARIABLE, "set")
+    monkeypatch.setattr(gate_module, "_current", (gate, None))
+    return gate
+
+
+def test_a_deployed_pool_is_ready_with_one_worker_and_scales_only_after_the_gate(
+    pool: Pool, gate: Any
+) -> None:
+    pool.lag, pool.places = 10_000, 1
+    pool.start((2, 8))
+    assert pool.sizes(60) == [0]
+    assert [each.has_begun for each in pool.workers] == [False, False]
+    assert [(each.state, each.error) for each in gate.report().loops] == [("at_gate", None)]
+    gate.obey(Instruction("run"))
+    assert pool.sizes(10)[-1] == 1
+    gate.obey(Instruction("stop"))
+    pool.sizes(5)
+    (loop,) = gate.report().loops
+    assert (loop.state, loop.succeeded, pool.alive) == ("ended", 10_000 - pool.lag, [])
+
+
+def test_a_deployed_pool_says_what_its_workers_need(pool: Pool, gate: Any) -> None:
+    pool.places = 0
+    pool.start((1, 8))
+    pool.sizes(5)
+    (loop,) = gate.report().loops
+    assert (loop.state, loop.failed_calls) == ("loading", 0)
+    assert "needs num_gpus=1" in loop.error
+
+
+def test_a_deployed_pool_reports_dying_workers_as_failed_calls(pool: Pool, gate: Any) -> None:
+    pool.lag, pool.failure = 100, WorkerLost("segmentation fault")
+    gate.obey(Instruction("run"))
+    pool.start((1, 1))
+    pool.sizes(3)
+    (loop,) = gate.report().loops
+    assert (loop.state, loop.succeeded, loop.failed_calls) == ("running", 0, 1)
+    assert "segmentation fault" in loop.error
