@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import Mock
 
 from typer.testing import CliRunner
 from waiting import PATIENCE_S, until
@@ -34,6 +35,10 @@ ONLINE = {
     "dead-letters show jobs {letter}": "",
     "dead-letters retry jobs {letter}": "",
     "dead-letters remove jobs {letter}": "",
+    "deploy embed python --no-working-dir": "",
+    "deployments describe embed": "",
+    "deployments list": "",
+    "deployments rollback embed": "",
     "groups describe readers": ".members[].member_id",
     "groups list": "[].members[].member_id",
     "groups reset idle orders --to earliest": "",
@@ -125,6 +130,23 @@ def one_of_everything(cluster: LocalCluster) -> Iterator[str]:
             yield task.id
 
 
+def supervisor(_cluster: str) -> Mock:
+    """Return a stand-in for the deployment supervisor, which needs Ray, with a status that has every part."""
+    from raftlog.deployment.declaration import Failure, Program
+    from raftlog.deployment.status import DeploymentStatus, DeployTicket, JobStatus, LoopStatus, VersionStatus
+
+    status = DeploymentStatus(
+        *("embed", "running", 1, None, None, "", 1, 1, 0, 0, Failure(0, 1, "error")),
+        versions=(VersionStatus(1, Program(("python",)), 0, 0, "succeeded", None, True),),
+        jobs=(JobStatus("job", 1, 0, 1, "running", None, None, None, None, None),),
+        loops=(LoopStatus("queue", "workers", ("jobs",), 0, 0, 0, 0, None),),
+    )
+    client = Mock()
+    client.deploy.return_value = client.rollback.return_value = DeployTicket(1, True)
+    client.status.return_value, client.statuses.return_value = status, [status]
+    return client
+
+
 class Shell:
     """Runs lines against a cluster.
 
@@ -139,6 +161,7 @@ class Shell:
             start=None,
             shutdown=None,
             plan=lambda *_: [PlannedMove("orders", 0, (0,), (1,), 100, "balance")],
+            **({"supervisor": supervisor} if hasattr(Session, "supervisor") else {}),
         )
 
     def printed(self, line: str) -> Any:

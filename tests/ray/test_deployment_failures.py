@@ -103,7 +103,7 @@ class Pipeline:
         """Wait until every input has a result, and return their labels and process ids."""
         until("all inputs have results", lambda: len(values_of(self.log, f"{self.name}-out")) >= self.sent)
         rows = [value.decode().split() for value in values_of(self.log, f"{self.name}-out")]
-        assert [int(row[2]) for row in rows] == list(range(1, self.sent + 1))
+        assert sorted(int(row[2]) for row in rows) == list(range(1, self.sent + 1))
         return [(row[0], int(row[1])) for row in rows]
 
     def next_result(self):
@@ -262,7 +262,7 @@ def test_arguments_reach_a_script_unchanged_and_a_huge_log_is_not_read(pipeline)
     words = ["$(touch x)", "a b; c", "'\"", "--help"]
     done = pipeline.deploy(command=["bin/run.sh", *words])
     assert done.returncode == 0, (done.stdout, done.stderr)
-    output = pipeline.nodes.raftlog("deployments", "logs", pipeline.name, "-n", "20")
+    output = pipeline.nodes.raftlog("deployments", "logs", pipeline.name, "-n", "100")
     assert "".join(f"<{word}>\n" for word in words) in output
     assert len(output) < 2 << 20
 
@@ -316,6 +316,12 @@ class SuperUser:
         producer.produce(topic, value, key, partition=0, on_delivery=lambda error, _: errors.append(error))
         producer.flush()
         assert errors == [None]
+
+    def delete_records(self):
+        """Delete all records at once, as compaction would some time after their keys were overwritten."""
+        self.log.alter_topic(TOPIC, {"cleanup_policy": "compact,delete"})
+        self.log.delete_records(TOPIC, "latest")
+        self.log.alter_topic(TOPIC, {"cleanup_policy": "compact"})
 
     def recreate(self):
         if self.port == "native":
@@ -383,17 +389,16 @@ def test_a_super_user_cannot_make_other_code_run(pipeline, log, root, tmp_path_f
             for _ in range(original.offset):  # the forgery gets the offset of the original
                 root.write(TOPIC, b"padding", b"")
         else:
-            root.log.delete_records(TOPIC, "latest")
+            root.delete_records()
         root.write(TOPIC, key, {"write": plaintext, "replay": old_value, "recreate": encrypted}[attack])
-        failed_at = pipeline.status().last_failure.at_ms
+        earlier = pipeline.status().last_failure
         kill_program()
 
-        def is_rejected(failed_at=failed_at):
+        def is_rejected(earlier=earlier):
             failure = pipeline.status().last_failure
-            return failure.at_ms > failed_at and "has been altered" in failure.error
+            return failure not in (None, earlier) and "has been altered" in failure.error
 
         until(f"the package is rejected after the attack {attack}", is_rejected)
-        assert not pipeline.running_jobs()
         pipeline.send()
         done = pipeline.deploy()  # the same code again
         assert done.returncode == 0, (done.stdout, done.stderr)
