@@ -174,6 +174,8 @@ def _connect(name: str) -> Log:
         warn_of_unused_name(name, environment)
         return raftlog.connect(timeout=CONNECT_TIMEOUT_S)
     can_use_cache = not (environment.user or environment.token) and environment.transport == "streams"
+    if os.environ.get("RAFTLOG_DEPLOYMENT"):  # a deployed command needs Ray anyway, for its reports
+        can_use_cache = False
     log = _connect_from_cache(name) if can_use_cache else None
     if log is None:
         _attach()
