@@ -137,6 +137,7 @@ def pipeline(nodes, log, tmp_path, request):
 # -- deploys that fail ---------------------------------------------------------------------------------------
 
 OPEN_WEIGHTS = 'open("weights.bin")'
+NOISY_EXIT = "import atexit, raftlog\natexit.register(print, 'noise\\n' * 50)\nraise KeyError('early')"
 POOL = "workers=(1, 2), actor_options=dict(num_cpus=0)"
 GPU_POOL = "workers=(1, 2), actor_options=dict(num_gpus=64)"
 
@@ -166,9 +167,7 @@ def embed(nodes, log, tmp_path_factory):
         pytest.param({}, ["--num-gpus", "64", "--timeout", "5s"], "GPU", id="gpu"),
         pytest.param({"options": GPU_POOL}, ["--timeout", "30s"], "num_gpus=64", id="pool-gpu"),
         pytest.param(
-            {
-                "text": "import atexit, raftlog\natexit.register(print, 'noise\\n' * 50)\nraise KeyError('early')"
-            },
+            {"text": NOISY_EXIT},
             [],
             "KeyError: 'early'",
             id="before-ray",
