@@ -86,7 +86,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if case in slow or (quick and case not in quick) or (needs_ray and item.path != EVERYDAY):
             item.add_marker(pytest.mark.slow)
     # If the command line or --last-failed selects single cases, the others were never collected.
-    is_complete = not config.getoption("lf") and not any("::" in each for each in config.args)
+    is_complete = not config.getoption("lf", False) and not any("::" in each for each in config.args)
     if is_complete and (unknown := named - collected):
         raise pytest.UsageError(f"slow_cases or quick_cases names cases that do not exist: {sorted(unknown)}")
 

@@ -15,6 +15,7 @@ from raftlog.telemetry.counters import Latency
 from simulator.environment.sim_cluster import broker_name
 from simulator.faults.reassignments import CONTROLLER, Reassignments
 from tests.broker.coordinators.coordination_kit import CoordinatedWorld
+from tests.deployment.supervisor_kit import Deployments
 
 SCRAPE_S = 15
 _SAMPLE_S = 5
@@ -49,7 +50,7 @@ class Exposed:
 class ScrapedWorld(CoordinatedWorld):
     """Brokers and a controller that export metrics. ``scrapes`` has one mapping of series for each scrape."""
 
-    def __init__(self, brokers, partitions=1, capacity=None, **config):
+    def __init__(self, brokers, partitions=1, capacity=None, has_deployment=False, **config):
         settings = BrokerConfig(internal_partitions=1, **config)
         super().__init__(
             brokers, partitions=partitions, topic_config={"segment_bytes": 64 << 10}, config=settings
@@ -68,6 +69,8 @@ class ScrapedWorld(CoordinatedWorld):
         )
         for broker_id in range(brokers):
             self.export_broker(broker_id)
+        if has_deployment:
+            self._deploy()
         self._next_scrape = self.loop.time()
 
     def export_broker(self, broker_id):
@@ -81,6 +84,14 @@ class ScrapedWorld(CoordinatedWorld):
             return sampler.sample(late_s)
 
         self._export(broker_name(broker_id), Exposed(broker=broker_id), sample, sampler.refresh)
+
+    def _deploy(self):
+        """Start a deployment supervisor that exports metrics, and deploy a program that works."""
+        self.deployments = Deployments(self.cluster)
+        node = self.deployments.node
+        supervisor = self.deployments.supervisors[node]
+        self._export(node, Exposed(), lambda _: list(supervisor.samples()))
+        self.deployments.deploy("works")
 
     def _export(self, node, exposed, *samplers):
         self._exposed[node] = exposed

@@ -263,6 +263,23 @@ def guess_passwords(world):
     return go_on
 
 
+@causes("RaftlogDeploymentDown", quiet_minutes=2, has_deployment=True)
+def let_a_program_crash_at_every_start(world):
+    world.deployments.ray.behaviour_override = "crashes"
+    world.deployments.ray.kill_programs()
+
+
+@causes("RaftlogDeploymentRestarting", has_deployment=True)
+def kill_a_program_once_a_minute(world):
+    scrapes = itertools.count()
+    return lambda: next(scrapes) % (60 // SCRAPE_S) or world.deployments.ray.kill_programs()
+
+
+@causes("RaftlogDeploymentSupervisorDown", has_deployment=True)
+def kill_the_deployment_supervisor(world):
+    world.deployments.kill_supervisor()
+
+
 def test_the_manual_has_every_alert_and_each_has_a_cause():
     (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
     assert (

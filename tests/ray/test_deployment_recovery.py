@@ -1,0 +1,346 @@
+"""Deployments on a Ray cluster with several nodes: programs, nodes, the supervisor, the head and the disks
+are destroyed, and every result still appears exactly once.
+"""
+
+import contextlib
+import itertools
+import json
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from ray._private.node import Node
+from ray_nodes import BIN, RayNodes
+from waiting import until
+
+pytestmark = pytest.mark.slow
+
+COUNT = """
+import raftlog
+
+def count(record, state):
+    state.value = (state.value or 0) + 1
+    return b"%d" % state.value
+
+raftlog.connect().process("numbers", "counts", group="count", fn=count, state=raftlog.State()).wait()
+"""
+DOUBLE = """
+def double(task):
+    return b"%d" % (2 * int(task.value))
+"""
+LOAD = """
+import sys
+import raftlog
+
+raftlog.connect()
+for batch in raftlog.stream("rows", group="lake", schema="json", record_columns=[]):
+    raftlog.write_delta(batch, sys.argv[1], create=True, commit=("lake", raftlog.offsets_of(batch)))
+"""
+STAMP = """
+import time
+import raftlog
+
+def stamp(record):
+    {body}
+    return b"%d %d %f" % (int(record.value), {version}, time.time())
+
+raftlog.connect().process("ticks", "stamps", group="stamp", fn=stamp).wait()
+"""
+TICK = """
+import itertools, time
+import raftlog
+
+with raftlog.connect().producer() as producer:
+    for number in itertools.count():
+        producer.send("ticks", b"%d" % number)
+        time.sleep(0.05)
+"""
+CALL_SUPERVISOR = """
+import ray
+ray.init("auto", logging_level="ERROR")
+print(ray.get(ray.get_actor("default:{actor}", namespace="raftlog").pid.remote()))
+"""
+NAMES = ("count", "double", "lake")
+
+
+class Site:
+    """A head without CPUs and some workers, which can be replaced by a new Ray cluster on the same disks."""
+
+    def __init__(self, folder, sessions, workers, **environment):
+        self.folder, self.code, self.table = folder, folder / "code", folder / "table"
+        self.sent = 0
+        self._sessions, self._workers, self._generation = sessions, workers, 0
+        self._environment = {"PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}", **environment}
+        self.code.mkdir()
+        self.nodes = None
+
+    def new_ray(self):
+        self.close()
+        self._generation += 1
+        self.session = Path(self._sessions, str(self._generation))
+        self.nodes = RayNodes(self.folder, str(self.session), 1, cpus=0, dashboard=True, **self._environment)
+        for number in range(1, self._workers + 1):
+            self.start_worker(number)
+
+    def start_worker(self, number):
+        self.nodes.start(number, "--num-cpus=2")
+
+    def start(self, *options):
+        self.raftlog("start", "--data-dir", "$RAFTLOG_DISK/data", *options)
+
+    def close(self):
+        if self.nodes is not None:
+            self.nodes.kill()
+            for file in self.session.glob("session_2*/logs/raftlog-default-deployments.log"):
+                print(file.read_text())  # pytest shows this if the test fails
+
+    def raftlog(self, *arguments, **options):
+        return self.nodes.raftlog(*arguments, **options)
+
+    def python(self, program):
+        done = self.nodes.run("python", "-c", program)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip()
+
+    def deploy(self, name, *command, options=()):
+        return self.nodes.run(
+            "raftlog", "deploy", name, "--working-dir", str(self.code), *options, "--", *command
+        )
+
+    def statuses(self):
+        done = self.nodes.run("raftlog", "deployments", "list", "--json")
+        return {each["name"]: each for each in json.loads(done.stdout)} if done.returncode == 0 else {}
+
+    def until_all(self, state):
+        def have_state():
+            statuses = self.statuses()
+            return statuses and all(each["state"] == state for each in statuses.values())
+
+        until(f"all deployments are {state}", have_state)
+
+    def running_jobs(self):
+        jobs = (job for each in self.statuses().values() for job in each["jobs"])
+        return {job["job_id"]: job for job in jobs if job["state"] == "running"}
+
+    def drivers(self):
+        """The process id of each deployed program of this Ray cluster, and the number of its node."""
+        found = {}
+        for number in range(self._workers + 1):
+            for pid in self.nodes.processes(number):
+                with contextlib.suppress(OSError):  # it has just ended
+                    arguments = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+                    if {"count.py", "jobs:double", "load.py"} & set(arguments):
+                        found[pid] = number
+        return found
+
+    def kill_actor(self, actor):
+        os.kill(int(self.python(CALL_SUPERVISOR.format(actor=actor))), signal.SIGKILL)
+
+    def deploy_pipelines(self):
+        for topic in ("numbers", "counts", "tasks", "rows"):
+            self.raftlog("topics", "create", topic)
+        for name, text in {"count.py": COUNT, "jobs.py": DOUBLE, "load.py": LOAD}.items():
+            (self.code / name).write_text(text)
+        self.send()
+        commands = {
+            "count": ["python", "count.py"],
+            "double": ["raftlog", "work", "jobs:double", "--queue", "tasks"],
+            "lake": ["python", "load.py", str(self.table)],
+        }
+        for name, command in commands.items():
+            done = self.deploy(name, *command)
+            assert done.returncode == 0, done.stdout + done.stderr
+
+    def send(self, count=20):
+        numbers = range(self.sent + 1, self.sent + count + 1)
+        self.sent += count
+        self.python(
+            "import raftlog\n"
+            "log = raftlog.connect()\n"
+            "with log.producer() as producer, log.queue('tasks') as queue:\n"
+            f"    for n in {numbers}:\n"
+            "        producer.send('numbers', b'%d' % n, key=b'one')\n"
+            "        producer.send('rows', b'{\"n\": %d}' % n)\n"
+            "        queue.put(b'%d' % n)\n"
+        )
+
+    def check_results(self):
+        """Wait until each input has a result in all three places, and check that it has only one."""
+        from deltalake import DeltaTable
+
+        def rows():
+            return sorted(DeltaTable(self.table).to_pyarrow_table(columns=["n"])["n"].to_pylist())
+
+        def doubled():
+            return sorted(int(each) // 2 for each in self.nodes.values("tasks.results"))
+
+        for what in (lambda: self.nodes.values("counts"), doubled, rows):
+            until(
+                "the last result has appeared", lambda what=what: set(what()) >= set(range(1, self.sent + 1))
+            )
+            assert what() == list(range(1, self.sent + 1))
+
+
+@pytest.fixture
+def make_site(tmp_path, sessions):
+    sites = []
+
+    def make(workers, **environment):
+        sites.append(Site(tmp_path, sessions, workers, **environment))
+        sites[-1].new_ray()
+        return sites[-1]
+
+    yield make
+    for each in sites:
+        each.close()
+
+
+def test_programs_survive_the_death_of_their_process_their_node_and_their_supervisor(make_site):
+    pytest.importorskip("deltalake")
+    site = make_site(3)
+    site.start()
+    site.deploy_pipelines()
+    site.check_results()
+    assert sorted(site.drivers().values()) == [1, 2, 3], "spread over the workers, and none on the head"
+
+    jobs = site.running_jobs().keys()
+    site.kill_actor("deployments")
+    site.kill_actor("metadata")
+    site.send()
+    site.until_all("running")
+    assert site.running_jobs().keys() == jobs, "the new supervisor adopts the jobs"
+
+    site.send()
+    for pid in site.drivers():
+        os.kill(pid, signal.SIGKILL)
+    site.send()
+    site.check_results()
+    site.until_all("running")
+    for status in site.statuses().values():
+        assert (status["restarts"], status["last_failure"]["error"]) == (
+            1,
+            "the program was killed by signal 9",
+        )
+
+    site.nodes.kill(max(site.drivers().values()))
+    site.send()
+    site.check_results()
+    site.until_all("running")
+
+
+@pytest.mark.skipif(not hasattr(Node, "_is_rocksdb_gcs"), reason="this Ray has no RocksDB storage")
+def test_programs_outlive_a_restart_of_the_head(make_site, tmp_path):
+    pytest.importorskip("deltalake")
+    site = make_site(
+        1,
+        RAY_gcs_storage="rocksdb",
+        RAY_gcs_storage_path=str(tmp_path / "gcs"),
+        RAY_gcs_rpc_server_reconnect_timeout_s="600",
+    )
+    site.start()
+    site.deploy_pipelines()
+    drivers = site.drivers()
+    site.nodes.kill(0)
+    (site.session / "ray_current_cluster").unlink()  # or Ray would think that the head is still running
+    site.nodes.start(0)
+    site.until_all("running")
+    site.send()
+    site.check_results()
+    assert site.drivers() == drivers
+    for pid in drivers:
+        os.kill(pid, signal.SIGKILL)
+    site.send()
+    site.check_results()
+
+
+def test_deployments_return_after_a_total_restart_and_are_held_after_a_restore(make_site, tmp_path):
+    pytest.importorskip("deltalake")
+    archive = ("--archive", (tmp_path / "archive").as_uri())
+    site = make_site(1)
+    site.start(*archive)
+    site.deploy_pipelines()
+    shutil.rmtree(site.code)
+    site.new_ray()
+    site.start(*archive)
+    site.send()
+    site.check_results()  # no command about deployments has been given
+
+    site.raftlog("shutdown")
+    assert site.drivers() == {}
+    site.close()
+    shutil.rmtree(tmp_path / "disk-1")
+    site.new_ray()
+    site.start(*archive)
+    site.send()
+    site.until_all("held")
+    assert site.drivers() == {}
+    assert "3 deployments are held" in site.nodes.run("raftlog", "health").stdout
+    site.raftlog("deployments", "resume", "--held")
+    site.check_results()
+    assert [each["restarts"] for each in site.statuses().values()] == [0, 0, 0]
+
+
+@pytest.fixture
+def ticking(make_site):
+    """A site on which a client writes twenty records a second."""
+    site = make_site(2)
+    site.start()
+    for topic in ("ticks", "stamps"):
+        site.raftlog("topics", "create", topic)
+    with subprocess.Popen([sys.executable, "-c", TICK], env=site.nodes.environment) as producer:
+        site.producer = producer
+        yield site
+        producer.kill()
+
+
+def deploy_stamp(site, version, body="pass"):
+    (site.code / "stamp.py").write_text(STAMP.format(version=version, body=body))
+    return site.deploy("stamp", "python", "stamp.py")
+
+
+def stamps(site):
+    lines = site.raftlog("consume", "stamps", "--format", "%v").splitlines()
+    return [(int(number), int(version), float(at)) for number, version, at in map(str.split, lines)]
+
+
+def test_the_old_version_returns_after_a_broken_one_and_after_a_rejected_shutdown(ticking):
+    site = ticking
+    assert deploy_stamp(site, 1).returncode == 0
+    broken = deploy_stamp(site, 2, "raise ValueError('always broken')")
+    assert broken.returncode == 1
+    assert "ValueError: always broken" in broken.stdout + broken.stderr
+    site.until_all("running")
+    assert site.statuses()["stamp"]["version"] == 1
+
+    rejected = site.nodes.run("raftlog", "shutdown")
+    assert "is in use by 1 client" in " ".join(rejected.stderr.split())
+    before = len(stamps(site))
+    until("it processes records again", lambda: len(stamps(site)) > before)
+    found = stamps(site)
+    assert [(number, version) for number, version, _ in found] == [(each, 1) for each in range(len(found))]
+    assert site.statuses()["stamp"]["restarts"] == 0
+
+
+def test_outputs_never_return_to_an_older_version_during_twenty_deploys(ticking, record_property):
+    site = ticking
+    for version in range(1, 22):
+        done = deploy_stamp(site, version)
+        assert done.returncode == 0, done.stdout + done.stderr
+    until("the last version has written", lambda: stamps(site)[-1][1] == 21)
+    found = stamps(site)
+    assert [number for number, _, _ in found] == list(range(len(found)))
+    versions = [version for _, version, _ in found]
+    assert versions == sorted(versions)
+    pauses = [after[2] - before[2] for before, after in itertools.pairwise(found) if before[1] != after[1]]
+    assert min(pauses) > 0, "the versions' calls never overlap"
+    # The pause depends on the machine, so it is only reported. It is about a second on an idle one.
+    record_property("median_pause_s", statistics.median(pauses))
+    print(f"pauses: median {statistics.median(pauses):.2f} s, longest {max(pauses):.2f} s")
+    status = site.statuses()["stamp"]
+    assert [each["number"] for each in status["versions"]] == [17, 18, 19, 20, 21]
+    until("Ray's job table is trimmed", lambda: len(site.statuses()["stamp"]["jobs"]) == 3)
