@@ -183,13 +183,16 @@ def _connect() -> Any:
         raise DeploymentsUnavailable(
             f"deployments need Ray's Jobs API, which is not installed on Ray's head node ({error})",
             hint='run `pip install "raftlog[deployments]"` on every node, and restart Ray',
+            has_no_jobs=True,
         ) from error
+    # The URL is None instead if the dashboard was slow to start, in which case it may be running by now.
     dashboard_url = ray_private("worker", "get_dashboard_url")
-    if dashboard_url is not None and not dashboard_url():
+    if dashboard_url is not None and dashboard_url() == "":
         raise DeploymentsUnavailable(
             "deployments need Ray's dashboard, but the head of this Ray cluster does not run it",
             hint='install "raftlog[deployments]", and start Ray with `ray start --head`; the local Ray that '
             "raftlog.start() creates has no dashboard",
+            has_no_jobs=True,
         )
 
     class Client(JobSubmissionClient):

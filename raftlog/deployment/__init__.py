@@ -8,5 +8,7 @@ The package is not called ``deployments``, because importing it would then repla
 - ``status.py`` defines what users see.
 - ``changes.py`` applies a user's commands to a declaration, and ``decide.py`` decides what happens next. Both
   are pure functions.
-- ``supervisor.py`` carries out the decisions. Its actor and the calls to Ray are in ``raftlog.actors``.
+- ``reconciler.py`` carries out the decisions, and ``supervisor.py`` takes users' commands. The supervisor's
+  actor and its calls to Ray are in ``raftlog.actors``.
+- ``gate.py`` runs inside deployed programs, and ``api.py`` is the Python API.
 """

@@ -39,7 +39,11 @@ _RETRY_S: Final = 2.0
 
 
 class Jobs(Protocol):
-    """The Ray jobs of one cluster's deployments. Every method may raise DeploymentsUnavailable."""
+    """The Ray jobs of one cluster's deployments.
+
+    Every method may raise DeploymentsUnavailable. The error has the detail ``has_no_jobs`` if this Ray
+    cluster cannot run jobs at all.
+    """
 
     async def list(self) -> Sequence[Job]:
         """Return all jobs that have not been deleted."""
@@ -153,8 +157,6 @@ class Reconciler:
         job_id = report.job.job_id
         if self._observations.add_report(report, self._loop.time()):
             self._wakeup.set()
-        if self.is_shutting_down:
-            return Instruction("stop")
         stored = self._store.known.get(report.job.deployment)
         if stored is None:
             return Instruction("wait")
@@ -172,7 +174,12 @@ class Reconciler:
 
     async def stop_all(self) -> int:
         """Stop all jobs without consulting the brokers. Return how many have not ended yet."""
-        live = [job for job in await self._ray_jobs.list() if job.is_live]
+        try:
+            live = [job for job in await self._ray_jobs.list() if job.is_live]
+        except DeploymentsUnavailable as error:
+            if error.details.get("has_no_jobs"):
+                return 0
+            raise
         await asyncio.gather(*map(self._ray_jobs.stop, live))
         return len(live)
 

@@ -1,4 +1,4 @@
-"""Real supervisors and simulated brokers in virtual time, with a fake Ray whose programs use the real gate."""
+"""Real supervisors and simulated brokers in virtual time, and a fake Ray whose programs use the gate."""
 
 import asyncio
 import itertools

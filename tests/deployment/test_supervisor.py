@@ -271,6 +271,18 @@ def test_a_shutdown_stops_the_programs_and_a_rejected_one_starts_them_again(runn
     assert running.ray.live() == []
 
 
+def test_a_ray_without_a_dashboard_does_not_prevent_a_shutdown(running, monkeypatch):
+    async def unavailable():
+        raise DeploymentsUnavailable("no dashboard", has_no_jobs=has_no_jobs)
+
+    monkeypatch.setattr(running.ray, "list", unavailable)
+    has_no_jobs = True
+    running.call("stop_programs")
+    has_no_jobs = False
+    with pytest.raises(DeploymentsUnavailable):
+        running.call("stop_programs")
+
+
 def test_limits_are_checked_before_the_upload(running, monkeypatch):
     monkeypatch.setattr(supervisor, "DEPLOYMENTS_MAX", 1)
     with pytest.raises(ConfigError, match="at most 1 deployments"):

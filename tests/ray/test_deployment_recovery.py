@@ -42,7 +42,7 @@ for batch in raftlog.stream("rows", group="lake", schema="json", record_columns=
     raftlog.write_delta(batch, sys.argv[1], create=True, commit=("lake", raftlog.offsets_of(batch)))
 """
 STAMP = """
-import time
+import os, time
 import raftlog
 
 def stamp(record):
@@ -310,7 +310,14 @@ def stamps(site):
 
 def test_the_old_version_returns_after_a_broken_one_and_after_a_rejected_shutdown(ticking):
     site = ticking
-    assert deploy_stamp(site, 1).returncode == 0
+    outage = site.folder / "outage"
+    assert deploy_stamp(site, 1, f"assert not os.path.exists({str(outage)!r}), 'it is down'").returncode == 0
+    outage.touch()
+    site.until_all("waiting")
+    status = site.statuses()["stamp"]
+    assert "it is down" in status["detail"]
+    assert status["lag"] > 0
+    outage.unlink()
     broken = deploy_stamp(site, 2, "raise ValueError('always broken')")
     assert broken.returncode == 1
     assert "ValueError: always broken" in broken.stdout + broken.stderr
