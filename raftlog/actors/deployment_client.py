@@ -152,11 +152,13 @@ class SupervisorClient:
     def _find(self, creates: bool, timeout: float) -> Actor | None:
         """Return the supervisor, or None if the cluster has no deployments and ``creates`` is false."""
         metadata = launch.metadata_actor(self._cluster)
-        if not hasattr(metadata, "deployment_supervisor"):
+        try:
+            call = metadata.bootstrap.remote(supervisor="create" if creates else "find")
+            return ray.get(call, timeout=timeout)
+        except TypeError:  # the metadata actor does not know the argument
             if not creates:
                 return None
             raise IncompatibleVersion(
                 f"cluster {self._cluster!r} was started by a release that does not support deployments",
                 hint="upgrade raftlog on all nodes, restart the cluster, and run `raftlog upgrade`",
-            )
-        return ray.get(metadata.deployment_supervisor.remote(creates), timeout=timeout)
+            ) from None

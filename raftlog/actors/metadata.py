@@ -6,7 +6,7 @@ The implementation is in ``metadata_host.py``, which is imported only in the act
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import ray
 
@@ -15,7 +15,6 @@ from raftlog.actors.origin import Origin
 if TYPE_CHECKING:
     from raftlog.actors.broker import BrokerInfo
     from raftlog.actors.broker_processes import ClusterSpec
-    from raftlog.client.cluster.cluster_client import Bootstrap
     from raftlog.controller.controller import PlannedMove
 
 
@@ -32,7 +31,13 @@ class MetadataHost:
 
         self._host = ClusterHost(spec)
 
-    async def bootstrap(self, take_over: str = "") -> Bootstrap:
+    async def bootstrap(
+        self, take_over: str = "", *, supervisor: Literal["find", "create"] | None = None
+    ) -> Any:
+        # A request for the deployment supervisor has no method of its own. Ray would reject calls between
+        # this release and earlier ones if the class had different methods in them.
+        if supervisor is not None:
+            return await self._host.deployment_supervisor(creates=supervisor == "create")
         return await self._host.bootstrap(take_over)
 
     async def spec(self) -> ClusterSpec:
@@ -49,9 +54,6 @@ class MetadataHost:
 
     async def plan(self, begin: bool = False) -> list[PlannedMove]:
         return await self._host.plan(begin)
-
-    async def deployment_supervisor(self, creates: bool) -> Any:
-        return await self._host.deployment_supervisor(creates)
 
     async def stop(self, force: bool, ignore: tuple[str, ...] = ()) -> None:
         await self._host.stop(force, ignore)
