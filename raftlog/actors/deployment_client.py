@@ -11,7 +11,7 @@ from ray.exceptions import GetTimeoutError, RayActorError, RayTaskError
 
 from raftlog.actors import launch
 from raftlog.actors.options import Actor
-from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program
+from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program, check_copies
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
 from raftlog.errors import IncompatibleVersion, NotRunning, RaftlogError, UnknownDeployment
 
@@ -57,8 +57,9 @@ class SupervisorClient:
     ) -> DeployTicket:
         """Store a version and begin to deploy it. Its outcome later appears in ``status(name).versions``.
 
-        Raises the same errors as ``check_deploy``.
+        Raises the same errors as ``check_deploy``, and ConfigError if the package is too large.
         """
+        check_copies(program, package)
         arguments = (name, program, package, timeout_s, stop_first, replace, uuid.uuid4().hex)
         ticket: DeployTicket = self._call("deploy", *arguments, creates=True, timeout=_UPLOAD_TIMEOUT_S)
         return ticket

@@ -10,6 +10,7 @@ import json
 import re
 import shlex
 import tempfile
+import zipfile
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -122,7 +123,7 @@ class RayJobs:
         with tempfile.TemporaryDirectory(prefix="raftlog-code-") as folder:
             if package.files is not None:
                 archive = Path(folder, "code.zip")
-                archive.write_bytes(package.files)
+                _write_own_copy(archive, package.files, job)
                 runtime_env["working_dir"] = str(archive)
             try:
                 client.submit_job(
@@ -201,6 +202,17 @@ def _connect() -> Any:
             return super()._do_request(*args, **{"timeout": _HTTP_TIMEOUT_S} | kwargs)
 
     return Client(ray.get_runtime_context().gcs_address)
+
+
+def _write_own_copy(path: Path, files: bytes, job: Job) -> None:
+    """Write a zip file whose hash differs from that of every other replica and deployment.
+
+    Ray names a working directory after that hash. If two jobs with the same one start together on a node, Ray
+    deletes the folder in which the first is already running, to unpack it again for the second.
+    """
+    path.write_bytes(files)
+    with zipfile.ZipFile(path, "a") as archive:
+        archive.comment = f"{job.uid} {job.version} {job.replica}".encode()
 
 
 def _reserves_resources(program: Program) -> bool:

@@ -24,6 +24,8 @@ REPLICAS_MAX: Final = 100
 VERSIONS_KEPT: Final = 5
 PROGRAM_BYTES_MAX: Final = 8192
 """The maximum size of a command and its options, encoded as JSON."""
+COPIES_BYTES_MAX: Final = 500 << 20
+"""The maximum size of a zip file times the number of replicas. Ray's head keeps each copy in memory."""
 PREPARE_TIMEOUT_S: Final = 600.0
 """The default for how long a new version may take to reach the gate."""
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
@@ -219,4 +221,15 @@ def check_program(program: Program) -> None:
         raise ConfigError(
             f"the command and its options have {len(encoded)} bytes, but at most {PROGRAM_BYTES_MAX} are "
             "allowed: put long arguments into a file"
+        )
+
+
+def check_copies(program: Program, package: Package) -> None:
+    """Raise ConfigError if the replicas' copies of a working directory would be too large together."""
+    size = len(package.files or b"")
+    if size * program.replicas > COPIES_BYTES_MAX:
+        raise ConfigError(
+            f"{program.replicas} replicas need {program.replicas} copies of a zip file of {size:,} bytes, "
+            f"but all copies together may have at most {COPIES_BYTES_MAX:,} bytes",
+            hint="leave large files out of the folder, or use fewer replicas",
         )

@@ -122,7 +122,7 @@ class Reconciler:
                     listing_s, is_urgent = await self._reconcile()
                     self.trouble = None
                 except RaftlogError as error:
-                    if str(error) != str(self.trouble):
+                    if str(error) != str(self.trouble) and not self.is_shutting_down:
                         logger.warning("deployments are not being supervised: %s", error)
                     self.trouble = error
                 for waiter in waiters:

@@ -1,14 +1,20 @@
 """What the supervisor sends to Ray's Jobs API, and how it reads Ray's messages."""
 
+import io
 import subprocess
 import sys
+import zipfile
+from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from raftlog.actors import ray_jobs
+from raftlog.actors.deployment_client import SupervisorClient
 from raftlog.actors.ray_jobs import RayJobs, cause_of
 from raftlog.deployment.declaration import Package, Program
+from raftlog.deployment.folders import zip_folder
 from raftlog.deployment.observed import Job
 from raftlog.errors import ConfigError
 
@@ -43,6 +49,19 @@ def test_the_shell_does_not_interpret_the_command(ray):
     )
     assert printing.stdout == f"{words}\n"
     assert assigning.returncode == 127
+
+
+def test_no_two_replicas_or_deployments_share_a_working_directory(ray, tmp_path):
+    (tmp_path / "a.py").write_text("pass")
+    package, copies = Package(b"{}", zip_folder(tmp_path)), []
+    ray.submit_job = lambda runtime_env, **_: copies.append(Path(runtime_env["working_dir"]).read_bytes())
+    for job in (JOB, replace(JOB, replica=1), replace(JOB, uid="1f"), replace(JOB, attempt=2)):
+        RayJobs("default")._submit(job, Program(("true",)), package)
+    assert len(set(copies)) == 3
+    assert copies[0] == copies[3], "a restart needs no further copy"
+    assert all(zipfile.ZipFile(io.BytesIO(each)).read("a.py") == b"pass" for each in copies)
+    with pytest.raises(ConfigError, match="100 replicas need 100 copies"):
+        SupervisorClient("default").deploy("a", Program(("true",), 100), Package(b"{}", bytes(6 << 20)))
 
 
 def test_programs_are_spread_over_the_workers_that_have_cpus(ray):

@@ -11,6 +11,8 @@ import signal
 import statistics
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -65,7 +67,6 @@ import ray
 ray.init("auto", logging_level="ERROR")
 print(ray.get(ray.get_actor("default:{actor}", namespace="raftlog").pid.remote()))
 """
-NAMES = ("count", "double", "lake")
 
 
 class Site:
@@ -119,6 +120,7 @@ class Site:
     def until_all(self, state):
         def have_state():
             statuses = self.statuses()
+            time.sleep(1)  # each command takes a CPU from the programs
             return statuses and all(each["state"] == state for each in statuses.values())
 
         until(f"all deployments are {state}", have_state)
@@ -152,9 +154,9 @@ class Site:
             "double": ["raftlog", "work", "jobs:double", "--queue", "tasks"],
             "lake": ["python", "load.py", str(self.table)],
         }
-        for name, command in commands.items():
-            done = self.deploy(name, *command)
-            assert done.returncode == 0, done.stdout + done.stderr
+        with ThreadPoolExecutor() as pool:
+            for done in pool.map(lambda name: self.deploy(name, *commands[name]), commands):
+                assert done.returncode == 0, done.stdout + done.stderr
 
     def send(self, count=20):
         numbers = range(self.sent + 1, self.sent + count + 1)
