@@ -6,14 +6,17 @@ import os
 import shutil
 import signal
 import socket
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
+from ray.exceptions import RayTaskError
 from waiting import PATIENCE_S, until
 
 import raftlog
+from raftlog.client.cluster.activity_reporter import CHECK_S
 from raftlog.errors import ClusterInUse, ForeignDataDir, NotRunning
 
 
@@ -128,13 +131,21 @@ def test_idle_ray_workers_do_not_prevent_a_shutdown(ray_session: None, tmp_path:
         with raftlog.connect("idle").producer() as producer:
             producer.send("copies", b"last")
 
+    @ray.remote
+    def shut_down_from_another_process() -> None:
+        time.sleep(2 * CHECK_S)  # Let the stream report that it is inside a batch.
+        raftlog.shutdown("idle")
+
     with raftlog.start("idle", data_dir=str(tmp_path / "first"), **options) as log:
         log.create_topic("orders", partitions=2)
         log.create_topic("copies")
         with log.producer() as producer:
             for _ in range(100):
                 producer.send("orders", b"x")
-        raftlog.write_topic(raftlog.read_topic("orders", log=log, columns=["value"]), "copies", log=log)
+        for batch in raftlog.stream("orders", group="copier", until="end", log=log):
+            with pytest.raises(RayTaskError, match="is in use by 1 client "):
+                ray.get(shut_down_from_another_process.remote(), timeout=PATIENCE_S)
+            raftlog.write_topic(batch, "copies", value="value", log=log)
         ray.get(produce.remote(), timeout=PATIENCE_S)
         raftlog.shutdown("idle")
     with raftlog.start("idle", data_dir=str(tmp_path / "second"), **options) as log:
