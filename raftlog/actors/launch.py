@@ -556,10 +556,12 @@ def call_actor(actor: Actor, method: str, *args: object, timeout: float) -> Any:
     deadline = time.monotonic() + timeout
     while True:
         _check_attached_to_ray()
+        call = getattr(actor, method).remote(*args)
         try:
-            return ray.get(
-                getattr(actor, method).remote(*args), timeout=max(deadline - time.monotonic(), 0.1)
-            )
+            return ray.get(call, timeout=max(deadline - time.monotonic(), 0.1))
+        except GetTimeoutError:
+            call.future()  # Ray prints the traceback of a failed call whose result is never requested.
+            raise
         except ActorUnavailableError:
             if time.monotonic() >= deadline:
                 raise

@@ -341,8 +341,8 @@ class Connections:
         places = ", ".join(f"{host}:{port}" for host, port in addresses)
         if self._bootstrap.credentials is not None:
             return (
-                f"no broker answers at {places}: use the addresses that `raftlog status` shows, which "
-                "differ from those for Kafka clients"
+                f"no broker answers at {places}: either the cluster is down, or these are not the brokers' "
+                "native ports, which `raftlog status` shows and which differ from those for Kafka clients"
             )
         hint = ""
         if self._bootstrap.transport == "streams":
