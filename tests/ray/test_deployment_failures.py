@@ -50,6 +50,7 @@ def nodes(tmp_path_factory):
         variables = {
             "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
             "RAFTLOG_STATE_DIR": f"{sessions}/state",
+            "RUNTIME_ENV_RETRY_TIMES": "1",  # each attempt to install packages copies the virtual environment
         }
         nodes = RayNodes(disks, sessions, 3, cpus=2, dashboard=True, PIP_NO_INDEX="1", **variables)
         try:
