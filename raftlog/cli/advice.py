@@ -26,6 +26,7 @@ _SHELL_HINTS: Final[dict[type[RaftlogError], str]] = {
     errors.ArchiveInUse: "pass --take-over to start from these disks anyway",
     errors.ArchiveTaken: "pass --take-over to start from these disks anyway",
     errors.DataNotNew: "choose another directory with --data-dir, or move the existing data away",
+    errors.DeployInProgress: "wait until that has ended; --replace abandons a deploy that is in progress",
     errors.InvalidTransaction: "abort it with `raftlog transactions abort`",
     errors.TransactionTimedOut: "repeat the work in a new transaction",
     errors.CommitInDoubt: "`raftlog transactions list` shows whether it was committed",

@@ -17,7 +17,7 @@ from raftlog.cli.session import Session
 from raftlog.deployment import api, folders
 from raftlog.deployment.declaration import Failure, Program
 from raftlog.deployment.status import DeploymentStatus, DeployTicket, JobStatus, LoopStatus, VersionStatus
-from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
+from raftlog.errors import ConfigError, DeployInProgress, DeploymentsUnavailable, RaftlogError
 
 PROGRAM = Program(("python", "a.py"))
 V1 = VersionStatus(1, PROGRAM, 1_800_000_000_000, 2000, "succeeded", None, True)
@@ -134,6 +134,11 @@ def test_limits_are_checked_before_the_upload(run, client, monkeypatch):
     monkeypatch.setattr(folders, "ZIP_BYTES_MAX", 1)
     assert "as a zip file" in run(*DEPLOY).stderr
     assert not client.deploy.called
+
+
+def test_a_deploy_in_progress_is_explained_with_the_option(run, client):
+    client.check_deploy.side_effect = DeployInProgress("version 2 is still being deployed")
+    assert "ended; --replace abandons" in run(*DEPLOY).stderr
 
 
 def test_python_rejects_a_string_as_the_command_and_a_remote_cluster(monkeypatch):
