@@ -44,8 +44,9 @@ effects.
 
 The modules form layers, and each imports only from the layers below it. From top to bottom: ``server``; the
 pages, ``action_routes`` and ``guard``; ``actions``; helpers shared by pages, such as ``listing`` and
-``site``; ``response_cache``, ``commands`` and ``sampler``; ``series``. The ``records`` page reads with
-``record_scan`` and ``record_follow``, which use ``record_rows`` to turn batches into rows.
+``site``; ``commands`` and ``sampler``; ``deployment_watcher``; ``response_cache`` and ``series``. The
+``records`` page reads with ``record_scan`` and ``record_follow``, which use ``record_rows`` to turn batches
+into rows.
 """
 
 from __future__ import annotations

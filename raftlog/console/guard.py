@@ -39,6 +39,7 @@ _STATUS_BY_ERROR: Final = {
     "NoSuchId": 404,
     "OffsetOutOfRange": 400,
     "PermissionDenied": 403,
+    "UnknownDeployment": 404,
     "UnknownGroup": 404,
     "UnknownPartition": 404,
     "UnknownQueue": 404,

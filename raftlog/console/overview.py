@@ -32,6 +32,7 @@ async def status(request: web.Request) -> web.Response:
             "trouble": site.sampler.last_error,
             "at": None if sample is None else sample.at,
             "may_write": site.may_write,
+            "shows_deployments": site.deployments is not None,
             "variables": site.shell.variables,
         }
     )

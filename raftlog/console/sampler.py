@@ -10,9 +10,10 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from raftlog.client.admin.deployment_problems import CODE_TOPIC
 from raftlog.client.admin.descriptions import DeadLetterCount, Reader, readers_by_topic
 from raftlog.client.admin.groups import GroupAdmin, Span
-from raftlog.client.admin.health import Health, judge, survey_readers, unsaved_s
+from raftlog.client.admin.health import Health, Problem, judge, survey_readers, unsaved_s
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.client.admin.rates import Rates, broker_rates, partition_rates
 from raftlog.client.admin.topics import Admin
@@ -24,6 +25,7 @@ from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
 if TYPE_CHECKING:
     from raftlog import aio
     from raftlog.client.admin.descriptions import ClusterDescription, GroupDescription, TopicDescription
+    from raftlog.console.deployment_watcher import DeploymentWatcher
 
 logger = logging.getLogger("raftlog.console")
 
@@ -100,10 +102,12 @@ class Sampler:
 
     Args:
         log: The cluster to sample.
+        deployments: Supplies the problems of deployments, if the console may inspect them.
     """
 
-    def __init__(self, log: aio.Log) -> None:
+    def __init__(self, log: aio.Log, deployments: DeploymentWatcher | None = None) -> None:
         self._log = log
+        self._deployments = deployments
         self.latest: Sample | None = None
         """The most recent sample, or None until the first poll succeeds."""
         self.last_error = ""
@@ -183,6 +187,7 @@ class Sampler:
         groups = await self._groups(GroupAdmin(client), cluster, described)
         groups, queues, dead_letters = await survey_readers(client, cluster, groups, TIMEOUT_S)
         now, clock = time.time(), asyncio.get_running_loop().time()
+        deployments = await self._deployment_problems(cluster, described)
         before = self.latest
         brokers: dict[int, Rates] = {}
         records: dict[tuple[str, int], float] = {}
@@ -200,12 +205,24 @@ class Sampler:
             {topic.name: topic for topic in described},
             {group.name: group for group in groups},
             [each for each in queues if not each.group.endswith(DEAD_LETTER_GROUP_SUFFIX)],
-            judge(cluster, described, groups, queues=queues, dead_letters=dead_letters),
+            judge(
+                cluster, described, groups, queues=queues, dead_letters=dead_letters, deployments=deployments
+            ),
             brokers,
             records,
             dead_letters,
         )
         self._record_history(self.latest)
+
+    async def _deployment_problems(
+        self, cluster: ClusterDescription, topics: list[TopicDescription]
+    ) -> list[Problem]:
+        # A cluster that has never had a deployment gives no reason to attach to Ray.
+        if self._deployments is None or all(topic.name != CODE_TOPIC for topic in topics):
+            return []
+        if cluster.metadata is not None and cluster.metadata.leader is None:
+            return []  # The supervisor would only wait for the metadata, which is reported as the cause.
+        return await self._deployments.problems()
 
     async def _groups(
         self, admin: GroupAdmin, cluster: ClusterDescription, topics: list[TopicDescription]

@@ -21,11 +21,13 @@ from typing import TYPE_CHECKING, Final, Self
 from aiohttp import web
 
 from raftlog import aio
+from raftlog.client.admin.deployment_reader import reader_for
 from raftlog.console import (
     access,
     action_routes,
     archive,
     brokers,
+    deployments,
     groups,
     overview,
     queues,
@@ -34,6 +36,7 @@ from raftlog.console import (
     topics,
     transactions,
 )
+from raftlog.console.deployment_watcher import DeploymentWatcher
 from raftlog.console.guard import add_headers, guard
 from raftlog.console.sampler import Sampler
 from raftlog.console.site import SITE, Site
@@ -55,7 +58,10 @@ PAGES: Final = (
     archive,
     action_routes,
 )
-"""The modules that serve the API of the pages. Each module defines ``routes``."""
+"""The modules that serve the API of the pages. Each module defines ``routes``.
+
+``deployments`` is not listed, because only some consoles serve it.
+"""
 STATIC: Final = Path(__file__).parent / "static"
 LOOPBACK: Final = "127.0.0.1"
 CLOSE_TIMEOUT_S: Final = 5.0
@@ -183,11 +189,15 @@ def make_app(log: aio.Log, token: str, may_write: bool) -> web.Application:
     """Create the web application. The application closes ``log`` when it shuts down."""
     app = web.Application(middlewares=[guard(token)])
     app.on_response_prepare.append(add_headers)
-    app[SITE] = Site(log, Sampler(log), may_write)
+    reader = reader_for(log.bootstrap)
+    watcher = None if reader is None else DeploymentWatcher(reader, log.name)
+    app[SITE] = Site(log, Sampler(log, watcher), may_write, watcher)
     app.cleanup_ctx.append(_keep_sampling)
     app.on_shutdown.append(_cancel_streams)
     for page in PAGES:
         app.add_routes(page.routes)
+    if watcher is not None:
+        app.add_routes(deployments.routes)
     app.router.add_static("/static", STATIC)
     app.router.add_get("/{page:(?!api/).*}", _serve_index)
     return app

@@ -16,6 +16,7 @@ from raftlog.util.units import format_size
 
 if TYPE_CHECKING:
     from raftlog import aio
+    from raftlog.console.deployment_watcher import DeploymentWatcher
     from raftlog.console.record_scan import Scan
     from raftlog.console.sampler import Sample, Sampler
 
@@ -28,6 +29,8 @@ class Site:
         log: The cluster client, which runs on the server's event loop.
         sampler: Holds the latest sample of the cluster and the history of rates and lag.
         may_write: Whether the console may change the cluster.
+        deployments: Fetches the status of deployments. It is None if the console was started with a user's
+            login, or has no access to Ray.
         response_cache: A short-lived cache of broker responses.
         scans: The record searches that can be resumed, by id.
         streams: The tasks that are streaming responses, which may never end. They are cancelled when the
@@ -37,6 +40,7 @@ class Site:
     log: aio.Log
     sampler: Sampler
     may_write: bool
+    deployments: DeploymentWatcher | None
     response_cache: ResponseCache = field(default_factory=ResponseCache)
     scans: dict[str, Scan] = field(default_factory=dict)
     streams: set[asyncio.Task[Any] | None] = field(default_factory=set)

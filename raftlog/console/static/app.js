@@ -9,15 +9,19 @@ import { EVERY_MS, View } from "./view.js";
 
 const main = document.getElementById("main");
 let view = null;
+let showsDeployments = null; // null until the server has responded
 
 // -- pages ---------------------------------------------------------------------------------------------------
+
+/** Returns the pages that the navigation and the keyboard shortcuts offer. */
+const offered = () => ROUTES.filter((route) => route.icon && (!route.needsRay || showsDeployments));
 
 function find(path) {
   const parts = path.split("/");
   for (const route of ROUTES) {
     const names = route.path.split("/");
     const fits = names.length === parts.length && names.every((name, at) => name.startsWith(":") || name === parts[at]);
-    if (!fits) continue;
+    if (!fits || (route.needsRay && showsDeployments === false)) continue;
     const named = names.map((name, at) => [name.slice(1), parts[at]]).filter((_, at) => names[at].startsWith(":"));
     try {
       return { route, params: Object.fromEntries(named.map(([name, part]) => [name, decodeURIComponent(part)])) };
@@ -30,6 +34,11 @@ function find(path) {
 
 async function openPage({ focus = true } = {}) {
   view?.close();
+  if (showsDeployments === null && find(location.pathname)?.route.needsRay) {
+    const before = view;
+    await lookAtHealth();
+    if (view !== before) return; // the user has opened another page meanwhile
+  }
   const found = find(location.pathname);
   const mine = (view = new View(main, found?.params ?? {}, go));
   const name = Object.values(found?.params ?? {})[0] ?? found?.route.name ?? "Not found";
@@ -57,11 +66,11 @@ function go(address, replace = false) {
 function showNavigation() {
   const here = location.pathname;
   const under = find(here)?.route.under;
-  const items = ROUTES.filter((route) => route.icon).map((route) => {
+  const items = offered().map((route) => {
     const isHere = route.path === (under ?? here);
     return h(
       "a",
-      { href: route.path, "aria-current": isHere ? "page" : null, "aria-keyshortcuts": `g ${route.hotkey}` },
+      { key: route.path, href: route.path, "aria-current": isHere ? "page" : null, "aria-keyshortcuts": `g ${route.hotkey}` },
       svg("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: route.icon })),
       h("span", {}, route.name),
     );
@@ -95,6 +104,10 @@ async function lookAtHealth() {
     document.getElementById("cluster").textContent = status.cluster;
     document.body.classList.toggle("may-write", status.may_write);
     shell.variables = status.variables;
+    if (showsDeployments !== status.shows_deployments) {
+      showsDeployments = status.shows_deployments;
+      showNavigation();
+    }
     if (status.trouble) {
       const last = status.at === null ? "" : ` The data shown is from ${time(status.at)}.`;
       health = { state: "failing", title: "No broker responds", text: `${status.trouble}.${last} The console keeps trying.` };
@@ -130,7 +143,7 @@ document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
   if (event.key === "Escape" && isTyping) return event.target.blur();
   if (isTyping || document.querySelector("dialog[open]")) return;
-  const route = isGoing && ROUTES.find((each) => each.hotkey === event.key);
+  const route = isGoing && offered().find((each) => each.hotkey === event.key);
   isGoing = event.key === "g" && !isGoing;
   if (route) go(route.path);
   else if (event.key === "?") showKeys();
@@ -144,7 +157,7 @@ document.addEventListener("keydown", (event) => {
 });
 
 function showKeys() {
-  const rows = ROUTES.filter((route) => route.hotkey).map((route) => [["g", route.hotkey], route.name]);
+  const rows = offered().map((route) => [["g", route.hotkey], route.name]);
   rows.push([["/"], "Search"], [["Esc"], "Leave the search field, or close a dialog"], [["?"], "Show this list"]);
   const dialog = h(
     "dialog",

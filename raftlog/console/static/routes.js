@@ -1,6 +1,7 @@
 // The console's pages: each page's path, its module in pages/, and its place in the navigation. Path segments that
 // begin with ":" are available in view.params. `icon` is an SVG path in a 24 × 24 box. A page without an icon has
-// no navigation entry, and highlights the entry that `under` names instead.
+// no navigation entry, and highlights the entry that `under` names instead. A page with `needsRay` exists only if
+// the console may inspect deployments.
 
 export const ROUTES = [
   { path: "/", module: "overview", name: "Overview", hotkey: "o", icon: "M3 12h4l3-8 4 16 3-8h4" },
@@ -20,6 +21,11 @@ export const ROUTES = [
   { path: "/queue", module: "queue", name: "Queue", under: "/queues" },
   { path: "/tasks", module: "tasks", name: "Tasks", under: "/queues" },
   { path: "/dead-letters", module: "letters", name: "Dead letters", under: "/queues" },
+  {
+    path: "/deployments", module: "deployments", name: "Deployments", hotkey: "p", needsRay: true,
+    icon: "M12 3 4 7.5v9L12 21l8-4.5v-9L12 3ZM10 9l5 3-5 3V9Z",
+  },
+  { path: "/deployments/:name", module: "deployment", name: "Deployment", under: "/deployments", needsRay: true },
   {
     path: "/transactions", module: "transactions", name: "Transactions", hotkey: "x",
     icon: "M7 4 3 8l4 4M3 8h14M17 12l4 4-4 4M21 16H7",

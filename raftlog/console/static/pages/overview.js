@@ -90,7 +90,7 @@ function brokers(found) {
     { label: "Leaders", right: true, wide: true, cell: (broker) => count(broker.leaders) },
     { label: "Replicas", right: true, wide: true, cell: (broker) => count(broker.replicas) },
     { label: "Disk free", right: true, cell: (broker) => (broker.free_bytes === null ? "–" : bytes(broker.free_bytes)) },
-    { label: "Node", wide: true, cell: (broker) => h("code", { title: broker.node }, broker.pod || broker.node.slice(0, 12)) },
+    { label: found.some((broker) => broker.pod) ? "Pod" : "Node", wide: true, cell: (broker) => h("code", { title: broker.node }, broker.pod || broker.node.slice(0, 12)) },
     { label: "Address", wide: true, cell: (broker) => h("code", {}, broker.address) },
   ];
   return table({ columns, rows: found, key: (broker) => broker.id, label: "Brokers" });

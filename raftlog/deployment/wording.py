@@ -1,0 +1,42 @@
+"""Puts parts of a deployment's status into words, for the commands and the console."""
+
+from __future__ import annotations
+
+from raftlog.deployment.declaration import Program
+from raftlog.deployment.status import DeploymentStatus, VersionStatus
+from raftlog.telemetry.visible import shell_word, visible
+from raftlog.util.units import format_size
+
+
+def last_error(status: DeploymentStatus) -> str:
+    """Return the error that a processor is waiting out, or else the last failure, or else an empty string."""
+    for loop in status.loops:
+        if loop.processor is not None and loop.processor.state == "waiting" and loop.processor.error:
+            return loop.processor.error
+    failure = status.last_failure
+    if failure is None:
+        return ""
+    for version in status.versions:
+        if version.number == failure.version and version.outcome == "failed":
+            return version_note(version)
+    return failure.error
+
+
+def version_note(version: VersionStatus) -> str:
+    """Return why a version's deploy failed or could not be confirmed, or else an empty string."""
+    if version.outcome == "failed":
+        verb = "failed" if version.has_opened_gate else "did not start"
+        return f"version {version.number} {verb}: {version.error}"
+    return f"version {version.number}: {version.error}" if version.error else ""
+
+
+def command_line(program: Program) -> str:
+    """Return a program's command, quoted for the shell."""
+    return " ".join(map(shell_word, program.command))
+
+
+def reserves(program: Program) -> str:
+    """Return what each replica reserves in Ray, such as "1 CPU, 2GiB", or else an empty string."""
+    amounts = {"CPU": program.num_cpus, "GPU": program.num_gpus, **program.resources}
+    parts = [f"{amount:g} {visible(name)}" for name, amount in amounts.items() if amount]
+    return ", ".join([*parts, format_size(program.memory)] if program.memory else parts)
