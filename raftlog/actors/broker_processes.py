@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 import ray
@@ -241,6 +241,14 @@ class RayNode(msgspec.Struct, frozen=True):
         )
 
 
+class _Activity(NamedTuple):
+    """Identifies a background task. Starting and watching concern a broker, and the others a node."""
+
+    kind: Literal["start", "watch", "probe", "join"]
+    broker_id: int = -1
+    node_id: str = ""
+
+
 class RayBrokerProcesses:
     """Starts, watches and stops the broker actors of a cluster.
 
@@ -276,13 +284,8 @@ class RayBrokerProcesses:
         self.gone: set[int] = set()
         self._brokers_that_failed_to_start: set[int] = set()
         """The ids of the brokers whose last start failed."""
-        self._background_task_keys: set[object] = set()
-        """Identifies the background tasks that are running, so that none is started twice.
-
-        The key depends on what the task does. Starting a broker uses the broker id, and inspecting a node
-        uses the node id. Adding a broker uses the RayNode, and watching a broker uses
-        ``("watch", broker_id)``.
-        """
+        self._activities: set[_Activity] = set()
+        """What the background tasks are doing, so that nothing is started twice."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     # -- interface of the controller -------------------------------------------------------------------------
@@ -299,7 +302,7 @@ class RayBrokerProcesses:
             raise Busy(f"cannot list the nodes of the Ray cluster: {error}") from error
         # A usable node is probed only once, because every task resets the autoscaler's idle timer.
         for node_id in self._nodes.keys() - self._brokers_on_node.keys() - draining.keys():
-            self._run_once(node_id, self._probe_node(node_id))
+            self._run_once(_Activity("probe", node_id=node_id), self._probe_node(node_id))
         # Ray runs no new tasks on a draining node, so its disk cannot be probed. If the metadata actor has
         # just started and never probed that node, assume that it holds the data of the brokers that run on
         # it.
@@ -309,7 +312,7 @@ class RayBrokerProcesses:
         for known in (self._brokers_on_node, self._unusable_reasons):
             for node_id in known.keys() - self._nodes.keys():
                 del known[node_id]
-        busy = {each for each in self._background_task_keys if isinstance(each, int)}
+        busy = {each.broker_id for each in self._activities if each.kind == "start"}
         # A broker that joins on a temporary node keeps that node for good. While the groups are uncertain,
         # the controller therefore acts as during a join: it restarts brokers, but adds and drains none.
         uncertainty = self._groups.uncertainty
@@ -321,7 +324,7 @@ class RayBrokerProcesses:
             },
             frozenset(self.running.keys() | busy),
             frozenset(self.gone),
-            bool(uncertainty) or any(isinstance(each, RayNode) for each in self._background_task_keys),
+            bool(uncertainty) or any(each.kind == "join" for each in self._activities),
             frozenset(busy - self._brokers_that_failed_to_start),
             dict.fromkeys(undecided, uncertainty)
             | dict.fromkeys(without_cpus, "the node offers no CPUs")
@@ -366,7 +369,7 @@ class RayBrokerProcesses:
 
     async def start(self, action: StartBroker) -> None:
         """Start a broker in the background."""
-        self._run_once(action.broker_id, self._start(action.broker_id, action.node_id))
+        self._run_once(_Activity("start", action.broker_id), self._start(action.broker_id, action.node_id))
 
     async def start_all(self, actions: Iterable[StartBroker]) -> None:
         """Start these brokers, and wait until each one is running or has failed to start."""
@@ -377,20 +380,20 @@ class RayBrokerProcesses:
         broker.
         """
         node = self._nodes[action.node_id]
-        self._run_once(node, self._join(node))
+        self._run_once(_Activity("join", node_id=node.node_id), self._join(node))
 
-    def _run_once(self, key: object, work: Coroutine[Any, Any, None]) -> None:
+    def _run_once(self, key: _Activity, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background, unless one with the same key is running."""
-        if key in self._background_task_keys:
+        if key in self._activities:
             work.close()
             return
-        self._background_task_keys.add(key)
+        self._activities.add(key)
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
 
         def done(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
-            self._background_task_keys.discard(key)
+            self._activities.discard(key)
             if not task.cancelled() and task.exception() is not None:
                 logger.error(
                     "background task %s of cluster %s failed", key, self.spec.name, exc_info=task.exception()
@@ -772,7 +775,7 @@ class RayBrokerProcesses:
         self._brokers_that_failed_to_start.discard(broker_id)
         self.gone.discard(broker_id)
         self.running[broker_id] = (actor, info)
-        self._run_once(("watch", broker_id), self._watch(broker_id, actor))
+        self._run_once(_Activity("watch", broker_id), self._watch(broker_id, actor))
 
     def _share_addresses(self, broker_id: int) -> None:
         """Send the addresses of all running brokers to a broker that has just started.
