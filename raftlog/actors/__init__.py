@@ -4,7 +4,7 @@ The actors are thin wrappers: the rest of raftlog does the work, and runs withou
 ``raftlog.data`` and ``raftlog.serve`` import ray.
 
 Start reading at ``launch.py``, which implements ``raftlog.start``, ``connect`` and ``shutdown``.
-``metadata.py`` defines the named metadata actor. Its logic is in ``metadata_host.py``, which bootstraps or
+``metadata.py`` defines the named metadata actor. Its logic is in ``cluster_host.py``, which bootstraps or
 recovers a cluster and runs the controller, using ``broker_processes.py`` to start brokers. ``broker.py``
 hosts one broker. ``data_dirs.py`` records on each node where clusters keep their data. ``promises.py``
 implements ``delivery.ref``, and ``processors.py`` implements the workers of ``log.process``. ``options.py``

@@ -1,7 +1,7 @@
 """The metadata actor, which starts and supervises a cluster.
 
 Ray imports this module in every client process that calls the actor, so it must not import any broker code.
-The implementation is in ``metadata_host.py``, which is imported only in the actor's own process.
+The implementation is in ``cluster_host.py``, which is imported only in the actor's own process.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 class MetadataHost:
     """The class of the metadata actor. Every method delegates to
-    :class:`raftlog.actors.metadata_host.ClusterHost`.
+    :class:`raftlog.actors.cluster_host.ClusterHost`.
 
     Args:
         spec: The start arguments of the cluster to run.
     """
 
     def __init__(self, spec: ClusterSpec) -> None:
-        from raftlog.actors.metadata_host import ClusterHost
+        from raftlog.actors.cluster_host import ClusterHost
 
         self._host = ClusterHost(spec)
 

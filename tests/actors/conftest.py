@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.actors import broker_processes, metadata_host, reservations, start_records
+from raftlog.actors import broker_processes, cluster_host, reservations, start_records
 
 
 class NoAutoscaler:
@@ -23,4 +23,4 @@ def first_process_without_autoscaler(monkeypatch):
     monkeypatch.setattr(broker_processes, "WorkerGroups", NoAutoscaler)
     monkeypatch.setattr(start_records, "_run_on_nodes", run_on_this_machine)
     monkeypatch.setattr(reservations.Reservations, "_find_groups", lambda _: {})
-    monkeypatch.setattr(metadata_host, "_was_restarted", lambda: False)
+    monkeypatch.setattr(cluster_host, "_was_restarted", lambda: False)

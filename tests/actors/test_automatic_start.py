@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from raftlog.actors import broker, broker_processes, launch, metadata_host, start_records
+from raftlog.actors import broker, broker_processes, cluster_host, launch, start_records
 from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
 from raftlog.actors.cluster_plan import MajorityLost
 from raftlog.actors.start_records import StartRecord
@@ -26,8 +26,8 @@ def one_node(monkeypatch, tmp_path):
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(broker.ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "n"))
     monkeypatch.setattr(broker_processes, "alive_nodes", lambda: {"n": RayNode("n", "192.0.2.1", "")})
-    monkeypatch.setattr(metadata_host, "running_brokers", lambda _: [])
-    monkeypatch.setattr(metadata_host, "log_to_file", lambda *_: None)
+    monkeypatch.setattr(cluster_host, "running_brokers", lambda _: [])
+    monkeypatch.setattr(cluster_host, "log_to_file", lambda *_: None)
 
 
 @pytest.mark.parametrize("mode", [AUTOMATIC, {"recover_only": True}], ids=["automatic", "recover only"])
@@ -37,7 +37,7 @@ def test_empty_disks_and_the_archive_are_left_untouched(mode, tmp_path):
 
     async def start():
         spec = ClusterSpec("c", 1, str(tmp_path / "data"), config=config, **mode)
-        await metadata_host.ClusterHost(spec).bootstrap()
+        await cluster_host.ClusterHost(spec).bootstrap()
 
     with pytest.raises(DataNotFound, match="no node of the Ray cluster has the data"):
         asyncio.run(start())
@@ -69,7 +69,7 @@ def test_only_a_user_starts_a_cluster_that_was_shut_down(
         await disk.close()
         cluster_id = plan.cluster_id if is_same_cluster else "an earlier cluster"
         start_records.write_here(str(tmp_path), StartRecord(cluster_id, 1, {}, is_shut_down))
-        await metadata_host.ClusterHost(ClusterSpec("c", None, str(tmp_path), **mode)).bootstrap()
+        await cluster_host.ClusterHost(ClusterSpec("c", None, str(tmp_path), **mode)).bootstrap()
 
     monkeypatch.setattr(RayBrokerProcesses, "start_all", start_all)
     # The stand-in starts no process, so even a permitted start ends with an error.

@@ -12,7 +12,7 @@ import pytest
 import ray
 from ray.exceptions import RayError, RayTaskError
 
-from raftlog.actors import broker, broker_processes, metadata_host
+from raftlog.actors import broker, broker_processes, cluster_host
 from raftlog.actors.broker import NodeProbe
 from raftlog.actors.broker_processes import CALL_TIMEOUT_S, ClusterSpec, RayBrokerProcesses, RayNode
 from raftlog.controller.controller import Controller
@@ -246,20 +246,20 @@ def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_goes_and_says_s
         actor.learn = SimpleNamespace(remote=told.append)
         return actor
 
-    for module in (broker_processes, metadata_host):
+    for module in (broker_processes, cluster_host):
         monkeypatch.setattr(module, "alive_nodes", lambda: dict(nodes))
         monkeypatch.setattr(module, "running_brokers", lambda _: [])
     monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "head"))
     monkeypatch.setattr(broker_processes, "probe_node", SimpleNamespace(options=probe))
     monkeypatch.setattr(broker_processes, "find_broker", lambda *_: None)
     monkeypatch.setattr(RayBrokerProcesses, "create_actor", create_actor)
-    monkeypatch.setattr(metadata_host, "log_to_file", lambda *_: None)
-    monkeypatch.setattr(metadata_host.BrokerNodes, "_update_nodes", lambda _: asyncio.sleep(0))
+    monkeypatch.setattr(cluster_host, "log_to_file", lambda *_: None)
+    monkeypatch.setattr(cluster_host.BrokerNodes, "_update_nodes", lambda _: asyncio.sleep(0))
     monkeypatch.setattr(Controller, "run", lambda _: asyncio.Event().wait())
 
     async def start():
         spec = ClusterSpec("c", None, str(tmp_path), config={"metrics_interval_ms": 0})
-        return await metadata_host.ClusterHost(spec).origin()
+        return await cluster_host.ClusterHost(spec).origin()
 
     with closing(SimLoop(1)) as loop:
         origin = loop.run_until_complete(start())

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from raftlog.actors import broker, broker_processes, launch, metadata_host
+from raftlog.actors import broker, broker_processes, cluster_host, launch
 from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
 from raftlog.actors.cluster_plan import MajorityLost
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
@@ -26,9 +26,9 @@ def one_node(monkeypatch, tmp_path):
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(broker.ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "n"))
     monkeypatch.setattr(broker_processes, "alive_nodes", lambda: {"n": NODE})
-    monkeypatch.setattr(metadata_host, "running_brokers", lambda _: [])
-    monkeypatch.setattr(metadata_host, "log_to_file", lambda *_: None)
-    monkeypatch.setattr(metadata_host, "_was_restarted", lambda: True)
+    monkeypatch.setattr(cluster_host, "running_brokers", lambda _: [])
+    monkeypatch.setattr(cluster_host, "log_to_file", lambda *_: None)
+    monkeypatch.setattr(cluster_host, "_was_restarted", lambda: True)
 
 
 async def give_identity(folder, plan, broker_id):
@@ -51,7 +51,7 @@ def test_a_restarted_actor_does_not_bootstrap_on_an_empty_disk(options, tmp_path
 
     async def start():
         with pytest.raises(DataNotFound, match="no node of the Ray cluster has the data") as caught:
-            await metadata_host.ClusterHost(spec).bootstrap()
+            await cluster_host.ClusterHost(spec).bootstrap()
         assert caught.value.details["only_recovers"]
 
     asyncio.run(start())
@@ -63,7 +63,7 @@ def test_a_restarted_actor_does_not_set_aside_the_first_disk_that_returns(tmp_pa
     async def newest_readable_cut(*_):
         return SimpleNamespace(tails=["tail"], time="noon")
 
-    monkeypatch.setattr(metadata_host, "newest_readable_cut", newest_readable_cut)
+    monkeypatch.setattr(cluster_host, "newest_readable_cut", newest_readable_cut)
     spec = ClusterSpec(
         "c", None, str(tmp_path / "data"), config={"archive": tmp_path.as_uri()}, take_over=True
     )
@@ -71,7 +71,7 @@ def test_a_restarted_actor_does_not_set_aside_the_first_disk_that_returns(tmp_pa
     async def start():
         await give_identity(tmp_path / "data" / "broker-0", FoundingPlan.new("c", range(3)), 0)
         with pytest.raises(DataDirError, match="there is no majority"):
-            await metadata_host.ClusterHost(spec).bootstrap()
+            await cluster_host.ClusterHost(spec).bootstrap()
 
     asyncio.run(start())
     assert [each.name for each in (tmp_path / "data").iterdir()] == ["broker-0"]

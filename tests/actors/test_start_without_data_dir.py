@@ -24,7 +24,7 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     directory, but do not serve.
     """
     pytest.importorskip("ray")
-    from raftlog.actors import broker, broker_processes, data_dirs, metadata_host
+    from raftlog.actors import broker, broker_processes, cluster_host, data_dirs
     from raftlog.broker.bootstrap.founding import found
 
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
@@ -56,7 +56,7 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
         spec = broker_processes.ClusterSpec(
             "c", 1, str(data_dir or tmp_path / "usual"), is_usual=data_dir is None, **settings
         )
-        host = object.__new__(metadata_host.ClusterHost)
+        host = object.__new__(cluster_host.ClusterHost)
         host._processes = broker_processes.RayBrokerProcesses(spec, lambda: None)
         host._is_user_requested_start = True
         return asyncio.run(start(host))
