@@ -7,6 +7,8 @@ installation of the one before it, but can also run alone.
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from tests.kubernetes import earlier_release, installation, producers, rig, volumes
@@ -17,6 +19,7 @@ from tests.kubernetes.rig.kubectl import Pod, emptied_volumes, get, kubectl, pod
 from tests.kubernetes.rig.machines import STEADY_NODE, until
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(3600)]
+_NO_DATA = "no node of the Ray cluster has the data"
 
 
 def test_1_installation_and_a_ray_job(nothing_installed):
@@ -26,6 +29,14 @@ def test_1_installation_and_a_ray_job(nothing_installed):
     with step("run the example RayJob"):
         output = installation.run_job((ROOT / "deploy/kuberay/rayjob.yaml").read_text())
         assert "1000 orders, 1000 invoices" in output
+
+
+def test_the_rig_keeps_to_itself(installed):
+    interfaces = {each["ifname"] for each in json.loads(machines.run("ip", "-json", "link", "show", "up"))}
+    assert interfaces == {"lo", "br0", *machines.NODES}
+    assert machines.run("ip", "route", "show", "default") == ""
+    assert on_head("cat", "ray_bootstrap_config.yaml") == "provider: {type: local}\n"
+    assert on_head("printenv", "RAY_USAGE_STATS_ENABLED") == "0\n"
 
 
 def test_2_deleted_pods(installed):
@@ -81,7 +92,7 @@ def test_4_recreated_ray_cluster(installed):
         delete_ray_cluster()
         with emptied_volumes(f"raftlog-data-{number}" for number in range(3)) as folders:
             kubectl("apply", "-f", "-", input=manifest)
-            until("each broker's pod says why it is not ready", lambda: len(pods_that_say("empty")) == 3)
+            until("each broker's pod says why it is not ready", lambda: len(pods_that_say(_NO_DATA)) == 3)
             assert not any(pod.is_ready for pod in broker_pods())
             delete_ray_cluster()
             assert [path for folder in folders for path in folder.rglob("*") if path.is_file()] == []
@@ -105,11 +116,8 @@ def test_5_four_brokers_and_back(installed):
 
 
 def test_7_an_autoscaled_pool(installed):
-    group = {"minReplicas": 0, "maxReplicas": 2, "labels": {"purpose": "pool"}}
-    group["resources"] = {
-        "requests": {"cpu": "100m", "memory": "256Mi"},
-        "limits": {"cpu": "1", "memory": "4Gi"},
-    }
+    resources = {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"cpu": "1", "memory": "4Gi"}}
+    group = {"minReplicas": 0, "maxReplicas": 2, "labels": {"purpose": "pool"}, "resources": resources}
     with step("helm upgrade adds an autoscaled worker group"):
         helm("upgrade", workerGroups={"pool": group}, autoscalerOptions={"idleTimeoutSeconds": 10})
     assert pods("ray.io/group=pool") == []
@@ -196,10 +204,10 @@ def delete_ray_cluster() -> None:
     until("the RayCluster's pods have ended", lambda: not pods(RAY_PODS))
 
 
-def pods_that_say(word: str) -> set[str]:
-    """Return the brokers' pods whose events have a failed readiness probe with this word in its output."""
+def pods_that_say(text: str) -> set[str]:
+    """Return the brokers' pods whose events have a failed readiness probe with this text in its output."""
     failures = get("events", "--field-selector=reason=Unhealthy")
-    saying = {event["involvedObject"]["name"] for event in failures if word in event["message"]}
+    saying = {event["involvedObject"]["name"] for event in failures if text in event["message"]}
     return saying & {pod.name for pod in broker_pods()}
 
 

@@ -2,9 +2,10 @@
 imagePullPolicy: Never
 kafka: { enabled: true }
 brokers:
+  readinessProbe: { periodSeconds: 20 } # Each probe takes a second of CPU time.
   resources:
     requests: { cpu: 100m, memory: 256Mi }
-    limits: { cpu: "1" }
+    limits: { cpu: "1", memory: 8Gi }
 head:
   resources:
     requests: { cpu: 100m, memory: 256Mi }
