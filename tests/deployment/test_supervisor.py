@@ -283,6 +283,22 @@ def test_a_ray_without_a_dashboard_does_not_prevent_a_shutdown(running, monkeypa
         running.call("stop_programs")
 
 
+@pytest.mark.slow
+def test_fifty_deployments_return_together_after_ray_was_lost(deployments):
+    for number in range(50):
+        deployments.start_deploy("works", f"app-{number}")
+
+    def all_run():
+        return [each.state for each in deployments.call("statuses")] == ["running"] * 50
+
+    deployments.until(all_run, 30)
+    deployments.kill_supervisor()
+    deployments.ray.jobs.clear()
+    deployments.start_supervisor()
+    deployments.until(all_run, 30)
+    assert len(deployments.ray.submitted) == 100
+
+
 def test_limits_are_checked_before_the_upload(running, monkeypatch):
     monkeypatch.setattr(supervisor, "DEPLOYMENTS_MAX", 1)
     with pytest.raises(ConfigError, match="at most 1 deployments"):

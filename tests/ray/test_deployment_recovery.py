@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from ray._private.node import Node
 from ray_nodes import BIN, RayNodes
-from waiting import until
+from waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -67,6 +67,16 @@ import ray
 ray.init("auto", logging_level="ERROR")
 print(ray.get(ray.get_actor("default:{actor}", namespace="raftlog").pid.remote()))
 """
+
+
+def poll(what, read, is_done):
+    """Return the first value that is done. Each read is a process, which takes a CPU from the programs."""
+    deadline = time.monotonic() + PATIENCE_S
+    while not is_done(value := read()):
+        assert time.monotonic() < deadline, f"timed out before {what}: {value}"
+        time.sleep(1)
+    print(time.strftime("%X"), what)
+    return value
 
 
 class Site:
@@ -118,12 +128,10 @@ class Site:
         return {each["name"]: each for each in json.loads(done.stdout)} if done.returncode == 0 else {}
 
     def until_all(self, state):
-        def have_state():
-            statuses = self.statuses()
-            time.sleep(1)  # each command takes a CPU from the programs
-            return statuses and all(each["state"] == state for each in statuses.values())
+        def have_state(statuses):
+            return {each["state"] for each in statuses.values()} == {state}
 
-        until(f"all deployments are {state}", have_state)
+        return poll(f"all deployments are {state}", self.statuses, have_state)
 
     def running_jobs(self):
         jobs = (job for each in self.statuses().values() for job in each["jobs"])
@@ -132,7 +140,7 @@ class Site:
     def drivers(self):
         """The process id of each deployed program of this Ray cluster, and the number of its node."""
         found = {}
-        for number in range(self._workers + 1):
+        for number in range(3):
             for pid in self.nodes.processes(number):
                 with contextlib.suppress(OSError):  # it has just ended
                     arguments = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
@@ -176,16 +184,16 @@ class Site:
         from deltalake import DeltaTable
 
         def rows():
+            if not DeltaTable.is_deltatable(str(self.table)):
+                return []
             return sorted(DeltaTable(self.table).to_pyarrow_table(columns=["n"])["n"].to_pylist())
 
         def doubled():
             return sorted(int(each) // 2 for each in self.nodes.values("tasks.results"))
 
         for what in (lambda: self.nodes.values("counts"), doubled, rows):
-            until(
-                "the last result has appeared", lambda what=what: set(what()) >= set(range(1, self.sent + 1))
-            )
-            assert what() == list(range(1, self.sent + 1))
+            wanted = list(range(1, self.sent + 1))
+            assert poll("all results have appeared", what, set(wanted).issubset) == wanted
 
 
 @pytest.fixture
@@ -202,14 +210,25 @@ def make_site(tmp_path, sessions):
         each.close()
 
 
-def test_programs_survive_the_death_of_their_process_their_node_and_their_supervisor(make_site):
+def test_programs_survive_the_death_of_their_node(make_site):
     pytest.importorskip("deltalake")
-    site = make_site(3)
+    site = make_site(1)
+    site.start("--brokers", "1")
+    site.start_worker(2)
+    site.deploy_pipelines()
+    assert set(site.drivers().values()) == {1, 2}, "spread over the workers, and none on the head"
+    site.nodes.kill(2)
+    site.send()
+    site.check_results()
+    site.until_all("running")
+    assert list(site.drivers().values()) == [1, 1, 1]
+
+
+def test_programs_survive_the_death_of_their_process_and_of_their_supervisor(make_site):
+    pytest.importorskip("deltalake")
+    site = make_site(1)
     site.start()
     site.deploy_pipelines()
-    site.check_results()
-    assert sorted(site.drivers().values()) == [1, 2, 3], "spread over the workers, and none on the head"
-
     jobs = site.running_jobs().keys()
     site.kill_actor("deployments")
     site.kill_actor("metadata")
@@ -228,11 +247,6 @@ def test_programs_survive_the_death_of_their_process_their_node_and_their_superv
             1,
             "the program was killed by signal 9",
         )
-
-    site.nodes.kill(max(site.drivers().values()))
-    site.send()
-    site.check_results()
-    site.until_all("running")
 
 
 @pytest.mark.skipif(not hasattr(Node, "_is_rocksdb_gcs"), reason="this Ray has no RocksDB storage")
