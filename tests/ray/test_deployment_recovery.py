@@ -16,11 +16,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import ray
+from packaging.version import Version
 from ray._private.node import Node
 from ray_nodes import BIN, RayNodes
 from waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.slow
+
+HAS_TABLES = Version(ray.__version__) >= Version("2.58")
+"""Whether the table loader is deployed too. The extra ``tables`` needs a newer Ray than deployments do."""
 
 COUNT = """
 import raftlog
@@ -160,8 +165,9 @@ class Site:
         commands = {
             "count": ["python", "count.py"],
             "double": ["raftlog", "work", "jobs:double", "--queue", "tasks"],
-            "lake": ["python", "load.py", str(self.table)],
         }
+        if HAS_TABLES:
+            commands["lake"] = ["python", "load.py", str(self.table)]
         with ThreadPoolExecutor() as pool:
             for done in pool.map(lambda name: self.deploy(name, *commands[name]), commands):
                 assert done.returncode == 0, done.stdout + done.stderr
@@ -191,7 +197,7 @@ class Site:
         def doubled():
             return sorted(int(each) // 2 for each in self.nodes.values("tasks.results"))
 
-        for what in (lambda: self.nodes.values("counts"), doubled, rows):
+        for what in (lambda: self.nodes.values("counts"), doubled, *[rows] * HAS_TABLES):
             wanted = list(range(1, self.sent + 1))
             assert poll("all results have appeared", what, set(wanted).issubset) == wanted
 
@@ -211,7 +217,6 @@ def make_site(tmp_path, sessions):
 
 
 def test_programs_survive_the_death_of_their_node(make_site):
-    pytest.importorskip("deltalake")
     site = make_site(1)
     site.start("--brokers", "1")
     site.start_worker(2)
@@ -221,11 +226,10 @@ def test_programs_survive_the_death_of_their_node(make_site):
     site.send()
     site.check_results()
     site.until_all("running")
-    assert list(site.drivers().values()) == [1, 1, 1]
+    assert list(site.drivers().values()) == [1] * len(site.statuses())
 
 
 def test_programs_survive_the_death_of_their_process_and_of_their_supervisor(make_site):
-    pytest.importorskip("deltalake")
     site = make_site(1)
     site.start()
     site.deploy_pipelines()
@@ -251,7 +255,6 @@ def test_programs_survive_the_death_of_their_process_and_of_their_supervisor(mak
 
 @pytest.mark.skipif(not hasattr(Node, "_is_rocksdb_gcs"), reason="this Ray has no RocksDB storage")
 def test_programs_outlive_a_restart_of_the_head(make_site, tmp_path):
-    pytest.importorskip("deltalake")
     site = make_site(
         1,
         RAY_gcs_storage="rocksdb",
@@ -275,7 +278,6 @@ def test_programs_outlive_a_restart_of_the_head(make_site, tmp_path):
 
 
 def test_deployments_return_after_a_total_restart_and_are_held_after_a_restore(make_site, tmp_path):
-    pytest.importorskip("deltalake")
     archive = ("--archive", (tmp_path / "archive").as_uri())
     site = make_site(1)
     site.start(*archive)
@@ -295,10 +297,10 @@ def test_deployments_return_after_a_total_restart_and_are_held_after_a_restore(m
     site.send()
     site.until_all("held")
     assert site.drivers() == {}
-    assert "3 deployments are held" in site.nodes.run("raftlog", "health").stdout
+    assert "deployments are held" in site.nodes.run("raftlog", "health").stdout
     site.raftlog("deployments", "resume", "--held")
     site.check_results()
-    assert [each["restarts"] for each in site.statuses().values()] == [0, 0, 0]
+    assert {each["restarts"] for each in site.statuses().values()} == {0}
 
 
 @pytest.fixture
