@@ -1,4 +1,4 @@
-"""The programs of docs/PIPELINES.md run in order and do what the page says."""
+"""The programs of the manual's pages on Ray Data run in order and do what the pages say."""
 
 from __future__ import annotations
 
@@ -12,10 +12,14 @@ import pytest
 import raftlog
 from raftlog.client import connect
 from tests.data.data_kit import positions
+from tools import manual
 
-PROGRAMS = re.findall(
-    r"```python\n(.*?)^```", (Path(__file__).parents[2] / "docs" / "PIPELINES.md").read_text(), re.S | re.M
-)
+PAGES = ("PIPELINES.md", "SCHEMAS.md")
+PROGRAMS = [
+    program
+    for page in PAGES
+    for program in re.findall(r"```python\n(.*?)^```", manual.read(manual.DOCS / page), re.S | re.M)
+]
 
 
 def invoices(log: raftlog.Log) -> list[float]:
@@ -49,7 +53,7 @@ def test_from_nothing_to_a_pipeline(
     exec(stream, scope)
     assert invoices(log) == sorted(expected * 2)
     exec(typed, scope)
-    assert len(content(log, "purchases-typed")) == 2000
+    assert len(content(log, "donations-typed")) == 1000
     exec(copy, scope)
     assert content(log, "purchases-copy") == content(log, "purchases")
     exec(archive, scope)
