@@ -1,5 +1,5 @@
-"""Runs the examples in docs/SECURITY.md verbatim. Each of four users can do its work with the documented
-permissions, and fails if any one of them is missing.
+"""Runs the examples in docs/ACLS.md verbatim. Each of four users can do its work with the
+documented permissions, and fails if any one of them is missing.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.cli.test_as_user import commands_of
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[2] / "docs" / "SECURITY.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "ACLS.md").read_text()
 EXAMPLE = re.compile(r"<!-- example: (\w+) -->\n(?:```console\n(.*?)```\n\n)?```python\n(.*?)```", re.DOTALL)
 FOUND = EXAMPLE.findall(PAGE)
 PROGRAMS = {user: program for user, _, program in FOUND}
@@ -33,7 +33,7 @@ RIGHTS = [
 
 
 class Example:
-    """A cluster that is set up as docs/SECURITY.md describes."""
+    """A cluster that is set up as the page describes."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
