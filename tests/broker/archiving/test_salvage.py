@@ -114,7 +114,7 @@ def test_a_copy_may_lag_behind_a_clean_stop() -> None:
 
 
 def test_a_copy_that_predates_a_gap_in_the_original_reuses_the_offsets_after_that_gap() -> None:
-    """docs/SEMANTICS.md states this limit: nothing in the copy shows what the original did later."""
+    """docs/reference/durability.md states this limit: the copy does not show what the original did later."""
     first = with_orders()
     first.kill()
     objects = first.store.objects
