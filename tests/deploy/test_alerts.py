@@ -1,5 +1,5 @@
-"""Each alert is caused in a simulated cluster, and has to fire when docs/MONITORING.md says. Prometheus'
-own ``promtool`` evaluates the rules."""
+"""Each alert is caused in a simulated cluster, and has to fire in the expected minute. Prometheus' own
+``promtool`` evaluates the rules. docs/MONITORING.md has to describe every rule."""
 
 from __future__ import annotations
 
@@ -29,17 +29,20 @@ from tests.deploy.alert_kit import SCRAPE_S, ScrapedWorld
 ROOT = Path(__file__).parents[2]
 ALERTS = ROOT / "deploy/grafana/alerts.yaml"
 PAGE = (ROOT / "docs/MONITORING.md").read_text()
-ROWS = re.findall(r"^\| .* \| `(Raftlog\w+)` \| (\d+) \|", PAGE, re.M)
-MINUTES = {alert: int(minutes) for alert, minutes in ROWS}
+RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
+ROWS = re.findall(r"^\| \[`(Raftlog\w+)`\]\((.*?)\) \| .+ \| ([\d.]+) \|$", PAGE, re.M)
 ARCHIVE = {"archive": "sim://bucket/folder"}
 CAUSES = {}
 
 
-def causes(alert, brokers=1, quiet_minutes=1, **options):
-    """The function brings the cause about, and may return what has to be repeated before each scrape."""
+def causes(alert, minutes, brokers=1, quiet_minutes=1, **options):
+    """Register a function that makes the alert fire after this many minutes, rounded up.
+
+    The function may return another function, which is called before each scrape.
+    """
 
     def note(function):
-        CAUSES[function.__name__] = alert, function, brokers, quiet_minutes, options
+        CAUSES[function.__name__] = alert, minutes, function, brokers, quiet_minutes, options
         return function
 
     return note
@@ -61,48 +64,48 @@ def follower(world):
     return min(world.cluster.brokers.keys() - {world.leader(), world.metadata_leader()})
 
 
-@causes("RaftlogDown")
+@causes("RaftlogDown", minutes=3)
 def kill_everything(world):
     world.controllers.kill_controllers()
     world.cluster.kill_broker(0)
 
 
-@causes("RaftlogControllerDown")
+@causes("RaftlogControllerDown", minutes=2)
 def kill_the_controller(world):
     world.controllers.kill_controllers()
 
 
-@causes("RaftlogPartitionOffline", brokers=3)
+@causes("RaftlogPartitionOffline", minutes=1, brokers=3)
 def kill_a_majority(world):
     world.cluster.kill_broker(0)
     world.cluster.kill_broker(1)
 
 
-@causes("RaftlogBrokerLost", brokers=3)
+@causes("RaftlogBrokerLost", minutes=3, brokers=3)
 def kill_a_broker(world):
     world.cluster.kill_broker(0)
 
 
-@causes("RaftlogUnderReplicated", brokers=3)
+@causes("RaftlogUnderReplicated", minutes=6, brokers=3)
 def cut_a_follower_off(world):
     world.isolate(follower(world))
     write(world)
 
 
-@causes("RaftlogStorageFault")
+@causes("RaftlogStorageFault", minutes=1)
 def fill_the_disk(world):
     disk = world.cluster.disks[0]
     disk.capacity = disk.used_bytes
     send(world, batch(bytes(100_000)), 30)
 
 
-@causes("RaftlogStorageFault")
+@causes("RaftlogStorageFault", minutes=1)
 def let_the_disk_hang(world):
     world.loop.call_soon(world.cluster.disks[0].stall, 3600)
     send(world, batch(b"x"), 1)
 
 
-@causes("RaftlogDiskFillingUp", capacity=100 * 10**9)
+@causes("RaftlogDiskFillingUp", minutes=5, capacity=100 * 10**9)
 def lose_space_steadily(world):
     def lose_space():
         world.cluster.disks[0].capacity -= 50 * 10**6 * SCRAPE_S
@@ -110,18 +113,18 @@ def lose_space_steadily(world):
     return lose_space
 
 
-@causes("RaftlogDiskNearlyFull")
+@causes("RaftlogDiskNearlyFull", minutes=6)
 def leave_little_room(world):
     world.cluster.disks[0].capacity = 5 * 10**9
 
 
-@causes("RaftlogReplicasOutOfService")
+@causes("RaftlogReplicasOutOfService", minutes=2)
 def halt_a_replica(world):
     with world.loop.node(broker_name(0)):
         world.loop.call_soon(world.replica(0).halt, "cannot apply an entry", AssertionError())
 
 
-@causes("RaftlogDataRepaired", brokers=3)
+@causes("RaftlogDataRepaired", minutes=1, brokers=3)
 def flip_a_bit(world):
     write(world, 40, 4000)
     world.pass_time(1)
@@ -137,14 +140,14 @@ def flip_a_bit(world):
     world.export_broker(victim)
 
 
-@causes("RaftlogSyncsSlow")
+@causes("RaftlogSyncsSlow", minutes=11)
 def slow_the_disk(world):
     disk = world.cluster.disks[0]
     disk.latency, disk.immediate = 0.2, False
     return lambda: write(world)
 
 
-@causes("RaftlogProduceSlow")
+@causes("RaftlogProduceSlow", minutes=11)
 def slow_the_commits(world):
     disk = world.cluster.disks[0]
     disk.latency, disk.immediate = 0.7, False
@@ -157,7 +160,7 @@ def pause(world, broker_id, seconds):
     world.loop.resume(broker_name(broker_id))
 
 
-@causes("RaftlogEventLoopLate")
+@causes("RaftlogEventLoopLate", minutes=2)
 def starve_a_broker(world):
     def starve():
         for _ in range(7):
@@ -167,19 +170,19 @@ def starve_a_broker(world):
     return starve
 
 
-@causes("RaftlogLeadersMove", brokers=3, partitions=12)
+@causes("RaftlogLeadersMove", minutes=12, brokers=3, partitions=12)
 def pause_brokers_in_turn(world):
     turns = itertools.cycle(range(3))
     return lambda: pause(world, next(turns), 3)
 
 
-@causes("RaftlogArchiveBehind", **ARCHIVE)
+@causes("RaftlogArchiveBehind", minutes=6, **ARCHIVE)
 def take_the_store_away(world):
     world.cluster.store.is_away = True
     write(world)
 
 
-@causes("RaftlogArchiveLoses", quiet_minutes=2, **ARCHIVE)
+@causes("RaftlogArchiveLoses", minutes=11, quiet_minutes=2, **ARCHIVE)
 def remove_objects(world):
     write(world, 100, 4000)
     objects = world.cluster.store.objects
@@ -188,7 +191,7 @@ def remove_objects(world):
         del objects[name]
 
 
-@causes("RaftlogGroupBehind")
+@causes("RaftlogGroupBehind", minutes=16)
 def leave_a_group_behind(world):
     world.commit(0)
     many = batch(*[b""] * 50_001)
@@ -206,33 +209,33 @@ def keep_reporting(world, state):
     return lambda: report(world, state, world.loop.time() - since)
 
 
-@causes("RaftlogGroupStalled")
+@causes("RaftlogGroupStalled", minutes=6)
 def kill_a_processor(world):
     world.commit(0)
     report(world, "working")
     write(world)
 
 
-@causes("RaftlogProcessorWaiting")
+@causes("RaftlogProcessorWaiting", minutes=6)
 def wait_out_failures(world):
     world.commit(0)
     return keep_reporting(world, "waiting")
 
 
-@causes("RaftlogProcessorStuck")
+@causes("RaftlogProcessorStuck", minutes=6)
 def hang_in_a_call(world):
     world.commit(0)
     return keep_reporting(world, "stuck")
 
 
-@causes("RaftlogDeadLetters")
+@causes("RaftlogDeadLetters", minutes=2)
 def write_a_dead_letter(world):
     world.create(f"{TOPIC}.dead")
     letters = ProducePartition(world.topic_id_of(f"{TOPIC}.dead"), 0)
     world.call(world.connection(0), ProduceRequest([letters]), (batch(b"x"),))
 
 
-@causes("RaftlogRequestsRefused", uncommitted_bytes_max=1 << 20)
+@causes("RaftlogRequestsRefused", minutes=13, uncommitted_bytes_max=1 << 20)
 def overload_a_stalled_disk(world):
     world.loop.call_soon(world.cluster.disks[0].stall, 3600)
     send(world, batch(bytes(100_000)), 10)
@@ -240,13 +243,13 @@ def overload_a_stalled_disk(world):
     return lambda: send(world, batch(bytes(1000)), 20 * SCRAPE_S)
 
 
-@causes("RaftlogTransactionsLeftOpen", quiet_minutes=11)
+@causes("RaftlogTransactionsLeftOpen", minutes=1, quiet_minutes=11)
 def leave_transactions_open(world):
     for name in map(str, range(101)):
         world.enlist(world.init(name, timeout_ms=600_000), name=name)
 
 
-@causes("RaftlogFailedLogins")
+@causes("RaftlogFailedLogins", minutes=8)
 def guess_passwords(world):
     local = LocalIdentity("", "client", -1, RAW, 0)
 
@@ -263,36 +266,37 @@ def guess_passwords(world):
     return go_on
 
 
-@causes("RaftlogDeploymentDown", quiet_minutes=2, has_deployment=True)
+@causes("RaftlogDeploymentDown", minutes=6, quiet_minutes=2, has_deployment=True)
 def let_a_program_crash_at_every_start(world):
     world.deployments.ray.behaviour_override = "crashes"
     world.deployments.ray.kill_programs()
 
 
-@causes("RaftlogDeploymentRestarting", has_deployment=True)
+@causes("RaftlogDeploymentRestarting", minutes=4, has_deployment=True)
 def kill_a_program_once_a_minute(world):
     scrapes = itertools.count()
     return lambda: next(scrapes) % (60 // SCRAPE_S) or world.deployments.ray.kill_programs()
 
 
-@causes("RaftlogDeploymentSupervisorDown", has_deployment=True)
+@causes("RaftlogDeploymentSupervisorDown", minutes=4, has_deployment=True)
 def kill_the_deployment_supervisor(world):
     world.deployments.kill_supervisor()
 
 
-def test_the_manual_has_every_alert_and_each_has_a_cause():
-    (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
-    assert (
-        {rule["alert"] for rule in group["rules"]} == MINUTES.keys() == {each[0] for each in CAUSES.values()}
-    )
+def test_each_alert_has_a_cause():
+    assert {rule["alert"] for rule in RULES} == {each[0] for each in CAUSES.values()}
 
 
-def test_each_alert_names_the_runbook_that_the_manual_links_to():
-    """The site's build checks these links."""
-    (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
-    linked = set(re.findall(r"`(Raftlog\w+)` \| \d+ \| \[.*?\]\((.*?)\)", PAGE))
-    named = {(rule["alert"], rule["annotations"]["runbook"].removeprefix("docs/")) for rule in group["rules"]}
-    assert named == linked
+def test_the_manual_has_the_runbook_and_the_duration_of_each_alert():
+    """The site's build checks that the runbooks exist."""
+    shown = {alert: (f"docs/{link}", float(minutes) * 60) for alert, link, minutes in ROWS}
+    assert shown == {
+        rule["alert"]: (rule["annotations"]["runbook"], parse_seconds(rule["for"])) for rule in RULES
+    }
+
+
+def parse_seconds(duration):
+    return int(duration[:-1]) * {"s": 1, "m": 60}[duration[-1]]
 
 
 def firing(scrapes, expected, selector=""):
@@ -307,12 +311,12 @@ def firing(scrapes, expected, selector=""):
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool comes with Prometheus")
 @pytest.mark.parametrize("name", CAUSES)
-def test_it_fires_in_the_minute_that_the_manual_says(name, tmp_path):
-    alert, cause, brokers, quiet_minutes, options = CAUSES[name]
+def test_it_fires_in_the_expected_minute(name, tmp_path):
+    alert, minutes, cause, brokers, quiet_minutes, options = CAUSES[name]
     with ScrapedWorld(brokers, **options) as world:
         world.watch(quiet_minutes)
         before = len(world.scrapes)
-        world.watch(MINUTES[alert], cause(world))
+        world.watch(minutes, cause(world))
         after, named = len(world.scrapes), f',alertname="{alert}"'
         checks = [
             firing(before, False),

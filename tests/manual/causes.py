@@ -53,19 +53,10 @@ def fill_disk(cluster: LocalCluster, broker_id: int) -> Callable[[], None]:
     return make_room
 
 
-def keep_only(cluster: LocalCluster, broker_id: int, directory: str) -> Callable[[], None]:
-    """Kill all brokers, and move one's folder to the directory. The returned function undoes both."""
-    brokers, folder = list(cluster._brokers), cluster._folder(broker_id)
-    for each in brokers:
+def keep_only(cluster: LocalCluster, broker_id: int, directory: str) -> None:
+    """Kill all brokers, and move one broker's folder to the directory."""
+    folder = cluster._folder(broker_id)
+    for each in list(cluster._brokers):
         cluster.kill_broker(each)
     Path(directory).mkdir()
-    moved = shutil.move(folder, directory)
-
-    def put_back() -> None:
-        shutil.move(moved, folder)
-        for each in brokers:
-            cluster.restart_broker(each)
-        cluster.log.close()  # The cached Log knows only the brokers' old ports.
-        wait_until_well(cluster.log)
-
-    return put_back
+    shutil.move(folder, directory)

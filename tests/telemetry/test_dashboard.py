@@ -15,7 +15,7 @@ from raftlog.telemetry.catalogue import BROKER_METRICS, CLUSTER_METRICS, DEPLOYM
 ROOT = Path(__file__).parents[2]
 DASHBOARD = ROOT / "deploy" / "grafana" / "raftlog.json"
 ALERTS = ROOT / "deploy" / "grafana" / "alerts.yaml"
-MONITORING = ROOT / "docs" / "MONITORING.md"
+EVENTS_PAGE = ROOT / "docs" / "reference" / "logs.md"
 METRICS = {f"ray_{each.name}": each for each in BROKER_METRICS + CLUSTER_METRICS + DEPLOYMENT_METRICS}
 USE = re.compile(r"\b(ray_raftlog_\w+)(\{([^}]*)\})?")
 ALWAYS = {"cluster"}
@@ -137,7 +137,7 @@ def test_the_docs_name_every_event_and_no_other() -> None:
         for path in (ROOT / "raftlog").rglob("*.py")
         for name in re.findall(r'"([a-z]+_[a-z_]+)"', path.read_text())
     }
-    table = MONITORING.read_text().split("| event | subject |")[1].split("\n\n")[0]
+    table = EVENTS_PAGE.read_text().split("| event | subject |")[1].split("\n\n")[0]
     documented = {
         name
         for row in table.splitlines()

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from tools import manual
 from tools.release.checkout import ROOT, UV, ReleaseError, changes, export, project, pythons, run, version
 from tools.release.earlier import LAST_RELEASE, RELEASES
 from tools.release.packages import sdist, wheel
@@ -138,8 +139,7 @@ class _UserEnvironment:
         programs = folder / "env" / "bin"
         run(*UV, "venv", "--seed", "--python", _interpreter(python), programs.parent)
         run(*UV, "pip", "install", "--python", programs / "python", raftlog, ray, cwd=folder)
-        program = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text())[0]
-        (folder / "readme.py").write_text(program)
+        (folder / "readme.py").write_text(manual.example("first-program"))
         ours = ("RAY_", "RAFTLOG_", "PYTHON", "XDG_", "VIRTUAL_ENV")
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
         self.environment |= _isolated_ray_environment(folder / "home")
