@@ -16,7 +16,7 @@ from raftlog.config import ConsumerConfig, ProducerConfig
 from raftlog.testing.local_cluster import LocalCluster
 from tools import manual
 
-PAGES = ("RECORDS", "GROUPS", "EXACTLY_ONCE", "QUEUES", "SEMANTICS")
+PAGES = ("RECORDS", "GROUPS", "EXACTLY_ONCE", "TRANSACTIONS", "QUEUES", "SEMANTICS")
 TEXT = "".join(manual.read(manual.DOCS / f"{name}.md") for name in PAGES)
 CLASSES = ("retriable", "abortable", "fatal")
 
