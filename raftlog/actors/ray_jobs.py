@@ -6,6 +6,7 @@ Ray's own client does the HTTP requests, and adds the token if Ray requires auth
 from __future__ import annotations
 
 import asyncio
+import importlib
 import json
 import re
 import shlex
@@ -178,7 +179,7 @@ class RayJobs:
 def _connect() -> Any:
     """Return a client of the Jobs API."""
     try:
-        import requests  # noqa: F401 - Ray's client needs it, and `ray[default]` installs it
+        importlib.import_module("requests")  # Ray's client needs it, and `ray[default]` installs it.
         from ray.job_submission import JobSubmissionClient
     except ImportError as error:
         raise DeploymentsUnavailable(

@@ -20,7 +20,7 @@ import ray
 from packaging.version import Version
 from ray._private.node import Node
 from ray_nodes import BIN, RayNodes
-from waiting import PATIENCE_S, until
+from waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -59,13 +59,12 @@ def stamp(record):
 raftlog.connect().process("ticks", "stamps", group="stamp", fn=stamp).wait()
 """
 TICK = """
-import itertools, time
+import itertools
 import raftlog
 
-with raftlog.connect().producer() as producer:
+with raftlog.connect().producer(linger_ms=50) as producer:
     for number in itertools.count():
-        producer.send("ticks", b"%d" % number)
-        time.sleep(0.05)
+        producer.send("ticks", b"%d" % number).result()
 """
 CALL_SUPERVISOR = """
 import ray
@@ -76,10 +75,18 @@ print(ray.get(ray.get_actor("default:{actor}", namespace="raftlog").pid.remote()
 
 def poll(what, read, is_done):
     """Return the first value that is done. Each read is a process, which takes a CPU from the programs."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not is_done(value := read()):
-        assert time.monotonic() < deadline, f"timed out before {what}: {value}"
-        time.sleep(1)
+    value = None
+
+    def has_finished():
+        nonlocal value
+        value = read()
+        return is_done(value)
+
+    try:
+        until(what, has_finished, every_s=1)
+    except AssertionError as error:
+        error.add_note(f"the last value was {value}")
+        raise
     print(time.strftime("%X"), what)
     return value
 

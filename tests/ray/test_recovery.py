@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import socket
-import time
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,6 @@ from ray.exceptions import RayTaskError
 from waiting import PATIENCE_S, until
 
 import raftlog
-from raftlog.client.cluster.activity_reporter import CHECK_S
 from raftlog.errors import ClusterInUse, ForeignDataDir, NotRunning
 
 
@@ -133,7 +131,6 @@ def test_idle_ray_workers_do_not_prevent_a_shutdown(ray_session: None, tmp_path:
 
     @ray.remote
     def shut_down_from_another_process() -> None:
-        time.sleep(2 * CHECK_S)  # Let the stream report that it is inside a batch.
         raftlog.shutdown("idle")
 
     with raftlog.start("idle", data_dir=str(tmp_path / "first"), **options) as log:

@@ -14,12 +14,14 @@ PATIENCE_S = 600.0
 """The timeout in seconds for anything that must eventually happen. Only a failing test waits this long."""
 
 
-def until(what: str, condition: Callable[[], object], seconds: float = PATIENCE_S) -> None:
+def until(
+    what: str, condition: Callable[[], object], seconds: float = PATIENCE_S, *, every_s: float = 0.02
+) -> None:
     """Poll a condition until it holds, and fail after the timeout."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"timed out after {seconds:.0f} s waiting until: {what}"
-        threading.Event().wait(0.02)
+        threading.Event().wait(every_s)
 
 
 def until_passes(check: Callable[[], None]) -> None:
