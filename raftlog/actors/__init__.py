@@ -10,8 +10,8 @@ hosts one broker. ``data_dirs.py`` records on each node where clusters keep thei
 implements ``delivery.ref``, and ``processors.py`` implements the workers of ``log.process``. ``options.py``
 defines where actors run and which resources they reserve. ``metrics.py`` and ``logs.py`` pass metrics and log
 lines to Ray. ``autostart.py`` and ``rolling_restart.py`` implement ``raftlog autostart`` and
-``raftlog restart``. The ``deployment_*.py`` modules connect ``raftlog.deployment`` to Ray, and ``ray_jobs.py``
-calls Ray's Jobs API for them.
+``raftlog restart``. The ``deployment_*.py`` modules connect ``raftlog.deployment`` to Ray, and
+``ray_jobs.py`` calls Ray's Jobs API for them.
 
 Ray names, places and supervises processes, and gives users futures. Records pass through Ray only for clients
 that use ``transport="actor"`` (see ``tunnels.py``).
