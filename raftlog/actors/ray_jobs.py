@@ -6,7 +6,6 @@ Ray's own client does the HTTP requests, and adds the token if Ray requires auth
 from __future__ import annotations
 
 import asyncio
-import importlib
 import json
 import re
 import shlex
@@ -179,7 +178,7 @@ class RayJobs:
 def _connect() -> Any:
     """Return a client of the Jobs API."""
     try:
-        importlib.import_module("requests")  # Ray's client needs it, and `ray[default]` installs it.
+        import requests  # noqa: F401 - Ray's client imports without it, and fails only when it is created
         from ray.job_submission import JobSubmissionClient
     except ImportError as error:
         raise DeploymentsUnavailable(
