@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 from raftlog.cli.tables import Table
 from raftlog.cli.times import say_time
-from raftlog.telemetry.visible import shell_word, visible
-from raftlog.util.units import format_rounded_duration, format_rounded_size, format_size
+from raftlog.deployment import wording
+from raftlog.telemetry.visible import visible
+from raftlog.util.units import format_rounded_duration, format_rounded_size
 
 if TYPE_CHECKING:
-    from raftlog.deployment.declaration import Program
-    from raftlog.deployment.status import DeploymentStatus, LoopStatus, VersionStatus
+    from raftlog.deployment.status import DeploymentStatus, LoopStatus
 
 _ERROR_CHARS: Final = 80
 _NODE_ID_CHARS: Final = 8
@@ -26,7 +26,7 @@ def list_table(statuses: Sequence[DeploymentStatus]) -> Table:
         names=("last error", "name"),
     )
     for each in statuses:
-        error = visible(_last_error(each))
+        error = visible(wording.last_error(each))
         rows.add_row(
             each.name,
             _number(each.version),
@@ -39,24 +39,6 @@ def list_table(statuses: Sequence[DeploymentStatus]) -> Table:
     return rows
 
 
-def _last_error(status: DeploymentStatus) -> str:
-    for loop in status.loops:
-        if loop.processor is not None and loop.processor.state == "waiting" and loop.processor.error:
-            return loop.processor.error
-    failure = status.last_failure
-    if failure is None:
-        return ""
-    for version in status.versions:
-        if version.number == failure.version and version.outcome == "failed":
-            return _failed_deploy(version)
-    return failure.error
-
-
-def _failed_deploy(version: VersionStatus) -> str:
-    verb = "failed" if version.has_opened_gate else "did not start"
-    return f"version {version.number} {verb}: {version.error}"
-
-
 def describe_lines(status: DeploymentStatus) -> Iterator[str | Table]:
     """Yield the lines and tables that describe one deployment."""
     version = "no version yet" if status.version is None else f"version {status.version}"
@@ -67,16 +49,13 @@ def describe_lines(status: DeploymentStatus) -> Iterator[str | Table]:
     if status.detail:
         yield visible(status.detail)
     if (failure := status.last_failure) is not None:
-        yield visible(f"last failure: version {failure.version} at {_time(failure.at_ms)}: {failure.error}")
+        yield visible(f"last failure, at {_time(failure.at_ms)}: {wording.failure_note(failure)}")
     yield from ("", _versions(status))
-    for each in status.versions:
-        if each.error:
-            is_failed = each.outcome == "failed"
-            yield visible(_failed_deploy(each) if is_failed else f"version {each.number}: {each.error}")
+    yield from (visible(wording.version_note(each)) for each in status.versions if each.error)
     if status.jobs:
         yield from ("", _jobs(status))
     if loops := [each for each in status.loops if each.kind != "own"]:
-        yield from ("", _loops(loops))
+        yield from ("", _loops(loops, is_running=status.running > 0))
         for loop in loops:
             if loop.processor is not None and loop.processor.error:
                 age = format_rounded_duration(loop.processor.error_age_s or 0.0)
@@ -97,16 +76,10 @@ def _versions(status: DeploymentStatus) -> Table:
             _time(each.created_ms),
             format_rounded_size(each.code_bytes),
             str(each.program.replicas),
-            _reserves(each.program),
-            " ".join(map(shell_word, each.program.command)),
+            wording.reserves(each.program) or "-",
+            wording.command_line(each.program),
         )
     return rows
-
-
-def _reserves(program: Program) -> str:
-    amounts = {"CPU": program.num_cpus, "GPU": program.num_gpus, **program.resources}
-    parts = [f"{amount:g} {visible(name)}" for name, amount in amounts.items() if amount]
-    return ", ".join([*parts, format_size(program.memory)] if program.memory else parts) or "-"
 
 
 def _jobs(status: DeploymentStatus) -> Table:
@@ -129,7 +102,7 @@ def _jobs(status: DeploymentStatus) -> Table:
     return rows
 
 
-def _loops(loops: Sequence[LoopStatus]) -> Table:
+def _loops(loops: Sequence[LoopStatus], *, is_running: bool) -> Table:
     counters = ("succeeded", "failed calls", "dead letters", "lag")
     rows = Table(
         *("group", "loop", "topics", "state", *counters), right=frozenset(counters), names=("topics", "group")
@@ -139,10 +112,18 @@ def _loops(loops: Sequence[LoopStatus]) -> Table:
             visible(each.group),
             each.kind,
             visible(", ".join(each.topics)),
-            "-" if each.processor is None else visible(each.processor.state),
+            _processor_state(each, is_running=is_running),
             *map(_number, (each.succeeded, each.failed_calls, each.dead_letters, each.lag)),
         )
     return rows
+
+
+def _processor_state(loop: LoopStatus, *, is_running: bool) -> str:
+    if loop.processor is None:
+        return "-"
+    # The brokers keep a crashed processor's last state for a while, which must not look like a current one.
+    is_outdated = not is_running and loop.processor.state == "working"
+    return "last reported as working" if is_outdated else visible(loop.processor.state)
 
 
 def _number(value: int | None) -> str:

@@ -205,7 +205,7 @@ def why_pending(program: Program) -> str:
         f"{name}: {amount:g}" for name, amount in (amounts | program.resources).items() if amount
     )
     node = f"with free resources ({needs})" if needs else "with CPUs"
-    return f"Ray has not started its job, because it is still installing packages or has no node {node}"
+    return f"Ray has not started its job yet; it may be installing packages, or waiting for a node {node}"
 
 
 def _open_gate(declaration: Declaration, rollout: Rollout, now_ms: int) -> Declaration:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
+from raftlog.deployment.wording import version_note
 from raftlog.errors import DeployFailed
 
 
@@ -32,8 +33,7 @@ def outcome_of(status: DeploymentStatus, ticket: DeployTicket, stop_first: bool)
     if version.outcome == "deploying":
         return None
     if version.outcome == "failed":
-        verb = "failed" if version.has_opened_gate else "did not start"
-        sentences = [f"version {number} {verb}: {version.error}"]
+        sentences = [version_note(version)]
         if status.version is not None and status.new_version is None:
             sentences.append(_fate_of_old_version(status, stop_first or version.has_opened_gate))
         return DeployOutcome(status, number, True, sentences)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftlog.deployment.declaration import Program
+from raftlog.deployment.declaration import Failure, Program
 from raftlog.deployment.status import DeploymentStatus, VersionStatus
 from raftlog.telemetry.visible import shell_word, visible
 from raftlog.util.units import format_size
@@ -20,6 +20,12 @@ def last_error(status: DeploymentStatus) -> str:
         if version.number == failure.version and version.outcome == "failed":
             return version_note(version)
     return failure.error
+
+
+def failure_note(failure: Failure) -> str:
+    """Return a failure's error with the number of its version, which a failed deploy's error already has."""
+    version = f"version {failure.version}"
+    return failure.error if failure.error.startswith(f"{version} ") else f"{version}: {failure.error}"
 
 
 def version_note(version: VersionStatus) -> str:

@@ -14,6 +14,7 @@ from raftlog.actors.deployment_client import SupervisorClient
 from raftlog.actors.job_output import start_of_last_lines
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
+from raftlog.client.admin.descriptions import ProcessorDescription
 from raftlog.deployment import api, folders
 from raftlog.deployment.declaration import Failure, Program
 from raftlog.deployment.status import DeploymentStatus, DeployTicket, JobStatus, LoopStatus, VersionStatus
@@ -166,6 +167,21 @@ def test_what_users_wrote_stays_text(run, client):
     assert "'$(id)' $'[red]" in output
     assert json.loads(run("deployments", "list", "--json").stdout)[0]["detail"] == text
     assert json.loads(run("deployments", "describe", "embed", "--json").stdout)["lag"] == 88_410
+
+
+def test_describe_does_not_show_a_crashed_processor_as_working(run, client):
+    processor = ProcessorDescription("working", 3.0, None, None, None, [])
+    loops = (LoopStatus("process", "embed", ("texts",), 0, 0, 0, 120, processor),)
+    client.status.return_value = replace(RUNNING, loops=loops)
+    assert "last reported" not in run("deployments", "describe", "embed").stdout
+    client.status.return_value = replace(RUNNING, state="restarting", running=0, loops=loops)
+    assert "last reported" in run("deployments", "describe", "embed").stdout
+
+
+@pytest.mark.parametrize("error", ["version 2 did not start: KeyError", "the program exited with code 2"])
+def test_the_last_failure_names_its_version_once(run, client, error):
+    client.status.return_value = replace(RUNNING, last_failure=Failure(0, 2, error))
+    assert run("deployments", "describe", "embed").stdout.count("version 2") == 1
 
 
 def test_the_other_commands_call_the_supervisor(run, client):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from raftlog.client.admin.deployment_reader import reader_for
 from raftlog.client.admin.descriptions import TopicDescription
-from raftlog.client.cluster import process_client
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.errors import NoRay, NotRunning, RaftlogError
 from raftlog.telemetry.visible import shell_command, visible
@@ -28,17 +28,10 @@ def find_deployment_problems(
     """
     # Attaching to Ray takes a second, which clusters that have never had a deployment should not pay.
     has_code = any(topic.name == CODE_TOPIC for topic in topics)
-    if not has_code or bootstrap.credentials is not None or bootstrap.servers:
+    if not has_code or (reader := reader_for(bootstrap)) is None:
         return []
-    attach = process_client.attach  # a command that has connected to cached addresses attaches on demand
-    if attach is None and not process_client.is_attached():
-        return []
-    from raftlog.actors.deployment_client import SupervisorClient
-
     try:
-        if attach is not None:
-            attach()
-        statuses = SupervisorClient(bootstrap.name).statuses(timeout)
+        statuses = reader.statuses(timeout)
     except RaftlogError as error:
         advice = "check Ray's head node" if isinstance(error, NoRay | NotRunning) else error.hint
         what = f"deployments are not being supervised ({visible(error.message)})"
