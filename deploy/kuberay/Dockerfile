@@ -7,7 +7,7 @@ ARG RAY_VERSION=2.61.0
 FROM rayproject/ray:${RAY_VERSION}-py311
 
 ARG RAY_VERSION
-ARG EXTRAS=data,kafka,archive
+ARG EXTRAS=data,kafka,archive,deployments
 COPY --chown=ray:users pyproject.toml README.md LICENSE raftlog-src/
 COPY --chown=ray:users raftlog raftlog-src/raftlog
 # Ray is named here so that pip fails if an extra needs another version, instead of replacing Ray.

@@ -267,7 +267,7 @@ def test_all_pods_have_the_image_with_raftlog() -> None:
     (image,) = {container.image for template in templates for container in template.spec.containers}
     dockerfile = (KUBERAY / "Dockerfile").read_text()
     assert f"-t {image} " in dockerfile
-    assert "ARG EXTRAS=data,kafka,archive\n" in dockerfile
+    assert "ARG EXTRAS=data,kafka,archive,deployments\n" in dockerfile
     assert f"ARG RAY_VERSION={spec.ray_version}\nFROM rayproject/ray:${{RAY_VERSION}}-py311" in dockerfile
 
 

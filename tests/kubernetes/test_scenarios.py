@@ -11,7 +11,7 @@ import json
 
 import pytest
 
-from tests.kubernetes import earlier_release, installation, producers, rig, volumes
+from tests.kubernetes import earlier_release, installation, pipeline, producers, rig, volumes
 from tests.kubernetes.installation import RAY_PODS, broker_pods, head_pod, helm, on_head, raftlog, step
 from tests.kubernetes.rig import images, machines
 from tests.kubernetes.rig.cache import ROOT
@@ -156,6 +156,22 @@ def test_6_upgrades_of_raftlog_and_ray(nothing_installed):
         helm("upgrade")
     assert {pod.image for pod in pods(RAY_PODS)} == {images.CURRENT}
     assert ray_version() == images.RAY
+
+
+def test_8_deployed_programs_return(nothing_installed):
+    installation.install(**pipeline.create_shared_folder())
+    with step("deploy a model, a window and a table loader"):
+        pipeline.deploy()
+        pipeline.send(range(1, 105))
+        pipeline.check_results(105)
+    with step("delete and recreate the RayCluster", has_outage=True):
+        manifest = machines.run("helm", "get", "manifest", "raftlog")
+        pipeline.send(range(105, 2005))  # The programs may still be working on these, and a window is open.
+        delete_ray_cluster()
+        kubectl("apply", "-f", "-", input=manifest)
+        installation.wait_until_healthy()
+        pipeline.send(range(2005, 2105))
+        pipeline.check_results(2105)
 
 
 def test_rocksdb_and_drains_by_ray(nothing_installed):

@@ -13,6 +13,7 @@ import hashlib
 import importlib.metadata
 import io
 import json
+import re
 import subprocess
 import tarfile
 import tempfile
@@ -54,7 +55,9 @@ def build(*, for_upgrades: bool = False) -> None:
         base = _build("ray", _RECIPES / "ray.Dockerfile", PYTHON, base=debian, ray=RAY)
         _export(_build_pause(), "pause:rig")
         _export(_build("redis", _RECIPES / "redis.Dockerfile", _RECIPES, base=debian), "redis:7.4")
-        _export(_build_raftlog("current", base, RAY, _read_working_tree()), CURRENT)
+        # One scenario loads a table, which needs an extra besides the Dockerfile's default ones.
+        extras = re.search(r"ARG EXTRAS=(.+)", (ROOT / _DOCKERFILE).read_text())[1] + ",tables"
+        _export(_build_raftlog("current", base, RAY, _read_working_tree(), extras), CURRENT)
         if for_upgrades:
             base = _build(
                 "other-ray", _RECIPES / "other-ray.Dockerfile", _RECIPES, base=base, ray=EARLIER_RAY
@@ -125,7 +128,7 @@ def _build_pause() -> str:
         return _build("pause", _RECIPES / "pause.Dockerfile", Path(context), inputs=source)
 
 
-def _build_raftlog(name: str, base: str, ray: str, files: dict[str, bytes]) -> str:
+def _build_raftlog(name: str, base: str, ray: str, files: dict[str, bytes], extras: str = "") -> str:
     """Run the project's Dockerfile on ``files``, and return the image."""
     project = tomllib.loads(files["pyproject.toml"].decode())["project"]
     requirements = project["dependencies"], project["optional-dependencies"]
@@ -135,15 +138,23 @@ def _build_raftlog(name: str, base: str, ray: str, files: dict[str, bytes]) -> s
             (context / path).parent.mkdir(parents=True, exist_ok=True)
             (context / path).write_bytes(content)
         dockerfile = context / _DOCKERFILE
-        first = _build(f"{name}-first-build", dockerfile, context, base=base, ray=ray, inputs=requirements)
+        options = {"ray": ray, "extras": extras}
+        first = _build(f"{name}-first-build", dockerfile, context, base=base, inputs=requirements, **options)
         dependencies = _build(
             f"{name}-dependencies", _RECIPES / "dependencies.Dockerfile", context, base=first
         )
-        return _build(name, dockerfile, context, base=dependencies, ray=ray, inputs=sorted(files.items()))
+        return _build(name, dockerfile, context, base=dependencies, inputs=sorted(files.items()), **options)
 
 
 def _build(
-    name: str, dockerfile: Path, context: Path, *, base: str = "", ray: str = "", inputs: object = None
+    name: str,
+    dockerfile: Path,
+    context: Path,
+    *,
+    base: str = "",
+    ray: str = "",
+    extras: str = "",
+    inputs: object = None,
 ) -> str:
     """Return the image for a Dockerfile, and build it unless it is cached.
 
@@ -153,9 +164,11 @@ def _build(
         context: The folder that COPY reads from.
         base: The image that replaces the one in the FROM line.
         ray: The value of the build argument RAY_VERSION.
+        extras: The value of the build argument EXTRAS.
         inputs: Whatever in ``context`` should cause a new build when it changes.
     """
     instructions = [line for line in dockerfile.read_text().splitlines() if line and line[0] != "#"]
+    instructions += [f"EXTRAS={extras}"] if extras else []
     digest = hashlib.sha256(repr((instructions, base, ray, inputs)).encode()).hexdigest()[:16]
     image = f"localhost/{name}:{digest}"
     cached = _buildah("images", "--format", "{{.Name}}:{{.Tag}}").split()
@@ -163,6 +176,7 @@ def _build(
         say(f"building the image {name}")
         options = ["--from", base] if base else []
         options += ["--build-arg", f"RAY_VERSION={ray}"] if ray else []
+        options += ["--build-arg", f"EXTRAS={extras}"] if extras else []
         # pip must trust the same certificate authorities as this machine, which may be behind a proxy.
         options += ["--volume", f"{_CERTIFICATES}:{_CERTIFICATES}:ro"]
         _buildah(
