@@ -103,6 +103,7 @@ nav:
       - docs/reference/metrics.md
       - docs/reference/permissions.md
       - docs/reference/kafka.md
+      - docs/reference/benchmarks.md
   - For contributors:
       - docs/contributing/ARCHITECTURE.md
       - docs/contributing/DIVERGENCE.md

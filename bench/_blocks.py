@@ -1,4 +1,4 @@
-"""The contents of the generated blocks in the README and in docs/PERFORMANCE.md."""
+"""The contents of the generated blocks in the README and in the manual."""
 
 from __future__ import annotations
 
@@ -234,6 +234,37 @@ def kafka(figures: Figures) -> str:
     )
 
 
+def producers(figures: Figures) -> str:
+    """Show the highest rate of single records, and the cost of a light load."""
+    titles = {
+        "raftlog": "raftlog, synced",
+        "raftlog-kafka": "raftlog, Kafka port, synced",
+        "nats-synced": "NATS JetStream, synced",
+        "kafka-synced": "Kafka, synced",
+        "nats-unsynced": "NATS JetStream, not synced",
+        "kafka-unsynced": "Kafka, not synced",
+    }
+    most, light = figures["loads"]["most"], figures["loads"]["light"]
+    rows = [
+        [
+            title,
+            mid(most[name]["per_s"]),
+            mid(most[name]["cpu_us"], 2),
+            *(mid(light[name][key], 2) for key in ("cpu_us", "ack_p50_ms", "ack_p99_ms")),
+        ]
+        for name, title in titles.items()
+    ]
+    columns = [
+        "",
+        "most requests/s",
+        "servers' processor time per record, µs",
+        f"the same at {figures['light_per_s']:,} requests/s",
+        "median ms at that rate",
+        "p99 ms",
+    ]
+    return table(columns, rows)
+
+
 def network(figures: Figures) -> str:
     """Show both systems across the delayed network."""
     trip = figures["round_trip"]
@@ -462,6 +493,7 @@ BLOCKS: Final = {
     "latency": section("latency", latency),
     "throughput": section("throughput", throughput),
     "kafka": section("kafka", kafka),
+    "producers": section("producers", producers),
     "network": section("network", network),
     "process": section("process", process),
     "models": section("models", models),

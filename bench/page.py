@@ -1,4 +1,4 @@
-"""Writes the stored results into the README and docs/PERFORMANCE.md, and draws the charts.
+"""Writes the stored results into the README and the manual, and draws the charts.
 
 A page marks each generated block with ``<!-- bench:NAME -->`` and ``<!-- /bench -->``. ``_blocks.py`` has the
 contents of the blocks.
@@ -17,7 +17,7 @@ from _conditions import ROOT
 
 RESULTS: Final = "bench/results"
 MANUAL: Final = "docs/PERFORMANCE.md"
-PAGES: Final = ("README.md", MANUAL)
+PAGES: Final = ("README.md", MANUAL, "docs/reference/benchmarks.md")
 IMAGES: Final = "docs/performance"
 MARKED: Final = re.compile(r"<!-- bench:(\S+) -->\n.*?<!-- /bench -->", re.DOTALL)
 
@@ -49,6 +49,7 @@ def publish(root: Path) -> None:
     texts = render(results)
     (root / IMAGES).mkdir(parents=True, exist_ok=True)
     for page in PAGES:
+        (root / page).parent.mkdir(exist_ok=True)
         (root / page).write_text(fill((ROOT / page).read_text(), texts))
     for part, draw in CHARTS.items():
         if part in results:

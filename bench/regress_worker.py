@@ -4,7 +4,7 @@
 starts its own Ray with three brokers. It then reads the name of a workload from each line of its standard
 input, runs that workload once, and prints the costs as one line of JSON. It ends when its input is closed.
 
-This file also runs with the code of earlier releases, so it may use only their public API.
+This file also runs with the code of earlier releases, so it may use only what they have too.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -119,13 +121,17 @@ def consume(run: Run) -> None:
     """Read small records that were written just before."""
     values, calls = [SMALL] * 10_000, 30
     _send_batches(run, values, calls)
-    left = calls * len(values)
-    with run.log.consumer(run.topic) as consumer, run.measure(left):
-        while left > 0:
-            records = consumer.poll(timeout=TIMEOUT_S, max_records=len(values))
-            if not records:
-                raise TimeoutError(f"{left} records did not arrive within {TIMEOUT_S:g} s")
-            left -= len(records)
+    count = calls * len(values)
+    with run.log.consumer(run.topic) as consumer, run.measure(count):
+        _read(consumer, count)
+
+
+def _read(consumer: Any, left: int) -> None:
+    while left > 0:
+        records = consumer.poll(timeout=TIMEOUT_S, max_records=10_000)
+        if not records:
+            raise TimeoutError(f"{left} records did not arrive within {TIMEOUT_S:g} s")
+        left -= len(records)
 
 
 def kafka_produce(run: Run) -> None:
@@ -147,6 +153,54 @@ def kafka_produce(run: Run) -> None:
     written = run.log.describe_topic(run.topic).partitions[0].end_offset
     if written != count + 1:
         raise RuntimeError(f"the topic has {written} records, expected {count + 1}")
+
+
+def _single_records(run: Run, port: str, per_s: float | None) -> None:
+    """Send single records over many connections. At a fixed rate, the elapsed time is a record's latency."""
+    import _single_records as load
+    import uvloop
+
+    topic = f"{run.topic}-many"
+    run.log.create_topic(topic, partitions=load.PARTITIONS, replication_factor=BROKERS)
+    with run.log.producer() as producer:  # Wait until every partition has a leader.
+        for partition in range(load.PARTITIONS):
+            producer.send(topic, SMALL, partition=partition)
+    if port == "kafka":
+        connect = load.kafka_port(run.log.kafka_servers, topic)
+    else:
+        connect = load.native_port(run.log, topic)
+
+    async def send_records() -> None:
+        async with load.connected(connect) as senders:
+            with run.measure(1):
+                times = await load.send_for(senders, 0.5, per_s)
+        # The client is not raftlog's, so its processor time is left out.
+        elapsed = run.costs["elapsed"] / len(times) if per_s is None else statistics.median(times)
+        run.costs = {"elapsed": elapsed, "brokers": run.costs["brokers"] / len(times)}
+
+    uvloop.run(send_records())
+    run.log.delete_topic(topic)
+
+
+def steady(run: Run) -> None:
+    """Send 1 MB of JSON records a second to six partitions, while a consumer reads them."""
+    from _records import orders
+
+    topic, ticks, per_tick, tick_s = f"{run.topic}-steady", 200, 25, 0.005
+    count = ticks * per_tick
+    records = orders(count)
+    run.log.create_topic(topic, partitions=6, replication_factor=BROKERS)
+    with run.log.producer() as producer, run.log.consumer(topic) as consumer, ThreadPoolExecutor(1) as reader:
+        producer.send_batch(topic, records.values[:100], records.keys[:100])
+        _read(consumer, 100)
+        with run.measure(count):
+            reading, began = reader.submit(_read, consumer, count), time.perf_counter()
+            for tick in range(ticks):
+                time.sleep(max(0.0, began + tick * tick_s - time.perf_counter()))
+                part = slice(tick * per_tick, (tick + 1) * per_tick)
+                producer.send_batch(topic, records.values[part], records.keys[part])
+            reading.result()
+    run.log.delete_topic(topic)
 
 
 def _process(run: Run, count: int, function: Callable[..., Any], **settings: Any) -> None:
@@ -207,6 +261,11 @@ WORKLOADS: Final[dict[str, Callable[[Run], None]]] = {
     "large-values": large_values,
     "consume": consume,
     "kafka-produce": kafka_produce,
+    "producers-kafka": partial(_single_records, port="kafka", per_s=None),
+    "producers-native": partial(_single_records, port="native", per_s=None),
+    "light-kafka": partial(_single_records, port="kafka", per_s=1000),
+    "light-native": partial(_single_records, port="native", per_s=1000),
+    "steady": steady,
     "process": process,
     "process-threads": process_threads,
     "process-bad-records": process_bad_records,

@@ -60,6 +60,9 @@ PARTS: Final = {
     "throughput": Part("throughput.py", "--rounds 1 --seconds 0.1", ("ray",)),
     "failover": Part("failover.py", "--rounds 1", ("ray",)),
     "kafka": Part("kafka_clients.py", "--rounds 1 --seconds 0.02 --warm-up 0.02", ("ray", *_KAFKA), 600),
+    "producers": Part(
+        "producers.py", "--rounds 1 --seconds 0.2 --warm-up 0.2", ("ray", "NATS", "nats-py", *_KAFKA), 600
+    ),
     "process": Part("process.py", "--rounds 1 --records 10000", ("ray", *_KAFKA), 400),
     "network": Part("network.py", "--rounds 1 --calls 20 --seconds 0.02 --warm-up 0.02", _KAFKA),
     "models": Part("models.py", "--scale 0.125", ("ray", "onnxruntime")),

@@ -111,6 +111,13 @@ async def connected(
         await client.close()
 
 
+async def leader_url(system: NatsServers, topic: str) -> str:
+    """Return the URL of the server that leads a stream."""
+    async with connected(system) as (_, jetstream):
+        leader = (await jetstream.stream_info(topic)).cluster.leader
+    return system.urls[int(leader.removeprefix("server-"))]
+
+
 async def make_stream(system: NatsServers, topic: str, timeout: float = CREATE_TIMEOUT_S) -> None:
     """Create a stream with one subject of the same name."""
     async with connected(system, timeout=timeout) as (_, jetstream):

@@ -1,0 +1,122 @@
+"""Measures many small producers on raftlog, Apache Kafka and NATS JetStream.
+
+Every request carries one record of 200 bytes. The requests arrive over 96 connections, for 12 partitions (on
+NATS, streams) with three replicas. One load has a fixed rate, and shows what the servers spend on a light
+load. In the other, every connection sends as fast as it gets responses. All servers run at the same time, but
+only one contender is active at a time.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from fnmatch import fnmatch
+from functools import partial
+from typing import Final, NamedTuple
+
+from _ray import new_topic, own_cluster
+from _report import arguments, percentile, write
+from _rounds import Metrics, alternate
+from _single_records import (
+    CONNECTIONS,
+    PARTITIONS,
+    VALUE,
+    Connect,
+    connected,
+    kafka_port,
+    native_port,
+    nats_streams,
+    send_for,
+)
+from _workloads import settle
+from contenders.base import cpu_seconds, running
+from contenders.on_kafka import SYNCED, Kafka, KafkaBrokers
+from contenders.on_nats import Nats, NatsServers, leader_url, run
+
+LIGHT_PER_S: Final = 1000
+WARM_UP_STEP_S: Final = 3.0
+
+
+class Target(NamedTuple):
+    """How to connect to one contender's partitions, and the process ids of its servers."""
+
+    connect: Connect
+    pids: Sequence[int]
+
+
+def measure(target: Target, seconds: float, per_s: float | None) -> Metrics:
+    """Measure one load. With ``per_s=None``, the load is as high as the servers allow."""
+
+    async def send() -> Metrics:
+        async with connected(target.connect) as senders:
+            used, began = cpu_seconds(target.pids), time.perf_counter()
+            times = await send_for(senders, seconds, per_s)
+            used, took = cpu_seconds(target.pids) - used, time.perf_counter() - began
+        return {
+            "per_s": len(times) / took,
+            "cpu_us": used / len(times) * 1e6,
+            "ack_p50_ms": percentile(times, 50) * 1e3,
+            "ack_p99_ms": percentile(times, 99) * 1e3,
+        }
+
+    return run(send())
+
+
+def warm_up(target: Target, seconds: float) -> None:
+    """Apply the highest load until a record's processor time stops falling, so that a JVM is compiled."""
+    settle(lambda: measure(target, min(seconds, WARM_UP_STEP_S), None)["cpu_us"], seconds)
+
+
+def on_kafka(brokers: KafkaBrokers, topic: str, settings: dict[str, str]) -> Target:
+    """Create a topic on Kafka."""
+    Kafka(brokers, settings).create(topic, PARTITIONS)
+    return Target(kafka_port(brokers.servers, topic), brokers.pids())
+
+
+def on_nats(servers: NatsServers) -> Target:
+    """Create one stream for each partition on NATS."""
+    names = [f"stream-{number}" for number in range(PARTITIONS)]
+    for name in names:
+        Nats(servers).create(name, 1)
+    return Target(nats_streams({name: run(leader_url(servers, name)) for name in names}), servers.pids())
+
+
+def main() -> None:
+    """Measure and report."""
+    parser = arguments(__doc__)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=3.0, help="of sending in each measurement")
+    parser.add_argument("--warm-up", type=float, default=45.0, help="least seconds for Kafka's warm-up")
+    parser.add_argument("--only", nargs="+", default=["*"], metavar="PATTERN", help="choose contenders")
+    options = parser.parse_args()
+    with ExitStack() as stack:
+        log = stack.enter_context(own_cluster(kafka_port=0))
+        kafka = stack.enter_context(running(KafkaBrokers()))
+        pids = [broker.pid for broker in log.describe_cluster().brokers]
+        topic = new_topic(log, "records", PARTITIONS)
+        targets = {
+            "raftlog": Target(native_port(log, topic), pids),
+            "raftlog-kafka": Target(kafka_port(log.kafka_servers, topic), pids),
+            "nats-synced": on_nats(stack.enter_context(running(NatsServers("always")))),
+            "kafka-synced": on_kafka(kafka, "synced", SYNCED),
+            "nats-unsynced": on_nats(stack.enter_context(running(NatsServers()))),
+            "kafka-unsynced": on_kafka(kafka, "unsynced", {}),
+        }
+        warm_up(targets["kafka-unsynced"], options.warm_up)
+        warm_up(targets["kafka-synced"], options.warm_up / 10)
+        chosen = [name for name in targets if any(fnmatch(name, each) for each in options.only)]
+        loads = {
+            load: alternate(
+                load,
+                {name: partial(measure, targets[name], options.seconds, per_s) for name in chosen},
+                options.rounds,
+            )
+            for load, per_s in (("most", None), ("light", LIGHT_PER_S))
+        }
+    sizes = {"connections": CONNECTIONS, "partitions": PARTITIONS, "value_bytes": len(VALUE)}
+    write(options.json, sizes | {"light_per_s": LIGHT_PER_S, "loads": loads})
+
+
+if __name__ == "__main__":
+    main()
