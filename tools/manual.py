@@ -12,6 +12,9 @@ DOCS: Final = ROOT / "docs"
 REFERENCE: Final = DOCS / "reference"
 CONTRIBUTING: Final = DOCS / "contributing"
 
+GENERATED_NOTE: Final = "<!-- Do not edit: `python -m tools.reference` writes this page from the source. -->"
+"""The last line of each generated page. The other pages of the reference are written by hand."""
+
 COMMENT: Final = re.compile(r"<!--(.*?)-->", re.DOTALL)
 FENCE: Final = re.compile(r"^(?P<indent> *)```(?P<language>\w*)\n(?P<text>(?s:.*?))^ *```$", re.MULTILINE)
 _LINK: Final = re.compile(r"(?<=\]\()[^)\s]+(?=\))|(?<=\]: )\S+$", re.MULTILINE)
@@ -31,8 +34,12 @@ def pages() -> list[Path]:
 
 
 def hand_written() -> list[Path]:
-    """Return all pages except the generated reference."""
-    return [page for page in pages() if REFERENCE not in page.parents]
+    """Return all pages except the generated ones."""
+    return [page for page in pages() if not is_generated(page)]
+
+
+def is_generated(page: Path) -> bool:
+    return GENERATED_NOTE in read(page)
 
 
 def for_users() -> list[Path]:

@@ -20,7 +20,6 @@ from tools.reference import (
 )
 
 COMMAND: Final = "python -m tools.reference"
-_NOTE: Final = f"<!-- Do not edit: `{COMMAND}` writes this page from the source. -->"
 _CONTENTS: Final = """\
 # Reference
 
@@ -55,14 +54,14 @@ def reference() -> dict[str, str]:
         "permissions.md": permissions.page(),
         "kafka.md": kafka.page(),
     }
-    return {name: f"{text.rstrip()}\n\n{_NOTE}\n" for name, text in made.items()}
+    return {name: f"{text.rstrip()}\n\n{manual.GENERATED_NOTE}\n" for name, text in made.items()}
 
 
 def stale() -> dict[Path, str | None]:
     """Return the new text of each file that is out of date. The text is None if the file should be
     deleted.
     """
-    wanted: dict[Path, str | None] = dict.fromkeys(manual.REFERENCE.glob("*.md"))
+    wanted: dict[Path, str | None] = dict.fromkeys(filter(manual.is_generated, manual.pages()))
     wanted |= {manual.REFERENCE / name: text for name, text in reference().items()}
     for page in manual.hand_written():
         try:
