@@ -178,7 +178,7 @@ class RayJobs:
 def _connect() -> Any:
     """Return a client of the Jobs API."""
     try:
-        import requests  # noqa: F401 - Ray's client needs it, and `ray[default]` installs it
+        import requests  # noqa: F401 - Ray's client imports without it, and fails only when it is created
         from ray.job_submission import JobSubmissionClient
     except ImportError as error:
         raise DeploymentsUnavailable(
