@@ -22,7 +22,7 @@
 #
 #     raftlog start --recover-only
 #
-# To add a machine to a running cluster, do not run `ray up`. Follow "Add a node" in docs/CHANGE.md.
+# To add a machine to a running cluster, do not run `ray up`. Follow "Add a machine" in docs/runbooks/ray-up.md.
 #
 # Change the addresses and the ssh user below. All machines need the same Python, 3.11 or newer, all TCP ports open
 # between them, and a disk for the data directory that honours fsync.

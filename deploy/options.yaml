@@ -1,4 +1,4 @@
-# raftlog's options for cluster.yaml. docs/DEPLOY.md lists all entries. To apply a change to a running cluster:
+# raftlog's options for cluster.yaml. docs/reference/cluster.md lists all entries. To apply a change to a running cluster:
 #
 #     ray up --no-restart cluster.yaml    # copies this file to the head
 #     raftlog restart                     # on the head; restarts the brokers one at a time

@@ -223,7 +223,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Group {{ $labels.group }} has left records unread for {{ $value | humanizeDuration }}"
-            runbook: docs/MONITORING.md#when-is-a-group-stalled
+            runbook: docs/MONITOR_PROGRAMS.md#when-is-a-group-stalled
             description: >-
               Its consumers or workers were killed, have failed or hang. `raftlog groups describe GROUP` says which.
               Start them again, or delete the group if it is no longer needed.
@@ -233,7 +233,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The processor of group {{ $labels.group }} is waiting out failures"
-            runbook: docs/MONITORING.md#the-status-of-a-processor
+            runbook: docs/MONITOR_PROGRAMS.md#the-status-of-a-processor
             description: >-
               Its function keeps failing. `raftlog groups describe GROUP` shows the last error. Fix the cause, and the
               processor resumes by itself.
@@ -243,7 +243,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "The processor of group {{ $labels.group }} is stuck in a call"
-            runbook: docs/MONITORING.md#the-status-of-a-processor
+            runbook: docs/MONITOR_PROGRAMS.md#the-status-of-a-processor
             description: >-
               A call of its function does not return. `raftlog groups describe GROUP` names the worker and the record.
         - alert: RaftlogDeadLetters
@@ -252,7 +252,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Tasks or records of {{ $labels.topic }} have failed for good{{ with $labels.group }} in group {{ . }}{{ end }}"
-            runbook: docs/QUEUES.md#single-tasks-and-dead-letters
+            runbook: docs/QUEUE_WORKERS.md#single-tasks-and-dead-letters
             description: >-
               `raftlog dead-letters list TOPIC` says why; add `--from` for a custom dead-letter topic.
               Fix the cause, then retry or remove them.
@@ -272,7 +272,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Transactions of cluster {{ $labels.cluster }} are begun and not ended"
-            runbook: docs/EXACTLY_ONCE.md#an-open-transaction-blocks-consumers
+            runbook: docs/TRANSACTIONS.md#an-open-transaction-blocks-consumers
             description: >-
               Readers of committed records wait for them. `raftlog transactions list` shows them.
         - alert: RaftlogFailedLogins
@@ -294,7 +294,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "Deployment {{ $labels.deployment }} has had too few replicas for five minutes"
-            runbook: docs/MONITORING.md#is-a-deployment-running
+            runbook: docs/MONITOR_PROGRAMS.md#is-a-deployment-running
             description: >-
               Its program keeps failing, has no node to run on, or is held after a restore.
               `raftlog deployments describe NAME` shows the cause.
@@ -305,7 +305,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "Deployment {{ $labels.deployment }} was restarted more than three times in 15 minutes"
-            runbook: docs/MONITORING.md#is-a-deployment-running
+            runbook: docs/MONITOR_PROGRAMS.md#is-a-deployment-running
             description: >-
               `raftlog deployments describe NAME` shows the last failure, and
               `raftlog deployments logs NAME --previous` shows the output of the run before the current one.
@@ -317,7 +317,7 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "The deployments of cluster {{ $labels.cluster }} are not being supervised"
-            runbook: docs/MONITORING.md#is-a-deployment-running
+            runbook: docs/MONITOR_PROGRAMS.md#is-a-deployment-running
             description: >-
               Running programs continue, but none is restarted. The supervisor is down, or cannot reach the brokers or
               Ray's dashboard. `raftlog deployments list` reports the cause.

@@ -1,4 +1,4 @@
-"""Upgrades a cluster of the last release node by node on a real Ray, and rolls it back, as docs/CHANGE.md
+"""Upgrades a cluster of the last release node by node on a real Ray, and rolls it back, as docs/UPGRADE.md
 describes.
 """
 

@@ -26,6 +26,20 @@ def test_names_of_pages_differ_in_more_than_case():
     assert [name for name, count in names.items() if count > 1] == []
 
 
+@pytest.mark.parametrize(
+    ("index", "folder"),
+    [
+        ("README.md", "docs"),
+        ("docs/reference/README.md", "docs/reference"),
+        ("docs/runbooks/README.md", "docs/runbooks"),
+    ],
+)
+def test_each_index_links_to_all_of_its_pages(index, folder):
+    page = manual.ROOT / index
+    linked = {page.parent / each.partition("#")[0] for each in manual.links(manual.read(page))}
+    assert set((manual.ROOT / folder).glob("*.md")) - {page} - linked == set()
+
+
 def test_an_example_is_found_on_whichever_page():
     assert "producer.transaction()" in manual.example("transaction")
     with pytest.raises(LookupError, match="found 0"):

@@ -1,4 +1,4 @@
-"""Generates docs/reference/ from the source code, and updates the numbers that other pages quote from it.
+"""Generates pages of docs/reference/ from the source code, and updates the numbers that other pages quote.
 
 ``python -m tools.reference`` does both, and ``tests/manual/test_reference.py`` fails while the files are out
 of date. Start reading at ``pages.py``, which lists the module that generates each page. ``figures.py``

@@ -20,30 +20,11 @@ from tools.reference import (
 )
 
 COMMAND: Final = "python -m tools.reference"
-_CONTENTS: Final = """\
-# Reference
-
-These pages are generated from raftlog's source code.
-
-- [Python API](api.md): `raftlog.start`, `Log`, producers, consumers, queues, Ray Data and tables.
-- [Asynchronous API](api-aio.md): the API for programs that use `asyncio`.
-- [API for Ray Serve](api-serve.md) and [for tests](api-testing.md).
-- [Types](api-types.md) that functions return.
-- [Errors](errors.md), each with its cause and remedy.
-- [Commands](commands.md), with their options and exit codes.
-- [Settings](settings.md), with their defaults and their names in Kafka.
-- [Environment variables](environment.md).
-- [Limits](limits.md) on sizes, name lengths, group members, partitions and timeouts.
-- [Metrics](metrics.md) for Prometheus.
-- [Permissions](permissions.md), and the requests that need them.
-- [Kafka's protocol](kafka.md): requests and versions, and the settings of share groups.
-"""
 
 
 def reference() -> dict[str, str]:
-    """Return the Markdown of each reference page, by file name."""
+    """Return the Markdown of each generated page, by file name."""
     made = {
-        "README.md": _CONTENTS,
         **api.pages(),
         "errors.md": errors.page(),
         "commands.md": commands.page(),

@@ -338,7 +338,7 @@ def _damaged_partition_problems(
                     "failing",
                     f"{topic.name}[{each.index}] cannot be written or read, because its replica on broker "
                     f"{broker} is not running ({fault})",
-                    "keep its data, and see *The only replica* in docs/FAILURES.md for how to recover",
+                    "keep its data, and see docs/runbooks/damaged-data.md for how to recover",
                 )
 
 
