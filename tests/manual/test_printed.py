@@ -128,7 +128,7 @@ def test_output_is_compared_loosely_and_in_order():
 @pytest.mark.parametrize(
     ("lines", "message"),
     [
-        (("$ raftlog consume gone | cat",), "has ended with 1"),
+        (("$ raftlog consume gone | cat",), "exited with code 1"),
         (("$ echo tea | raftlog produce a > out", "$ raftlog consume a", "coffee"), "tea\nlacks: coffee"),
     ],
 )

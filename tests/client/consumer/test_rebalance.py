@@ -44,7 +44,6 @@ def test_fifty_members_share_five_hundred_partitions(monkeypatch: pytest.MonkeyP
         readers = [world.reader(f"r{number}") for number in range(MEMBERS)]
         took = world.until(lambda: world.is_shared(PARTITIONS))
         assert took < 3.0
-        # docs/GROUPS.md promises 4 to 10 heartbeats per member.
         assert max(wire.beats.values()) <= 12, (
             "a member needed too many heartbeats to join and get its partitions"
         )
