@@ -243,7 +243,7 @@ def start(
     options_file: str | Path | None = None,
     label_selector: Mapping[str, str] | None = None,
     broker_cpus: float = 0,
-    broker_memory: int | str = 0,
+    broker_memory: Size = 0,
 ) -> Log:
     """Start a cluster on Ray: create a new one, recover one from its data, or connect to one that is running.
 

@@ -66,7 +66,7 @@ from raftlog.errors import Closed, ConfigError
 from raftlog.record.value_types import ReadT, ValueT
 from raftlog.serde import Serde, json
 from raftlog.util.names import flatten_topic_names, validate_topic_name
-from raftlog.util.units import Span, seconds_of
+from raftlog.util.units import Size, Span, seconds_of
 
 __all__ = [
     "Consumer",
@@ -103,7 +103,7 @@ async def start(
     options_file: str | Path | None = None,
     label_selector: Mapping[str, str] | None = None,
     broker_cpus: float = 0,
-    broker_memory: int | str = 0,
+    broker_memory: Size = 0,
 ) -> Log:
     """Start a cluster on Ray. This is the async version of :func:`raftlog.start`."""
     options = StartOptions(

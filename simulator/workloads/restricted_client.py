@@ -110,6 +110,7 @@ class RestrictedClient:
         self._random = rng
         self._counts = counts
         self._sent = 0
+        self._untried: list[type[Any]] = []
         self._runtime: Runtime
         self._connections: dict[int, RpcConnection] = {}
         self._task: asyncio.Task[None] | None = None
@@ -176,8 +177,9 @@ class RestrictedClient:
             connection = await self._connection(self._broker_for(message))
             connection.send(*self._with_records(message, there))
             return
-        kinds = _LISTS if rng.random() < 0.3 else list(REQUESTS.values())
-        request = _make(rng.choice(kinds), rng, there)
+        if not self._untried:  # Every kind is sent once before any is repeated, so short runs cover them all.
+            self._untried = rng.sample(list(REQUESTS.values()), len(REQUESTS))
+        request = _make(rng.choice(_LISTS) if rng.random() < 0.3 else self._untried.pop(), rng, there)
         request, payload = self._with_records(request, there)
         try:
             connection = await self._connection(self._broker_for(request))

@@ -92,7 +92,7 @@ def test_interrupted_change_warns_that_it_may_have_been_applied(
 
 
 def test_connecting_to_the_kafka_port_explains_where_to_find_the_right_address() -> None:
-    said = "the addresses that `raftlog status` shows"
+    said = "native ports, which `raftlog status` shows"
     with (
         LocalCluster(kafka=True, users={"ann": "one"}) as cluster,
         pytest.raises(ConnectionLost, match=said),

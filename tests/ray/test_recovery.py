@@ -121,7 +121,7 @@ def test_data_of_another_cluster_is_refused(ray_session: None, tmp_path: Path) -
 
 def test_idle_ray_workers_do_not_prevent_a_shutdown(ray_session: None, tmp_path: Path) -> None:
     """Ray keeps the workers of finished tasks, with their connections."""
-    options = {"brokers": 1, "archive": str(tmp_path / "archive")}
+    options = {"brokers": 1, "archive": (tmp_path / "archive").as_uri()}
     (tmp_path / "archive").mkdir()
 
     @ray.remote

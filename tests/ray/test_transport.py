@@ -150,10 +150,8 @@ def test_asyncio_api_works_over_the_actor_transport(
     asyncio.run(main())
 
 
-def test_brokers_count_clients_of_the_actor_transport(
-    log: raftlog.Log, cluster_name: str, through_actors: raftlog.Log
-) -> None:
-    log.create_topic("counted")
+def test_brokers_count_clients_of_the_actor_transport(cluster_name: str, through_actors: raftlog.Log) -> None:
+    through_actors.create_topic("counted")
     producer = through_actors.producer()
     producer.send("counted", b"x").result()
     brokers: Callable[[], Any] = lambda: through_actors.describe_cluster().brokers  # noqa: E731
