@@ -13,6 +13,7 @@
 # ONLY:   which pieces `make test-all` runs, such as "unit-* world".
 # TESTS:  which files or folders `make unit` and `make ray-tests` run.
 # PART:   which part of their work `make unit`, `ray-tests`, `fuzz` and `planted` do, such as 2/5.
+# SAMPLE: which sample of their tests `make unit` and `ray-tests` run. 2/5 runs every fifth test, from the second on.
 
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 RAY    ?= yes
@@ -27,6 +28,7 @@ KEEP   := no
 ONLY   :=
 TESTS  := tests
 PART   := 1/1
+SAMPLE := 1/1
 BIN    := .venv/bin
 READY  := .venv/.ready
 BUT_TABLES := data,metrics,serve,kafka,console,archive,schemas,deployments
@@ -43,7 +45,7 @@ TOKEN  := $(shell printf 'cd%.0s' $$(seq 32))
 SAY    := @printf '\033[1m== %s\033[0m\n'
 PYTEST := $(BIN)/python -m pytest -q
 STATIC := types core lint imports deps docs
-IN_PARTS := -p tools.all_tests.pytest_parts --part=$(PART)
+IN_PARTS := -p tools.all_tests.pytest_parts --part=$(PART) --sample=$(SAMPLE)
 ALL_TESTS := $(BIN)/python -m tools.all_tests --ray $(RAY) --jepsen $(JEPSEN) --keep $(KEEP) --only "$(ONLY)" \
   --seeds $(SEEDS) --seed $(SEED) --minutes $(MINUTES) --inputs $(INPUTS) --kubernetes $(KUBERNETES)
 RUN_JEPSEN := $(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS))
@@ -60,7 +62,7 @@ unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world platform kubernetes kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world platform kubernetes kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 help:  ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -98,6 +100,9 @@ test: $(READY)  ## Run what must pass before a change is merged: static checks, 
 
 test-all: $(READY)  ## Run all tests, for hours. A second call continues where the first stopped (KEEP=, ONLY=)
 	@$(ALL_TESTS)
+
+release-check: $(READY)  ## Run every kind of test, with samples of the long ones. A second call continues (KEEP=, ONLY=)
+	@$(ALL_TESTS) --release
 
 test-summary: $(READY)  ## Show which pieces of `make test-all` have passed, and on which commit
 	@$(ALL_TESTS) --summary
@@ -257,10 +262,10 @@ ifeq ($(RAY) $(KUBERNETES),yes yes)
 	@$(BIN)/python -m tests.kubernetes prepare
 endif
 
-release: surface  ## Run all tests and benchmarks, build the packages and create a tag, without publishing anything (URL=)
+release: surface  ## Run the release check and the benchmarks, build the packages and create a tag, without publishing anything (URL=)
 	@$(STEP) check --url "$$URL"
 	@$(MAKE) release-needs
-	@$(MAKE) test-all KEEP=no ONLY=
+	@$(MAKE) release-check KEEP=no ONLY=
 	@$(MAKE) bench-check
 	@$(MAKE) bench
 	@$(STEP) figures

@@ -92,7 +92,7 @@ def test_release_creates_a_tag_or_changes_nothing(tmp_path: Path) -> None:
     assert "the repository's page" in release("URL=example.org").stderr
     assert (tmp_path / "steps").read_text() == ""
 
-    assert release("FAILING=test-all").returncode
+    assert release("FAILING=release-check").returncode
     assert git("tag") == ""
     assert "no packages" in step("tag").stderr
     (clone / "docs/notes.md").write_text("written meanwhile")
@@ -114,7 +114,7 @@ def test_release_creates_a_tag_or_changes_nothing(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     assert (tmp_path / "steps").read_text().split() == [
         "release-needs",
-        "test-all",
+        "release-check",
         "bench-check",
         "bench",
         "installs",

@@ -13,6 +13,7 @@ import pytest
 
 from tools.all_tests import pytest_parts
 from tools.all_tests.pieces import Settings, list_pieces
+from tools.all_tests.release_pieces import list_release_pieces
 from tools.all_tests.results import ROOT, Piece, read_tree
 from tools.all_tests.runner import Runner
 
@@ -161,16 +162,35 @@ def test_kubernetes_can_be_left_out() -> None:
     assert [each.name for each in list_pieces(SETTINGS, ESTIMATES) if each not in without] == ["kubernetes"]
 
 
+def test_the_release_check_has_every_kind_of_test() -> None:
+    def targets(pieces):
+        return {each.command[1] for each in pieces}
+
+    pieces = list_release_pieces(SETTINGS, "digest")
+    assert len({each.name for each in pieces}) == len(pieces)
+    # `make test` includes the static checks, and one run of Jepsen stands for all three.
+    assert targets(list_pieces(SETTINGS, ESTIMATES)) ^ targets(pieces) == {
+        *("static", "test", "jepsen-tls", "jepsen-world")
+    }
+
+
+def test_the_files_select_the_samples_of_the_release_check() -> None:
+    assert list_release_pieces(SETTINGS, "one") == list_release_pieces(SETTINGS, "one")
+    assert list_release_pieces(SETTINGS, "one") != list_release_pieces(SETTINGS, "two")
+
+
+@pytest.mark.parametrize("option", ["part", "sample"])
 @pytest.mark.parametrize("parts", [1, 2, 3, 7])
-def test_the_parts_together_have_every_test_once(parts: int) -> None:
+def test_the_parts_together_have_every_test_once(option: str, parts: int) -> None:
     marks = [{"slow": True} if number % 5 == 0 else {} for number in range(103)]
     items = [SimpleNamespace(nodeid=str(at), get_closest_marker=each.get) for at, each in enumerate(marks)]
     found = []
     for part in range(1, parts + 1):
         hook = SimpleNamespace(pytest_deselected=lambda items: None)
-        config = SimpleNamespace(getoption={"part": f"{part}/{parts}"}.get, hook=hook)
+        options = {"part": "1/1", "sample": "1/1", option: f"{part}/{parts}"}
+        config = SimpleNamespace(getoption=options.get, hook=hook)
         selected = list(items)
         pytest_parts.pytest_collection_modifyitems(config, selected)
         assert selected
         found += selected
-    assert found == items
+    assert sorted(found, key=items.index) == items

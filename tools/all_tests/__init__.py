@@ -1,8 +1,9 @@
-"""Runs ``make test-all`` in pieces, so that a run of several hours can be interrupted and resumed.
+"""Runs ``make test-all`` and ``make release-check`` in pieces, so that they can be interrupted and resumed.
 
 - ``__main__`` is the command-line entry point.
 - ``pieces`` lists the pieces. Each is a ``make`` command that can also be run by hand.
-- ``pytest_parts`` is a pytest plugin that splits a folder's tests into parts of similar duration.
+- ``release_pieces`` lists the pieces of the shorter release check.
+- ``pytest_parts`` is a pytest plugin that splits tests into parts of similar duration, or samples them.
 - ``results`` stores the outcome of each piece, together with the tree of files that it was run on.
 - ``runner`` runs the pieces that have not passed yet, and prints the summary.
 """

@@ -1,4 +1,4 @@
-"""The command ``python -m tools.all_tests``, which ``make test-all`` calls with the Makefile's variables."""
+"""The command ``python -m tools.all_tests``, which ``make test-all`` and ``make release-check`` call."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import sys
 from fnmatch import fnmatch
 
 from tools.all_tests.pieces import CollectionFailed, Settings, estimate_tests, list_pieces
+from tools.all_tests.release_pieces import list_release_pieces
 from tools.all_tests.results import FOLDER, ROOT, read_tree
 from tools.all_tests.runner import EXIT_INTERRUPTED, Runner
 
@@ -21,6 +22,7 @@ def main() -> int:
     parser.add_argument("--minutes", required=True)
     parser.add_argument("--only", default="", help="patterns for the names of pieces, such as 'ray-* world'")
     parser.add_argument("--summary", action="store_true", help="run nothing, and print only the summary")
+    parser.add_argument("--release", action="store_true", help="use the pieces of the release check")
     given = parser.parse_args()
     settings = Settings(
         ray=given.ray == "yes",
@@ -38,7 +40,11 @@ def main() -> int:
         signal.signal(signal.SIGHUP, signal.default_int_handler)
     (ROOT / FOLDER).mkdir(parents=True, exist_ok=True)
     try:
-        pieces = list_pieces(settings, estimate_tests(read_tree(ROOT).digest))
+        digest = read_tree(ROOT).digest
+        if given.release:
+            pieces = list_release_pieces(settings, digest)
+        else:
+            pieces = list_pieces(settings, estimate_tests(digest))
     except CollectionFailed as error:
         sys.exit(f"{error}\nerror: pytest cannot collect the tests, so nothing was run")
     except KeyboardInterrupt:
@@ -46,7 +52,8 @@ def main() -> int:
     patterns = given.only.split() or ["*"]
     for pattern in patterns:
         if not any(fnmatch(piece.name, pattern) for piece in pieces):
-            sys.exit(f"error: no piece matches {pattern!r}; `make test-summary` lists the pieces")
+            names = " ".join(piece.name for piece in pieces)
+            sys.exit(f"error: no piece matches {pattern!r}; the pieces are {names}")
     chosen = [piece for piece in pieces if any(fnmatch(piece.name, pattern) for pattern in patterns)]
     runner = Runner(ROOT, keep=given.keep == "yes")
     code = runner.summarize(chosen) if given.summary else runner.run(chosen)

@@ -62,34 +62,35 @@ def estimate_tests(tree: str) -> Estimates:
 
 def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     """Return all pieces, beginning with those that most often find a fault."""
-    pieces = [_make("static", "static"), *_test_pieces("unit", "unit", estimates["unit"])]
+    pieces = [make_piece("static", "static"), *_test_pieces("unit", "unit", estimates["unit"])]
     if settings.ray:
         files = {name: s for name, s in estimates["ray"].items() if not name.startswith("tests/platform/")}
         pieces += _test_pieces("ray", "ray-tests", files)
     pieces += [
-        _make(f"fuzz-{part}", "fuzz", INPUTS=settings.inputs, PART=f"{part}/{FUZZ_PARTS}")
+        make_piece(f"fuzz-{part}", "fuzz", INPUTS=settings.inputs, PART=f"{part}/{FUZZ_PARTS}")
         for part in range(1, FUZZ_PARTS + 1)
     ]
-    pieces += [_make(name, name) for name in ("lowest-others", "lowest-tables")]
-    pieces.append(_make("world", "world", SEED=settings.seed, MINUTES=settings.minutes))
+    pieces += [make_piece(name, name) for name in ("lowest-others", "lowest-tables")]
+    pieces.append(make_piece("world", "world", SEED=settings.seed, MINUTES=settings.minutes))
     if settings.ray:
-        pieces.append(_make("platform", "platform"))
+        pieces.append(make_piece("platform", "platform"))
         if settings.kubernetes:
             # This is one long piece, because its scenarios share the rig and an installation.
-            pieces.append(_make("kubernetes", "kubernetes"))
-    pieces += [_make(f"kafka-apps-{name}", "kafka-apps", ARGS=name) for name in KAFKA_APPLICATIONS]
+            pieces.append(make_piece("kubernetes", "kubernetes"))
+    pieces += [make_piece(f"kafka-apps-{name}", "kafka-apps", ARGS=name) for name in KAFKA_APPLICATIONS]
     if settings.jepsen:
-        pieces += [_make(name, name) for name in ("jepsen-plain", "jepsen-tls")]
-        pieces.append(_make("jepsen-world", "jepsen-world", SEED=settings.seed))
+        pieces += [make_piece(name, name) for name in ("jepsen-plain", "jepsen-tls")]
+        pieces.append(make_piece("jepsen-world", "jepsen-world", SEED=settings.seed))
     pieces += _seed_pieces(settings.seeds)
     pieces += [
-        _make(f"planted-{part:02}", "planted", PART=f"{part}/{PLANTED_PARTS}")
+        make_piece(f"planted-{part:02}", "planted", PART=f"{part}/{PLANTED_PARTS}")
         for part in range(1, PLANTED_PARTS + 1)
     ]
     return pieces
 
 
-def _make(name: str, target: str, **variables: object) -> Piece:
+def make_piece(name: str, target: str, **variables: object) -> Piece:
+    """Return a piece that runs a target of the Makefile with these variables."""
     return Piece(name, ("make", target, *(f"{key}={value}" for key, value in variables.items())))
 
 
@@ -104,10 +105,10 @@ def _test_pieces(prefix: str, target: str, seconds_by_file: Mapping[str, float])
         tests = f"tests/{folder or 'test_*.py'}"
         parts = math.ceil(seconds / TESTS_SECONDS)
         if parts == 1:
-            yield _make(name, target, TESTS=tests)
+            yield make_piece(name, target, TESTS=tests)
         else:
             for part in range(1, parts + 1):
-                yield _make(f"{name}-{part}", target, TESTS=tests, PART=f"{part}/{parts}")
+                yield make_piece(f"{name}-{part}", target, TESTS=tests, PART=f"{part}/{parts}")
 
 
 def _seed_pieces(seeds: int) -> Iterator[Piece]:
@@ -117,8 +118,10 @@ def _seed_pieces(seeds: int) -> Iterator[Piece]:
         count = min(SEEDS_PER_PIECE, seeds - first)
         name = f"seeds-{first:03}-{first + count - 1:03}"
         files.append(f"{FOLDER}/{name}.counts")
-        ranges.append(_make(name, "seeds", SEEDS=count, ARGS=f"--seed {first} --save-counts {files[-1]}"))
+        ranges.append(
+            make_piece(name, "seeds", SEEDS=count, ARGS=f"--seed {first} --save-counts {files[-1]}")
+        )
     yield from ranges
     if ranges:
-        check = _make("seeds-coverage", "seeds", ARGS=f"--check-counts {' '.join(files)}")
+        check = make_piece("seeds-coverage", "seeds", ARGS=f"--check-counts {' '.join(files)}")
         yield Piece(check.name, check.command, needs=tuple(ranges))
