@@ -116,9 +116,8 @@ class ClusterSpec(GrowingStruct, frozen=True):
         moves_archive: Switch to the archive in ``config``, regardless of which archive the cluster had
             before.
         asked_by: A random id that identifies this call of ``raftlog.start``.
-        waits_for: What the start is currently waiting for, other than Ray. Only the metadata actor sets this,
-            in its response. It is a field rather than an actor method, because an actor of an older release
-            would not have that method.
+        waits_for: Not an argument, and empty except on the wire, where it carries
+            :attr:`raftlog.actors.start_status.StartStatus.waits_for`. Earlier releases expect the field here.
         recover_only: Never bootstrap or restore the cluster.
         is_automatic: No user is waiting for this start. It keeps trying until the nodes have joined, and does
             not start a cluster that was shut down on purpose.
@@ -265,7 +264,7 @@ class RayBrokerProcesses:
     """
 
     def __init__(self, spec: ClusterSpec, wake: Callable[[], None]) -> None:
-        self.spec = spec
+        self._spec = spec
         self.plan: FoundingPlan | None = None
         self.running: dict[int, tuple[Actor, BrokerInfo]] = {}
         self.start_errors: dict[int, str] = {}
@@ -274,7 +273,7 @@ class RayBrokerProcesses:
         """Maps the id of each successfully probed node to the brokers whose data it holds."""
         self._nodes: dict[str, RayNode] = {}
         self._groups = WorkerGroups()
-        self.adopted_node_ids: set[str] = set()
+        self._adopted_node_ids: set[str] = set()
         """The nodes on which brokers were already running. The label selector does not exclude them."""
         self.excluded_node_ids: set[str] = set()
         """The nodes that the label selector excluded when the nodes were last listed."""
@@ -287,6 +286,33 @@ class RayBrokerProcesses:
         self._activities: set[_Activity] = set()
         """What the background tasks are doing, so that nothing is started twice."""
         self._tasks: set[asyncio.Task[None]] = set()
+
+    # -- the start arguments ---------------------------------------------------------------------------------
+
+    @property
+    def spec(self) -> ClusterSpec:
+        """The start arguments in effect. Only the next three methods change them, during the start."""
+        return self._spec
+
+    def drop_one_time_options(self) -> None:
+        """Drop the options that apply only to the attempt that a user has requested."""
+        self._spec = self._spec.without_one_time_options()
+        self.predecessor = ""
+
+    def use_data_dir(self, data_dir: str) -> None:
+        """Use the directory in which the cluster last ran, instead of the default one."""
+        self._spec = msgspec.structs.replace(self._spec, data_dir=data_dir)
+
+    def adopt_settings(self, launch: BrokerLaunch, node_id: str) -> None:
+        """Take over the data directory and the settings of a broker that is already running on a node.
+
+        The settings in the start arguments are kept if a rolling restart is about to apply them.
+        """
+        self._adopted_node_ids.add(node_id)
+        config = self._spec.config if self._spec.overrides_brokers else launch.config
+        self._spec = msgspec.structs.replace(
+            self._spec, data_dir=launch.data_dir, ephemeral=launch.ephemeral, config=config
+        )
 
     # -- interface of the controller -------------------------------------------------------------------------
 
@@ -340,7 +366,7 @@ class RayBrokerProcesses:
         """
         try:
             nodes = alive_nodes()
-            excluded = excluded_node_ids(self.spec.label_selector) - self.adopted_node_ids
+            excluded = excluded_node_ids(self.spec.label_selector) - self._adopted_node_ids
             self.excluded_node_ids = excluded & nodes.keys()
             nodes = {each: node for each, node in nodes.items() if each not in excluded}
             groups = await self._groups.groups_by_node({node.node_id: node.host for node in nodes.values()})

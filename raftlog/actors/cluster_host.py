@@ -20,7 +20,6 @@ import os
 import warnings
 from typing import Final
 
-import msgspec
 import ray
 from ray.exceptions import RayError
 
@@ -60,6 +59,7 @@ from raftlog.actors.node_drain import sigterm_warning
 from raftlog.actors.options import Actor, metadata_name, probe_options
 from raftlog.actors.origin import Origin
 from raftlog.actors.start_records import dropped_options_warning, read_newest
+from raftlog.actors.start_status import FailedAttempt, StartStatus
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import list_cuts, newest_readable_cut
 from raftlog.archive.open_bucket import open_bucket
@@ -141,8 +141,7 @@ class ClusterHost:
         if self._retry is not None:
             self._is_user_requested_start = False
         if not self._is_user_requested_start:
-            self._processes.spec = self._processes.spec.without_one_time_options()
-            self._processes.predecessor = ""
+            self._processes.drop_one_time_options()
         self._started: asyncio.Task[None] = asyncio.get_running_loop().create_task(self._start())
         self._started.add_done_callback(self._on_start_attempt_done)
 
@@ -180,16 +179,21 @@ class ClusterHost:
         """
         if take_over:
             self._archive.skip_takeover_wait(take_over)
-        is_requested = self._is_user_requested_start
+        attempt = self._current_attempt()
         try:
             await asyncio.shield(self._started)
         except RaftlogError as error:
-            error.details["was_restarted"] = self._was_restarted or self._processes.spec.is_automatic
-            # ``launch._run`` uses this to decide whether to replace this actor
-            error.details["only_recovers"] = not is_requested
-            error.details["is_automatic"] = self._processes.spec.is_automatic
+            attempt.attach_to(error)
             raise
         return self._bootstrap()
+
+    def _current_attempt(self) -> FailedAttempt:
+        """Return what to report to the client if the current attempt to start the cluster fails."""
+        if self._processes.spec.is_automatic:
+            return FailedAttempt.AUTOMATIC
+        if self._was_restarted:
+            return FailedAttempt.AFTER_RESTART
+        return FailedAttempt.REQUESTED if self._is_user_requested_start else FailedAttempt.RETRY
 
     def _bootstrap(self) -> Bootstrap:
         plan = self._processes.plan
@@ -198,9 +202,9 @@ class ClusterHost:
         uses_tls = self._client is not None and self._client.connections.uses_tls
         return Bootstrap(plan.cluster_name, plan.cluster_id, plan.secret, addresses, uses_tls=uses_tls)
 
-    async def spec(self) -> ClusterSpec:
-        """Return the cluster's start arguments, including what the start is currently waiting for."""
-        return msgspec.structs.replace(self._processes.spec, waits_for=self._archive.waits_for)
+    def status(self) -> StartStatus:
+        """Return the cluster's start arguments, and what the start is currently waiting for."""
+        return StartStatus(self._processes.spec, self._archive.waits_for)
 
     async def origin(self) -> Origin:
         """Wait until the cluster is running, and return how it was started."""
@@ -415,7 +419,7 @@ class ClusterHost:
             "cluster %s is running with %d brokers: %s",
             processes.spec.name,
             len(processes.running),
-            how,
+            self._origin.in_words,
             cluster=processes.spec.name,
             brokers=len(processes.running),
             how=how,
@@ -535,11 +539,7 @@ class ClusterHost:
         return Controller(client, self._processes, policy)
 
     async def _adopt_running_brokers(self) -> dict[int, tuple[BrokerLaunch, BrokerInfo]]:
-        """Find the brokers that are already running, because this actor was restarted or replaced.
-
-        Their data directory and settings override those in this actor's own arguments, unless a rolling
-        restart has created this actor in order to change the settings.
-        """
+        """Find the brokers that are already running, because this actor was restarted or replaced."""
         processes = self._processes
         running: dict[int, tuple[BrokerLaunch, BrokerInfo]] = {}
         for broker_id in running_brokers(processes.spec.name):
@@ -555,11 +555,7 @@ class ClusterHost:
                 )
                 continue  # the broker's node may have just died without Ray having noticed
             running[broker_id] = launch, info
-            processes.adopted_node_ids.add(info.node_id)
-            config = processes.spec.config if processes.spec.overrides_brokers else launch.config
-            processes.spec = msgspec.structs.replace(
-                processes.spec, data_dir=launch.data_dir, ephemeral=launch.ephemeral, config=config
-            )
+            processes.adopt_settings(launch, info.node_id)
         return running
 
     async def _set_aside_minority_data(
@@ -620,7 +616,7 @@ class ClusterHost:
                     raise
                 data_dir = choose_data_dir(spec.name, spec.data_dir, known, is_archived=True)
             if data_dir != spec.data_dir:
-                processes.spec = msgspec.structs.replace(spec, data_dir=data_dir)
+                processes.use_data_dir(data_dir)
                 return await processes.probe(nodes)
         elif not any(probe.identities or probe.damaged for probe in probes):
             # If the program started its own Ray (``host`` is set), relative paths have always been resolved

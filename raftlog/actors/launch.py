@@ -27,6 +27,7 @@ from raftlog.actors.ray_connection import attach_or_start_ray, last_line, starte
 from raftlog.actors.ray_connection import attach_ray as attach_ray
 from raftlog.actors.ray_connection import ray_address as ray_address
 from raftlog.actors.start_directory import choose_directory
+from raftlog.actors.start_status import FailedAttempt, StartStatus
 from raftlog.actors.waiting import waiting_for
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
 from raftlog.client.cluster.cluster_client import Bootstrap
@@ -190,8 +191,11 @@ def create_metadata_actor(spec: ClusterSpec) -> Actor:
 
 def spec_of(actor: Actor) -> ClusterSpec:
     """Return the arguments with which a metadata actor runs its cluster."""
-    spec: ClusterSpec = call_actor(actor, "spec", timeout=START_TIMEOUT_S)
-    return spec
+    return _status_of(actor, START_TIMEOUT_S).spec
+
+
+def _status_of(actor: Actor, timeout: float) -> StartStatus:
+    return StartStatus.decode(call_actor(actor, "spec", timeout=timeout))
 
 
 def _run_despite_other_starts(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, Origin]:
@@ -217,11 +221,11 @@ def _run(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, O
     try:
         return _wait_for_cluster(actor, spec)
     except RaftlogError as error:
-        if not error.details.pop("only_recovers", False):
+        attempt = FailedAttempt.of(error)
+        if attempt is FailedAttempt.REQUESTED:
             raise
-        is_automatic = error.details.pop("is_automatic", False)
-        # If Ray never restarted the actor, its only start failed and no cluster ran. It is safe to replace.
-        waiting = spec_of(actor) if error.details.pop("was_restarted") else None
+        is_automatic = attempt is FailedAttempt.AUTOMATIC
+        waiting = spec_of(actor) if attempt.waits_for_nodes else None
         if waiting is not None and is_automatic:
             spec = _continuing_automatic_start(spec, waiting, default_dir, error)
         elif waiting is not None and not _should_replace_actor(spec, waiting, default_dir, error):
@@ -254,7 +258,7 @@ def _wait_for_cluster(actor: Actor, spec: ClusterSpec) -> tuple[Bootstrap, Clust
                 call_actor(actor, "origin", timeout=START_TIMEOUT_S),
             )
     except RaftlogError as error:
-        if not error.details.get("only_recovers"):
+        if FailedAttempt.of(error) is FailedAttempt.REQUESTED:
             ray.kill(actor)
         if isinstance(error, DataDirLocked):  # for example, two scripts are running at once
             hint = (
@@ -360,7 +364,7 @@ def _describe_current_wait(actor: Actor) -> str:
     The result is "" if the metadata actor reports nothing. It does not report waits for Ray itself.
     """
     try:
-        return str(call_actor(actor, "spec", timeout=_CALL_TIMEOUT_S).waits_for)
+        return _status_of(actor, _CALL_TIMEOUT_S).waits_for
     except (RayError, NotRunning):
         return ""
 
@@ -420,9 +424,9 @@ def _find(name: str, timeout: float) -> Bootstrap:
             )
             return bootstrap
         except RaftlogError as error:
-            if not (error.details.get("is_automatic") or error.details.get("is_shut_down")):
-                raise
             is_shut_down = error.details.get("is_shut_down", False)
+            if not (is_shut_down or FailedAttempt.of(error) is FailedAttempt.AUTOMATIC):
+                raise
             raise NotRunning(
                 error.message if is_shut_down else f"cluster {name!r} is waiting to start: {error.message}",
                 hint=error.hint or "it starts by itself as soon as that is resolved",

@@ -41,7 +41,7 @@ class MetadataHost:
         return await self._host.bootstrap(take_over)
 
     async def spec(self) -> ClusterSpec:
-        return await self._host.spec()
+        return self._host.status().encode()
 
     async def origin(self) -> Origin:
         return await self._host.origin()

@@ -34,9 +34,13 @@ class Origin(GrowingStruct, frozen=True):
 
     _first_fields = 4
 
+    @property
+    def in_words(self) -> str:
+        """The value of ``how`` as messages show it. The value itself is also a field of a log event."""
+        return {"founded": "newly created", "adopted": "already running"}.get(self.how, self.how)
+
     def __str__(self) -> str:
-        how = "already running" if self.how == "adopted" else self.how
-        said = f"{how}, with its data in {self.data_dir}"
+        said = f"{self.in_words}, with its data in {self.data_dir}"
         if self.share is not None:
             said += (
                 f"; brokers run on {self.share[0]} of {self.share[1]} nodes, and more join when the data "

@@ -14,6 +14,7 @@ import pytest
 from raftlog.actors import broker, broker_processes, cluster_host, launch
 from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
 from raftlog.actors.cluster_plan import MajorityLost
+from raftlog.actors.start_status import FailedAttempt
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.errors import DataDirError, DataNotFound, ForeignDataDir
 from raftlog.storage.real_disk import RealDisk
@@ -52,7 +53,7 @@ def test_a_restarted_actor_does_not_bootstrap_on_an_empty_disk(options, tmp_path
     async def start():
         with pytest.raises(DataNotFound, match="no node of the Ray cluster has the data") as caught:
             await cluster_host.ClusterHost(spec).bootstrap()
-        assert caught.value.details["only_recovers"]
+        assert FailedAttempt.of(caught.value) is FailedAttempt.AFTER_RESTART
 
     asyncio.run(start())
     assert not (tmp_path / "data").exists()

@@ -67,9 +67,9 @@ class Shell:
 def test_cluster_is_started_shut_down_and_recovered(ray_address: str, tmp_path: Path) -> None:
     raftlog = Shell(ray_address, "cli")
     assert "no raftlog cluster 'cli'" in raftlog("status", code=1)
-    founded = raftlog("start", "--brokers", "3", "--data-dir", str(tmp_path))
-    assert founded.count("alive") == 3
-    assert f"founded, with its data in {tmp_path}" in founded
+    created = raftlog("start", "--brokers", "3", "--data-dir", str(tmp_path))
+    assert created.count("alive") == 3
+    assert f"newly created, with its data in {tmp_path}" in created
     assert f"already running, with its data in {tmp_path}" in raftlog("start")
     assert "is already running" in raftlog("start", "--new", code=1)
     raftlog("topics", "create", "orders")
