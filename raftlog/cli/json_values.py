@@ -19,7 +19,7 @@ _ANY_DECODER: Final = msgspec.json.Decoder(msgspec.Raw)
 _FIELDS_DECODER: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
-def json_values(
+def parse_json_lines(
     lines: Iterable[bytes], key: str | None, time: str | None, warn: Callable[[str], None]
 ) -> Iterator[Line]:
     """Check that each line is valid JSON, and yield it unchanged as a record's value. Empty lines are

@@ -18,7 +18,7 @@ from raftlog.cli.flags import flag_option
 from raftlog.cli.format import unescape
 from raftlog.cli.interrupts import warn_if_interrupted
 from raftlog.cli.json_records import json_records, partitions_needed
-from raftlog.cli.json_values import json_values, warn_if_json_input
+from raftlog.cli.json_values import parse_json_lines, warn_if_json_input
 from raftlog.cli.lines import (
     BadLine,
     Line,
@@ -193,7 +193,7 @@ def produce(
         if csv:
             lines = Rows(source, SEPARATORS.get(separator_name or ""), key, time, header_line, say)
         elif jsonl:
-            lines = json_values(source, key, time, say)
+            lines = parse_json_lines(source, key, time, say)
         elif json:
             lines = json_records(source)
         else:

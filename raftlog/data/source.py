@@ -235,7 +235,7 @@ def read_topic(
             "on_error='dead-letters' works only with raftlog.stream, because a Dataset may run several "
             "times and would write its dead letters each time"
         )
-    typing = make_schema_resolver(schema, names, columns, on_error, record_columns, key_schema)
+    resolver = make_schema_resolver(schema, names, columns, on_error, record_columns, key_schema)
     if log is not None and (archive or cluster) is not None:
         raise ConfigError(
             "log= cannot be combined with archive= or cluster=, because log= already selects a running "
@@ -249,7 +249,7 @@ def read_topic(
             )
         name = cluster or Environment.read().cluster
         archived = io_thread().call(find_archived(archive, name, names, start, end, checked))
-        typed = None if typing is None else typing.of(None, archived, checked)
+        typed = None if resolver is None else resolver.of(None, archived, checked)
         return dataset_of(TopicDatasource(None, archived, wanted, checked, typed), options)
     log = log or connect.connect(cluster)
     runtime = client_of(log)
@@ -262,7 +262,7 @@ def read_topic(
         sized = [
             replace(each, snapshot_end=ends[each.name]) if each.table_offsets else each for each in sized
         ]
-    typed = None if typing is None else typing.of(log, sized, checked)
+    typed = None if resolver is None else resolver.of(log, sized, checked)
     return dataset_of(TopicDatasource(log.bootstrap, sized, wanted, checked, typed, group), options)
 
 

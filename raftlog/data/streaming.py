@@ -42,7 +42,7 @@ from raftlog.data.spans import Span, Where, offsets_of_spans
 from raftlog.data.stream_gate import StreamGate
 from raftlog.data.stream_logs import prepare_batch, streams_in_batch
 from raftlog.data.unfit import write_dead_letters
-from raftlog.data.value_types import Typing, make_schema_resolver
+from raftlog.data.value_types import SchemaResolver, make_schema_resolver
 from raftlog.deployment.gate import is_deployed
 from raftlog.errors import ConfigError
 
@@ -75,7 +75,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         limits: tuple[int, int, float],
         until: Literal["end"] | None,
         options: dict[str, Any],
-        typing: Typing | None = None,
+        resolver: SchemaResolver | None = None,
     ) -> None:
         self._log = log
         self._runtime = client_of(log)
@@ -85,7 +85,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._isolation = isolation
         self._rows_max, self._bytes_max, self._seconds_max = limits
         self._options = options
-        self._typing = typing
+        self._resolver = resolver
         self._stopped = threading.Event()
         self._waiting: Future[None] | None = None
         """While the stream is idle, a future that completes when a record arrives. :meth:`stop` cancels
@@ -139,7 +139,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             self._active_readers.discard(self)
             raise StopIteration
         # Infer types from all unread records, so that the types do not depend on where this batch ends.
-        typed = None if self._typing is None else self._typing.of(self._log, unread, self._isolation)
+        typed = None if self._resolver is None else self._resolver.of(self._log, unread, self._isolation)
         spans = limit_spans(self._truncate_at_nearest_table(unread), self._rows_max, self._bytes_max)
         streams_in_batch.add(self)
         if typed is not None and typed.on_error == "dead-letters":

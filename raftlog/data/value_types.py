@@ -37,14 +37,14 @@ def make_schema_resolver(
     record_columns: Sequence[str] | None = None,
     key_schema: Any = None,
     is_stream: bool = False,
-) -> Typing | None:
-    """Validate the schema arguments of :func:`raftlog.read_topic`, and return a :class:`Typing` for them.
+) -> SchemaResolver | None:
+    """Validate the schema arguments of :func:`raftlog.read_topic`, and return a resolver for them.
 
     Return None if there is no schema, in which case values remain bytes.
 
     Raises:
         ConfigError: The arguments conflict.
-        Also the errors of :class:`Typing`.
+        Also the errors of :class:`SchemaResolver`.
     """
     if schema is None:
         if record_columns is not None or key_schema is not None:
@@ -54,13 +54,15 @@ def make_schema_resolver(
         return None
     if record_columns is None:
         plain = [name for name in SCHEMA.names if name != "value"] if columns is None else columns
-        return Typing(schema, topics, plain, on_error, (), key_schema, is_stream)
+        return SchemaResolver(schema, topics, plain, on_error, (), key_schema, is_stream)
     if columns is not None:
         raise ConfigError("record_columns= and columns= are mutually exclusive")
-    return Typing(schema, topics, None, on_error, check_record_columns(record_columns), key_schema, is_stream)
+    return SchemaResolver(
+        schema, topics, None, on_error, check_record_columns(record_columns), key_schema, is_stream
+    )
 
 
-class Typing:
+class SchemaResolver:
     """Resolves the user's schema arguments to concrete schemas, by querying a registry or inferring them from
     JSON.
 

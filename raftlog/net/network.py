@@ -21,7 +21,7 @@ from typing import Any, Protocol, TypeAlias
 from raftlog.errors import ConnectionLost
 from raftlog.net.addresses import connect_to_name, is_ip_address
 from raftlog.net.first_byte import FirstByteListener, listening_sockets
-from raftlog.net.tls import ClientTls, ServerTls, untrusted
+from raftlog.net.tls import ClientTls, ServerTls, untrusted_certificate_error
 
 StreamProtocol: TypeAlias = asyncio.Protocol | asyncio.BufferedProtocol
 
@@ -179,7 +179,7 @@ def connecting(host: str, port: int) -> Iterator[None]:
     try:
         yield
     except ssl.SSLCertVerificationError as error:
-        raise untrusted(error, host, port) from error
+        raise untrusted_certificate_error(error, host, port) from error
     except (OSError, TimeoutError) as error:
         raise ConnectionLost(
             f"cannot connect to {host}:{port}: {str(error) or 'no answer in time'}"

@@ -383,7 +383,9 @@ def is_name_mismatch(error: UntrustedCertificate) -> bool:
     return getattr(error.__cause__, "verify_code", None) in _HOST_MISMATCH_CODES
 
 
-def untrusted(error: ssl.SSLCertVerificationError, host: str, port: int) -> UntrustedCertificate:
+def untrusted_certificate_error(
+    error: ssl.SSLCertVerificationError, host: str, port: int
+) -> UntrustedCertificate:
     """Build the error for a rejected server certificate, which says what is wrong with it and how to
     fix it.
     """

@@ -151,7 +151,10 @@ def decode_snapshot(data: Buffer, cls: type[S], version: int, newer: Mapping[int
         if found and found[0] in layouts:
             return msgspec.msgpack.decode(data, type=layouts[found[0]])
     except (msgspec.DecodeError, RecursionError, TypeError) as error:  # TypeError: the version is a list
-        raise UnknownSnapshot(f"undecodable snapshot: {error}") from error
+        raise UnknownSnapshot(
+            f"cannot decode a snapshot of {len(data)} bytes as {cls.__module__}.{cls.__name__}: {error}; run "
+            "`raftlog verify` on this broker's data, and check that no newer release has written it"
+        ) from error
     raise UnknownSnapshot(
         f"the snapshot has version {found}, but the newest that this release reads is {max(layouts)}"
     )

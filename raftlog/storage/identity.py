@@ -16,6 +16,10 @@ from raftlog.storage.checked_file import decode_checked_as, encode_checked
 from raftlog.storage.disk import Disk
 
 IDENTITY_PATH: Final = "IDENTITY"
+NO_IDENTITY: Final = (
+    f"the broker's folder has no {IDENTITY_PATH} file, so it was never initialised for a broker or has lost "
+    "the file; check that the data directory is the right one and that its volume is mounted"
+)
 _MAGIC: Final = b"RLOGIDNT"
 _VERSION: Final = 2
 
@@ -110,9 +114,7 @@ async def load_identity(disk: Disk) -> Identity:
     """
     identity = await find_identity(disk)
     if identity is None:
-        raise DataDirError(
-            f"the data directory has no {IDENTITY_PATH}: it was never initialised for a broker"
-        )
+        raise DataDirError(NO_IDENTITY)
     identity.check_recovered()
     return identity
 

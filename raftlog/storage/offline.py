@@ -14,7 +14,7 @@ from raftlog.errors import DataDirError
 from raftlog.raft.types import Entry
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
-from raftlog.storage.identity import Identity, find_identity
+from raftlog.storage.identity import NO_IDENTITY, Identity, find_identity
 from raftlog.storage.journal.confirmed import recall_confirmed
 from raftlog.storage.manifest import load_manifest
 from raftlog.storage.outdated import check_not_outdated
@@ -58,7 +58,7 @@ async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineSto
     """
     identity = await find_identity(disk)
     if identity is None:
-        raise DataDirError("the data directory has no identity: it was never initialised for a broker")
+        raise DataDirError(NO_IDENTITY)
     await check_not_outdated(disk)
     manifest = await load_manifest(disk)
     if manifest is None:

@@ -18,7 +18,7 @@ from raftlog.data.encoding import Layout, encode
 from raftlog.data.source import TopicDatasource, check_columns
 from raftlog.data.typed import OnError
 from raftlog.data.unfit import DeadLetters
-from raftlog.data.value_types import Typing
+from raftlog.data.value_types import SchemaResolver
 from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
 from raftlog.record.codec import decode_batch
 from raftlog.record.columns import SCHEMA
@@ -42,7 +42,7 @@ def read(
     """Run a topic's read tasks in this process, and return their output as one table."""
     spans = spans_of(log, topic)
     wanted = check_columns(columns, typed=True)
-    typed = Typing(schema, [topic], wanted, on_error).of(log, spans, "read_committed")
+    typed = SchemaResolver(schema, [topic], wanted, on_error).of(log, spans, "read_committed")
     source = TopicDatasource(log.bootstrap, spans, wanted, "read_committed", typed)
     tables = [table for task in source.get_read_tasks(2) for table in task()]
     assert all(table.schema == task.schema for table in tables for task in source.get_read_tasks(2))
@@ -128,7 +128,7 @@ def test_typed_rows_round_trip(log: raftlog.Log, topic: str) -> None:
 
 def test_json_columns_are_inferred_from_the_records(log: raftlog.Log, topic: str) -> None:
     log.create_topic("there")
-    typing = Typing("json", ["there"], ["offset"], "column")
+    typing = SchemaResolver("json", ["there"], ["offset"], "column")
     assert typing.of(log, spans_of(log, "there"), "read_committed").schema.kind.num_fields == 0
     with log.producer() as producer:
         for number in range(1200):
@@ -165,7 +165,7 @@ def test_json_columns_are_inferred_from_an_archive(tmp_path: Path) -> None:
                 await producer.send("old", b'{"id":%d}' % number)
 
     spans = spans_in(leave_archive(tmp_path, write), "old")
-    typed = Typing("json", ["old"], ["offset"], "column").of(None, spans, "read_committed")
+    typed = SchemaResolver("json", ["old"], ["offset"], "column").of(None, spans, "read_committed")
     (task,) = TopicDatasource(None, spans, ["offset"], "read_committed", typed).get_read_tasks(1)
     assert [row["id"] for table in task() for row in table.to_pylist()] == [*range(20)]
 
@@ -240,7 +240,7 @@ def test_invalid_schema_arguments_are_rejected(wrong: Any) -> None:
     with pytest.raises(
         ConfigError, match="on_error must be one of 'column', 'raise', 'dead-letters', got 'skip'"
     ):
-        Typing(Order, ["t"], [], way)
+        SchemaResolver(Order, ["t"], [], way)
 
 
 class Clashing(BaseModel):
@@ -252,7 +252,7 @@ def test_two_fields_with_the_same_column_name_are_rejected() -> None:
     with pytest.raises(
         ConfigError, match="two fields of the schema would both get the column name 'value_key'"
     ):
-        Typing(Clashing, ["t"], [], "column")
+        SchemaResolver(Clashing, ["t"], [], "column")
 
 
 @pytest.mark.ray

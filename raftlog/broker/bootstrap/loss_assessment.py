@@ -55,7 +55,7 @@ class DataLoss(Enum):
 
     KEPT = "nothing is lost"
     CUT = "what was acknowledged beyond this is lost"
-    DAMAGED = "all that is left is damaged: the next start goes on around the damage"
+    DAMAGED = "all remaining copies are damaged: the next start skips the damage"
     LOST = "everything is lost"
 
 

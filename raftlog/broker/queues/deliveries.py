@@ -23,7 +23,7 @@ from raftlog.broker.queues.key_order import KeyOrder
 from raftlog.broker.queues.priorities import Priorities
 from raftlog.broker.queues.task_finder import ScanResult, TaskFinder, batches_of, has_only_due_tasks
 from raftlog.broker.queues.task_table import TaskState, TaskTable
-from raftlog.broker.queues.task_times import TaskTimes
+from raftlog.broker.queues.task_times import TaskDeadlines
 from raftlog.broker.replication.replica import Done
 from raftlog.errors import Busy, DamagedData, RaftlogError, TaskLost
 from raftlog.net.rpc import CommittedBefore
@@ -215,12 +215,12 @@ class Deliveries:
         leased to the client that runs it.
         """
         self._progress: dict[int, tuple[float, str]] = {}
-        self._due_times = TaskTimes()
+        self._due_times = TaskDeadlines()
         """The due times of delayed tasks, taken from their headers and measured by the wall clock."""
-        self._retry_times = TaskTimes()
-        self._key_rate_times = TaskTimes()
+        self._retry_times = TaskDeadlines()
+        self._key_rate_times = TaskDeadlines()
         """When the tasks that wait for their key's rate limit may start."""
-        self._lease_deadlines = TaskTimes()
+        self._lease_deadlines = TaskDeadlines()
         self._timer: asyncio.TimerHandle | None = None
         self._pending_settlement = _Settlement()
         self._claims_below = claims_below

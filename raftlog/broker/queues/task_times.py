@@ -16,7 +16,7 @@ OUTDATED_MAX: Final = 1_000
 """The heap is rebuilt once its stale entries outnumber the live ones by more than this."""
 
 
-class TaskTimes:
+class TaskDeadlines:
     """Maps the tasks of one queue in one partition to deadlines, and finds those that are overdue."""
 
     __slots__ = ("_ends", "_heap", "_starts", "_times")

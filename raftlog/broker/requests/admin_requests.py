@@ -15,7 +15,7 @@ from raftlog.broker.metadata.internal_topics import check_reserved
 from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX
 from raftlog.broker.metadata.topic_config import check_min_insync_replicas, plan_change
 from raftlog.broker.requests.metadata_changes import propose_changes
-from raftlog.broker.requests.replies import answer
+from raftlog.broker.requests.replies import respond
 from raftlog.config import TopicConfig
 from raftlog.errors import ConfigError, InvalidReplicationFactor, RaftlogError
 from raftlog.net import rpc_cluster
@@ -143,7 +143,7 @@ class AdminRequests:
             )
 
         def done(start: Any, error: RaftlogError | None) -> None:
-            answer(reply, None if error is not None else DeleteRecordsResponse(start), error)
+            respond(reply, None if error is not None else DeleteRecordsResponse(start), error)
 
         replica.delete_records(request.offset, done)
 

@@ -18,7 +18,7 @@ from raftlog.broker.coordinators.coordinator_replica import CoordinatorReplica
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS
-from raftlog.broker.requests.replies import answer, answer_with
+from raftlog.broker.requests.replies import respond, respond_with
 from raftlog.errors import InvalidTopic
 from raftlog.net import rpc
 from raftlog.net import rpc_transactions as txn
@@ -81,7 +81,7 @@ class CoordinatorRequests:
         """Create a handler that responds once the decision about the request is committed."""
 
         def handle(request: Any, payload: memoryview, reply: Reply) -> None:
-            handle_request(self._find(request, replica_type), request, partial(answer, reply))
+            handle_request(self._find(request, replica_type), request, partial(respond, reply))
 
         return handle
 
@@ -92,7 +92,7 @@ class CoordinatorRequests:
 
         def handle(request: Any, payload: memoryview, reply: Reply) -> None:
             self._broker.spawn(
-                answer_with(reply, partial(handle_request, self._find(request, replica_type), request))
+                respond_with(reply, partial(handle_request, self._find(request, replica_type), request))
             )
 
         return handle
@@ -103,7 +103,7 @@ class CoordinatorRequests:
         connection = reply.connection
         assert connection is not None, "an unanswered request has its connection"
         self._find(request, GroupReplica).heartbeat(
-            request, connection.host, connection, partial(answer, reply)
+            request, connection.host, connection, partial(respond, reply)
         )
 
     async def _fetch_offsets(
@@ -132,7 +132,7 @@ class CoordinatorRequests:
     def _open_transactions(
         self, request: txn.OpenTransactionsRequest, payload: memoryview, reply: Reply
     ) -> None:
-        self._broker.spawn(answer_with(reply, partial(self._find_open_transactions, request)))
+        self._broker.spawn(respond_with(reply, partial(self._find_open_transactions, request)))
 
     async def _find_open_transactions(
         self, request: txn.OpenTransactionsRequest
@@ -149,7 +149,7 @@ class CoordinatorRequests:
         return txn.OpenTransactionsResponse(machine.last_stable_offset, replica.committed_offset, rows)
 
     def _outcomes(self, request: txn.OutcomesRequest, payload: memoryview, reply: Reply) -> None:
-        self._broker.spawn(answer_with(reply, partial(self._broker.outcomes.answer, request)))
+        self._broker.spawn(respond_with(reply, partial(self._broker.outcomes.answer, request)))
 
     # -- topics ----------------------------------------------------------------------------------------------
 

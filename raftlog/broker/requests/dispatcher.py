@@ -28,7 +28,7 @@ from raftlog.broker.requests.processor_requests import ProcessorRequests
 from raftlog.broker.requests.produce import MultiBatchResponse, answer_batch, split_batches
 from raftlog.broker.requests.producer_claims import ProducerClaim, ProducerClaims
 from raftlog.broker.requests.queue_requests import QueueRequests
-from raftlog.broker.requests.replies import answer, answer_with, fail_reply_on_error
+from raftlog.broker.requests.replies import fail_reply_on_error, respond, respond_with
 from raftlog.broker.requests.request_size import check_size
 from raftlog.broker.requests.schedule_requests import ScheduleRequests
 from raftlog.broker.requests.security_requests import SecurityRequests
@@ -369,7 +369,7 @@ class RequestDispatcher:
         find: FindReplica | None = None,
     ) -> None:
         find = find or self._broker.replicas.partition
-        self._broker.spawn(answer_with(reply, partial(list_offsets, self._broker, request, find)))
+        self._broker.spawn(respond_with(reply, partial(list_offsets, self._broker, request, find)))
 
     def _list_archived(self, request: rpc.ArchivedVolumesRequest, payload: memoryview, reply: Reply) -> None:
         replica, archive = (
@@ -399,7 +399,7 @@ class RequestDispatcher:
             )
         missing = self._coordination.missing_topics(request.topics or ())
         if missing:
-            self._broker.spawn(answer_with(reply, partial(self._create_internal_topics, missing, request)))
+            self._broker.spawn(respond_with(reply, partial(self._create_internal_topics, missing, request)))
         else:
             reply.ok(self._metadata_response(request))
 
@@ -474,14 +474,14 @@ class RequestDispatcher:
         if error is not None and error.retriable:
             reply.fail(error)
         else:
-            self._broker.spawn(answer_with(reply, wait))
+            self._broker.spawn(respond_with(reply, wait))
 
     def _init_producer(self, request: rpc.InitProducerRequest, payload: memoryview, reply: Reply) -> None:
         if request.transactional_id is not None:
             raise ConfigError(
                 "an InitProducer request must not have a transactional id: send InitTransactions instead"
             )
-        self._broker.spawn(answer_with(reply, self._allocate_producer_id))
+        self._broker.spawn(respond_with(reply, self._allocate_producer_id))
 
     async def _allocate_producer_id(self) -> rpc.InitProducerResponse:
         return rpc.InitProducerResponse(await self._broker.metadata.producer_id(), 0)
@@ -504,10 +504,10 @@ class RequestDispatcher:
         self._broker.metadata.replica.command(command, done)
 
     def _upgrade(self, request: rpc.UpgradeRequest, payload: memoryview, reply: Reply) -> None:
-        self._broker.metadata.upgrade(request, partial(answer, reply))
+        self._broker.metadata.upgrade(request, partial(respond, reply))
 
     def _join(self, request: rpc.JoinRequest, payload: memoryview, reply: Reply) -> None:
-        self._broker.spawn(answer_with(reply, partial(self._add_broker, request)))
+        self._broker.spawn(respond_with(reply, partial(self._add_broker, request)))
 
     async def _add_broker(self, request: rpc.JoinRequest) -> rpc.JoinResponse:
         if len(request.disk_id) != 16:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftlog.broker.metadata.metadata_replica import MetadataReplica
-from raftlog.broker.requests.replies import answer
+from raftlog.broker.requests.replies import respond
 from raftlog.errors import RaftlogError
 from raftlog.net.server import Reply
 from raftlog.state.metadata_commands import Command
@@ -32,7 +32,7 @@ def propose_changes(
 
     def confirmed(_: Any, error: RaftlogError | None) -> None:
         try:
-            answer(reply, None if error is not None else done(), error)
+            respond(reply, None if error is not None else done(), error)
         except RaftlogError as failure:
             reply.fail(failure)
 
@@ -52,7 +52,7 @@ def _propose(
 ) -> None:
     """Propose the commands in order. Respond when the last one is applied, or with the first error."""
     if not commands:
-        answer(reply, done(), None)
+        respond(reply, done(), None)
         return
     command, *others = commands
 

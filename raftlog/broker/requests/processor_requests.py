@@ -16,7 +16,7 @@ from raftlog.broker.hosting.group_status import GroupStatus
 from raftlog.broker.hosting.oldest_unread import find_oldest_unread
 from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.requests.replies import answer_with
+from raftlog.broker.requests.replies import respond_with
 from raftlog.errors import InvalidTopic, RaftlogError
 from raftlog.net.rpc import Empty
 from raftlog.net.rpc_processors import (
@@ -79,7 +79,7 @@ class ProcessorRequests:
 
         # Register before responding, because the cluster may be shut down right after a worker's last report.
         if host.dead_letter_topics.missing(named):
-            host.spawn(answer_with(reply, register))
+            host.spawn(respond_with(reply, register))
         else:
             reply.ok(Empty())
 
@@ -91,16 +91,16 @@ class ProcessorRequests:
         async def describe() -> GroupStatusResponse:
             return GroupStatusResponse(await self._host.group_status.describe(replica, request.groups))
 
-        self._host.spawn(answer_with(reply, describe))
+        self._host.spawn(respond_with(reply, describe))
 
     def _find_oldest_unread(self, request: OldestUnreadRequest, payload: memoryview, reply: Reply) -> None:
         replica = self._host.replicas.partition(request.topic_id, request.partition)
-        self._host.spawn(answer_with(reply, partial(find_oldest_unread, replica, request)))
+        self._host.spawn(respond_with(reply, partial(find_oldest_unread, replica, request)))
 
     def _count_dead_letters(
         self, request: CountDeadLettersRequest, payload: memoryview, reply: Reply
     ) -> None:
-        self._host.spawn(answer_with(reply, self._dead_letter_counts))
+        self._host.spawn(respond_with(reply, self._dead_letter_counts))
 
     async def _dead_letter_counts(self) -> CountDeadLettersResponse:
         host = self._host

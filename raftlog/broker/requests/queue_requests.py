@@ -22,7 +22,7 @@ from raftlog.broker.replication.wire_error import wire_error
 from raftlog.broker.requests import truncation_check
 from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.broker.requests.queue_settings_guard import SettingsGuard
-from raftlog.broker.requests.replies import answer, answer_with, fail_reply_on_error
+from raftlog.broker.requests.replies import fail_reply_on_error, respond, respond_with
 from raftlog.config import QueueConfig
 from raftlog.errors import (
     Busy,
@@ -266,7 +266,7 @@ class QueueRequests:
         is_full = not custom_task_ids.has_room(staged)
         response = FindTaskResponse(is_full=is_full, partitions=count, is_reserved=is_reserved)
         if request.confirms:
-            replica.reply_when_confirmed(None, None, lambda _, error: answer(reply, response, error))
+            replica.reply_when_confirmed(None, None, lambda _, error: respond(reply, response, error))
         else:
             reply.ok(response)
 
@@ -416,7 +416,7 @@ class QueueRequests:
         if request.names_only:
             reply.ok(DescribeQueuesResponse(self._names(request)))
         else:
-            self._broker.spawn(answer_with(reply, partial(self._rows, request)))
+            self._broker.spawn(respond_with(reply, partial(self._rows, request)))
 
     def _names(self, request: DescribeQueuesRequest) -> list[QueueRow]:
         found = {
@@ -590,7 +590,7 @@ class QueueRequests:
         if known is None and is_optional and staged.queues.kept_from is not None:
             # Another queue already protects the tasks, so no placeholder is needed.
             replica.reply_when_confirmed(
-                None, None, lambda _, error: answer(reply, AlterQueueResponse(is_placeholder=True), error)
+                None, None, lambda _, error: respond(reply, AlterQueueResponse(is_placeholder=True), error)
             )
             return
         if known is None and request.action != DELETE:
@@ -607,7 +607,7 @@ class QueueRequests:
         if known is not None and request.action != OPEN:
             refusal = refusal or self._in_use_error(replica, group, request.action)
         response = AlterQueueResponse() if refusal is not None else self._change(replica, request, command)
-        replica.reply_when_confirmed(None, refusal, lambda _, error: answer(reply, response, error))
+        replica.reply_when_confirmed(None, refusal, lambda _, error: respond(reply, response, error))
 
     def _change(
         self, replica: PartitionReplica, request: AlterQueueRequest, command: OpenQueue | DeleteQueue

@@ -11,15 +11,15 @@ from raftlog.net.rpc import Struct
 from raftlog.net.server import Reply
 
 
-def answer(reply: Reply, result: Any, error: RaftlogError | None) -> None:
-    """Answer with the result, or with the error if there is one."""
+def respond(reply: Reply, result: Any, error: RaftlogError | None) -> None:
+    """Respond with the result, or with the error if there is one."""
     if error is not None:
         reply.fail(error)
     else:
         reply.ok(result)
 
 
-async def answer_with(reply: Reply, work: Callable[[], Coroutine[Any, Any, Struct]]) -> None:
+async def respond_with(reply: Reply, work: Callable[[], Coroutine[Any, Any, Struct]]) -> None:
     """Respond with the result of ``work``, or with the error that it raises.
 
     ``work`` is called here rather than by the caller, because a task that is cancelled before it starts would

@@ -9,7 +9,7 @@ from typing import Any
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.scheduler import Scheduler
-from raftlog.broker.requests.replies import answer, answer_with
+from raftlog.broker.requests.replies import respond, respond_with
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.net.rpc import Empty, Struct
 from raftlog.net.rpc_schedules import (
@@ -64,7 +64,7 @@ class ScheduleRequests:
             response = SchedulesResponse([scheduler.describe(known)])
             replica.reply_when_confirmed(None, None, _respond_when_durable(replica, reply, lambda: response))
         elif (refusal := staged.check_command(command)) is not None:
-            replica.reply_when_confirmed(None, refusal, partial(answer, reply))
+            replica.reply_when_confirmed(None, refusal, partial(respond, reply))
         else:
             replica.queue_command(command, _respond_when_durable(replica, reply, lambda: response))
             response = SchedulesResponse([scheduler.describe(staged.schedules.by_name[schedule.name])])
@@ -80,7 +80,7 @@ class ScheduleRequests:
 
     def _describe(self, request: DescribeSchedulesRequest, payload: memoryview, reply: Reply) -> None:
         replica = self._find(request.topic_id, request.partition)
-        replica.host.spawn(answer_with(reply, partial(self._rows, replica)))
+        replica.host.spawn(respond_with(reply, partial(self._rows, replica)))
 
     async def _rows(self, replica: PartitionReplica) -> SchedulesResponse:
         await replica.confirm_leadership()
@@ -100,6 +100,6 @@ def _respond_when_durable(
     """
 
     def done(_: Any, error: RaftlogError | None) -> None:
-        answer(reply, response(), error)
+        respond(reply, response(), error)
 
     return replica.archive_waiters.defer_until_archived(done) if replica.settings.flush == "archive" else done

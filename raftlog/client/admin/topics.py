@@ -393,7 +393,7 @@ class TopicMethods(ClusterMethods):
         """
         check_timeout(timeout)
         views = (await self._cluster.topic(validate_topic_name(topic), timeout=timeout)).partitions
-        offsets = await self._deletion_ends(topic, views, before, timeout)
+        offsets = await self._resolve_deletion_offsets(topic, views, before, timeout)
 
         async def delete(name: TopicPartition, offset: int) -> int:
             request = DeleteRecordsRequest(views[name.partition].topic_id, name.partition, offset)
@@ -403,7 +403,7 @@ class TopicMethods(ClusterMethods):
         starts = await asyncio.gather(*(delete(name, offset) for name, offset in offsets.items()))
         return dict(zip(offsets, starts, strict=True))
 
-    async def _deletion_ends(
+    async def _resolve_deletion_offsets(
         self, topic: str, views: Sequence[PartitionView], before: Before, timeout: float
     ) -> dict[TopicPartition, int]:
         """Resolve ``before`` to the offset below which records are deleted in each partition."""

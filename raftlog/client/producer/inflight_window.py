@@ -202,7 +202,7 @@ class InflightWindow(Generic[B]):
             insort(self.retry, batch, key=_order)
             self.draining = True
             self.broken = self.broken or verdict is Verdict.RENEW
-        self._drained()
+        self._stop_draining_if_empty()
         return verdict
 
     def give_up(self, batch: B) -> None:
@@ -212,7 +212,7 @@ class InflightWindow(Generic[B]):
         (self.in_flight if batch in self.in_flight else self.retry).remove(batch)
         batch.attempt += 1
         self.broken = True
-        self._drained()
+        self._stop_draining_if_empty()
 
     def abandon_in_flight(self) -> None:
         """Stop waiting for responses, and queue all in-flight batches for resending. They may have been
@@ -222,7 +222,7 @@ class InflightWindow(Generic[B]):
             batch.attempt += 1
         self.retry = sorted([*self.retry, *self.in_flight], key=_order)
         self.in_flight = []
-        self._drained()
+        self._stop_draining_if_empty()
 
     def needs_identity(self) -> bool:
         """Return whether :meth:`begin` must be called before anything can be sent."""
@@ -239,13 +239,13 @@ class InflightWindow(Generic[B]):
         doubtful = [batch for batch in self.retry if batch.in_doubt]
         self.retry = []
         self.identity = None
-        self._drained()
+        self._stop_draining_if_empty()
         return movable, doubtful
 
     def _is_oldest(self, batch: B) -> bool:
         return not any(other.order < batch.order for other in [*self.in_flight, *self.retry])
 
-    def _drained(self) -> None:
+    def _stop_draining_if_empty(self) -> None:
         if not self.in_flight:
             self.draining = False
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from random import Random
 
 from raftlog.broker.queues import task_times
-from raftlog.broker.queues.task_times import TaskTimes
+from raftlog.broker.queues.task_times import TaskDeadlines
 from raftlog.record.runs import Runs
 
 
 def test_range_deadlines_expire_like_per_task_deadlines(monkeypatch):
     monkeypatch.setattr(task_times, "OUTDATED_MAX", 3)
-    random, limits, single, ended = Random(1), TaskTimes(), {}, 0
+    random, limits, single, ended = Random(1), TaskDeadlines(), {}, 0
     for now_ms in range(3_000):
         starts = [random.randrange(60) for _ in range(2)]
         tasks = Runs((start, start + random.randint(1, 12)) for start in starts)
