@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftlog.errors import RaftlogError
 from raftlog.net.catalogue import REQUESTS
 from raftlog.net.connection import RpcConnection
@@ -105,7 +106,8 @@ from raftlog.record.volume import Volume
 from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.security.acls import Acl, AclFilter, Operation, Pattern, Permission, Resource
 from raftlog.security.users import Verifier
-from tests.broker.broker_kit import TOPIC, World, batch
+from tests.broker.broker_kit import TOPIC, batch
+from tests.broker.coordinators.coordination_kit import CoordinatedWorld
 from tests.random_inputs import examples, inputs
 
 numbers = st.sampled_from([0, 1, -1, 2, -2, 99, 2**31, -(2**31), 2**53, 2**63 - 1, -(2**63), 2**64 - 1])
@@ -115,8 +117,9 @@ names = st.sampled_from(["", ".", TOPIC, "new", "a b", "x" * 300, "\0", "ü", "_
 plain = (
     st.none() | st.booleans() | numbers | st.floats() | st.text(max_size=4) | st.lists(numbers, max_size=2)
 )
-topic_ids = st.sampled_from([b"", b"?" * 16, b"topic", b"groups", b"transactions"]) | st.binary(max_size=17)
-"""Arbitrary topic ids. ``real`` replaces the placeholder ``b"topic"`` with the existing topic's id."""
+PLACEHOLDERS = {b"topic": TOPIC, b"groups": GROUPS_TOPIC, b"transactions": TRANSACTIONS_TOPIC}
+"""Maps each placeholder in a drawn request to the topic whose id replaces it."""
+topic_ids = st.sampled_from([b"", b"?" * 16, *PLACEHOLDERS]) | st.binary(max_size=17)
 places = st.tuples(topic_ids, numbers)
 producers = st.sampled_from([-1, 0, 1, 1000, 2**63 - 1])
 epochs = st.sampled_from([-1, 0, 1, 32_766, 32_767])
@@ -401,26 +404,29 @@ payloads = st.sampled_from([b"", batch(b"a"), batch(b"a")[:-1], b"\x92\x06\x01"]
 
 
 @pytest.fixture(scope="module")
-def world() -> Iterator[World]:
-    with World(brokers=1) as made:
+def world() -> Iterator[CoordinatedWorld]:
+    with CoordinatedWorld(brokers=1) as made:
         made.written(made.dial(0), batch(b"first"))
         yield made
 
 
-def real(request: Any, topic_id: bytes) -> Any:
-    """Return the request with the placeholder ``b"topic"`` replaced by the topic's real id."""
-    if isinstance(request, FetchRequest):
-        return msgspec.structs.replace(
-            request, partitions=[real(each, topic_id) for each in request.partitions]
-        )
-    if isinstance(request, ListOffsetsRequest):
-        return msgspec.structs.replace(request, queries=[real(each, topic_id) for each in request.queries])
-    if isinstance(request, ProduceRequest):
-        partitions = [real(each, topic_id) for each in request.partitions]
-        return msgspec.structs.replace(request, partitions=partitions)
-    if getattr(request, "topic_id", b"") == b"topic":
-        return msgspec.structs.replace(request, topic_id=topic_id)
-    return request
+def with_real_ids(value: Any, ids: dict[bytes, bytes]) -> Any:
+    """Return a request, or a part of one, with every placeholder replaced by the id of its topic."""
+    if isinstance(value, bytes):
+        return ids.get(value, value)
+    if isinstance(value, msgspec.Struct):
+        fields = msgspec.structs.asdict(value)
+        return msgspec.structs.replace(value, **{name: with_real_ids(fields[name], ids) for name in fields})
+    if type(value) in (list, tuple):
+        return type(value)(with_real_ids(each, ids) for each in value)
+    return value
+
+
+def test_placeholders_are_replaced_at_any_depth() -> None:
+    def commit(groups: bytes, topic: bytes) -> OffsetCommitRequest:
+        return OffsetCommitRequest(groups, 0, "g", "m", 1, [GroupOffset(topic, 0, 0, 0, "")])
+
+    assert with_real_ids(commit(b"groups", b"topic"), {b"groups": b"1", b"topic": b"2"}) == commit(b"1", b"2")
 
 
 def test_every_request_type_has_a_hypothesis_strategy() -> None:
@@ -434,14 +440,20 @@ def test_every_request_type_has_a_hypothesis_strategy() -> None:
 )
 @pytest.mark.parametrize("kind", list(STRATEGIES), ids=lambda kind: kind.__name__)
 @given(data=st.data())
-def test_nonsensical_requests_get_a_response(world: World, kind: type[Any], data: st.DataObject) -> None:
+def test_nonsensical_requests_get_a_response(
+    world: CoordinatedWorld, kind: type[Any], data: st.DataObject
+) -> None:
     """Each request gets a response or a specific error, and the connection stays open. An unexpected
     exception in a handler would end the simulation.
     """
     role = data.draw(st.sampled_from(["client", "controller"]))
     connection: RpcConnection = world.dial(0, role)
     try:
-        request = real(data.draw(STRATEGIES[kind]), world.topic_id)
+        ids = {placeholder: world.topic_id_of(name) for placeholder, name in PLACEHOLDERS.items()}
+        request = with_real_ids(data.draw(STRATEGIES[kind]), ids)
+        if isinstance(request, DeleteGroupRequest | DeleteOffsetsRequest):
+            # Otherwise the simulator would report the deletion as an early expiry.
+            world.cluster.invariants.expiry.deleted_groups.add(request.group_id)
         task = world.ask(connection, request, (data.draw(payloads),))
         world.until(task.done)
         error = task.exception()
