@@ -26,7 +26,7 @@ def test_old_records_are_read_from_the_archive(tmp_path: Path) -> None:
         with cluster.log.producer(batch_bytes=16 << 10, linger_ms=0) as producer:
             for number in range(COUNT):
                 producer.send("orders", b"%d:" % number + VALUE).result()
-        until("the disks keep little", lambda: size_of(cluster) < 256 << 10)
+        until("the disks have dropped the archived records", lambda: size_of(cluster) < 256 << 10)
         with cluster.log.consumer("orders") as consumer:
             records = list(consumer.records(until="end"))
         assert [int(record.value.partition(b":")[0]) for record in records] == list(range(COUNT))
@@ -48,6 +48,6 @@ def read_by_kafka(servers: str) -> list[bytes]:
         found.extend(each.value() for each in consumer.consume(100, 1.0) if each.error() is None)
         return len(found) >= COUNT
 
-    until("everything is read", is_read)
+    until("all records are read", is_read)
     consumer.close()
     return found

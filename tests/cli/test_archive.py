@@ -172,12 +172,18 @@ def test_status_after_a_takeover_lists_the_records_that_only_this_cluster_has(tm
         log, prepared = cluster.log, []
         log.create_topic("orders")
         producer.send_batch("orders", [b"saved"] * 2).result()
-        until("they are saved", lambda: prepared.append(asyncio.run(prepare())) or prepared[-1] is not None)
+        until(
+            "the records are saved in the archive",
+            lambda: prepared.append(asyncio.run(prepare())) or prepared[-1] is not None,
+        )
         producer.send_batch("orders", [b"only here"] * 3).result()
         asyncio.run(prepared[-1].take(0, take_over=True))
         with contextlib.suppress(ArchiveTaken):
             log.create_topic("empty")  # This change makes the broker write to the archive again.
-        until("it knows", lambda: log.describe_cluster().brokers[0].archive_taken_by == "other")
+        until(
+            "the broker notices the takeover",
+            lambda: log.describe_cluster().brokers[0].archive_taken_by == "other",
+        )
         session = Session(
             connect=lambda _: Log(cluster.bootstrap), start=_unused, shutdown=_unused, plan=_unused
         )

@@ -102,7 +102,7 @@ def test_groups_reset(run: Run, read: tuple[str, str]) -> None:
 def test_groups_of_kafka_clients(run: Run, cluster: LocalCluster, read: tuple[str, str]) -> None:
     topic, group = read
     consumer = KafkaConsumer(topic, bootstrap_servers=cluster.kafka_servers, group_id=group)
-    until("it has partitions", lambda: consumer.poll(50) or len(consumer.assignment()) == 2)
+    until("the consumer has its partitions", lambda: consumer.poll(50) or len(consumer.assignment()) == 2)
     assert rows(ok(run("groups", "list")), group) == [
         [group, "stable", "1", "2", "16", "partly", "committed"]
     ]

@@ -234,7 +234,7 @@ def test_a_damaged_copy_is_kept(three: Path) -> None:
     assert "recreated empty" not in done.output
     with LocalCluster(1, data_dir=three) as cluster:
         until(
-            "the damage is left out",
+            "the damaged records are skipped",
             lambda: cluster.log.describe_topic("orders").partitions[partition].missing,
         )
     done = recover("--yes", data_dirs=[three])

@@ -51,9 +51,9 @@ def test_drain_can_be_started_and_undone(run: Run, cluster: LocalCluster) -> Non
         return [each.state for each in cluster.log.describe_cluster().brokers]
 
     assert "broker 1 is draining: it is empty" in ok(run("drain", "1"))
-    until("it drains", lambda: states() == ["alive", "draining", "alive"])
+    until("broker 1 is draining", lambda: states() == ["alive", "draining", "alive"])
     assert "broker 1 stays" in ok(run("drain", "1", "--undo"))
-    until("it stays", lambda: states() == ["alive"] * 3)
+    until("the drain is undone", lambda: states() == ["alive"] * 3)
     unknown = run("drain", "77")
     assert unknown.exit_code == 1
     assert "77" in unknown.stderr
@@ -76,9 +76,9 @@ def test_a_drained_broker_holds_nothing() -> None:
 
         assert held(1) == (0, 0)
         cluster.log.create_topic("moves", partitions=4, replication_factor=1)
-        until("they are shared out", lambda: sum(held(0)) + sum(held(1)) == 2 * 4)
+        until("the brokers report their replicas", lambda: sum(held(0)) + sum(held(1)) == 2 * 4)
         cluster.log.drain([1])
-        until("all have moved", lambda: (held(0), held(1)) == ((4, 4), (0, 0)))
+        until("all replicas are on broker 0", lambda: (held(0), held(1)) == ((4, 4), (0, 0)))
 
 
 def test_the_plan_is_a_table(run: Run) -> None:

@@ -186,7 +186,7 @@ def render(task):
                 each.terminate()
             assert [each.wait(PATIENCE_S) for each in old] == [0] * len(old)
         (tmp_path / "last").touch()
-        until("all are done", lambda: queue.size() == 0)
+        until("all tasks are done", lambda: queue.size() == 0)
         assert {queue.result(each, PATIENCE_S) for each in ids} == {b"attempt 1"}
         for each in workers:
             each.terminate()

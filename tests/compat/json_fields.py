@@ -64,19 +64,21 @@ ONLINE = {
     "transactions list --topic ledger": "[].first_offset",
     "users list": "",
 }
-"""A line, in the order in which they run -> a field that may take a while: it is repeated until then."""
+"""The command lines, in the order in which they run. Each maps to a field that may appear late, or to an
+empty string. The command is repeated until it prints that field.
+"""
 OFFLINE = "verify {data}"
 IDS = {"{letter}": "dead-letters list jobs", "{task}": "tasks list jobs --state waiting"}
-"""What stands for an id -> the line that lists them. The first is taken."""
+"""Maps a placeholder for an id to the command line that lists such ids. The first listed id is used."""
 KEYED_BY_DATA = frozenset({"config", "faults", "lag", "limits", "settings", "workers"})
-"""Objects whose keys are names of groups, settings and the like."""
+"""The JSON objects whose keys are data, such as group names, and not field names."""
 
 
 def json_fields(commands: Mapping[str, Any]) -> dict[str, list[str]]:
-    """Each line that there is a command for -> paths such as ``.members[].host``.
+    """Return field paths such as ``.members[].host`` for each command line that this release supports.
 
     Args:
-        commands: as ``surface.py`` describes them.
+        commands: The release's commands, as ``surface.py`` describes them.
     """
     with TemporaryDirectory() as scratch:
         data, archive = Path(scratch, "data"), Path(scratch, "archive").as_uri()
@@ -89,13 +91,13 @@ def json_fields(commands: Mapping[str, Any]) -> dict[str, list[str]]:
 
 
 def command_of(line: str, commands: Mapping[str, Any]) -> str | None:
-    """The name of its command, if there is one."""
+    """Return the name of the command that a line runs, or None if this release lacks it."""
     names = (" ".join(["raftlog", *line.split()[:words]]) for words in (2, 1))
     return next((name for name in names if name in commands), None)
 
 
 def fits(line: str, commands: Mapping[str, Any]) -> bool:
-    """Whether there is such a command with such options."""
+    """Return whether this release has the line's command and all of its options."""
     options = commands.get(command_of(line, commands), {}).get("option", [])
     needed = {"--json", *(word for word in line.split() if word.startswith("--"))}
     return needed <= {name for each in options for name in each["names"]}
@@ -103,7 +105,9 @@ def fits(line: str, commands: Mapping[str, Any]) -> bool:
 
 @contextmanager
 def one_of_everything(cluster: LocalCluster) -> Iterator[str]:
-    """Yields the id of one of three tasks that have failed. Two others wait."""
+    """Create one of every kind of object, and yield the id of a failed task. Three tasks have failed, and two
+    are waiting.
+    """
     with Log(cluster.bootstrap) as log:
         for topic in ("orders", "ledger", "jobs"):
             log.create_topic(topic, partitions=1)
@@ -148,10 +152,10 @@ def supervisor(_cluster: str) -> Mock:
 
 
 class Shell:
-    """Runs lines against a cluster.
+    """Runs command lines against a cluster.
 
     Args:
-        known: what stands for a word -> the word.
+        known: Maps placeholders in the command lines to their values.
     """
 
     def __init__(self, cluster: LocalCluster, known: Mapping[str, str]) -> None:
@@ -165,7 +169,7 @@ class Shell:
         )
 
     def printed(self, line: str) -> Any:
-        """What it prints; None if it refuses."""
+        """Run a command line, and return its parsed JSON output, or None if it printed nothing."""
         words = [
             self.printed(IDS[word])[0]["id"] if word in IDS else self._known.get(word, word)
             for word in line.split()
@@ -174,7 +178,9 @@ class Shell:
         return json.loads(done.stdout or "null")
 
     def fields(self, line: str, late: str) -> list[str]:
-        """Those of a line. A slow machine has problems for a moment, so they count only where awaited."""
+        """Return the paths of the fields that a command line prints, waiting until ``late`` is among them. A
+        slow machine can cause temporary health problems, so their fields count only if ``late`` is one.
+        """
         found: set[str] = set()
 
         def has_all() -> bool:
@@ -187,7 +193,7 @@ class Shell:
 
 
 def paths(value: Any, above: str = "") -> Iterator[str]:
-    """Those of all fields in it."""
+    """Yield the path of every field in a JSON value."""
     if isinstance(value, list):
         for each in value:
             yield from paths(each, f"{above}[]")

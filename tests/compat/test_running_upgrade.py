@@ -129,13 +129,13 @@ def test_upgrade_loses_no_records_and_archives_them(before: Path, tmp_path: Path
             with program(before, str(ROOT / "tests/netns/netns_writer.py"), *arguments) as writer:
                 for url in ("", archive):
                     for broker_id in range(BROKERS):
-                        until("all replicas are there", lambda: is_level(log))
+                        until("all replicas have caught up", lambda: is_level(log))
                         cluster.start(broker_id, ROOT, url)
-                    until("all replicas are there", lambda: is_level(log))
+                    until("all replicas have caught up", lambda: is_level(log))
                     assert log.upgrade() == FEATURE_LEVEL_MAX
                 written, _ = writer.communicate(timeout=PATIENCE_S)
             ended = time.monotonic()
-            until("all is in the archive", lambda: is_saved(log, time.monotonic() - ended))
+            until("all records are archived", lambda: is_saved(log, time.monotonic() - ended))
     finally:
         cluster.kill()
     acknowledged = [line.split()[1] for line in written.splitlines() if line.startswith("acknowledged")]
@@ -165,13 +165,13 @@ def test_data_and_archive_of_each_release_can_be_reopened(before: Path, tmp_path
                     cluster.start(broker_id, code, archive)
                 until("all brokers run", lambda: len(log.describe_cluster().brokers) == BROKERS)
                 log.create_topic("t", partitions=1, replication_factor=BROKERS, exist_ok=True)
-                until("all replicas are there", lambda: is_level(log))
+                until("all replicas have caught up", lambda: is_level(log))
                 log.upgrade()
                 with log.producer() as producer:
                     for _ in range(100):
                         sent.append(b"%d" % len(sent))
                         producer.send("t", sent[-1])
-                until("all is in the archive", lambda: archived() == sent)
+                until("all records are archived", lambda: archived() == sent)
                 with log.consumer("t") as consumer:
                     assert [record.value for record in consumer.records(until="end")] == sent
                 # Stop all brokers, because only consecutive releases can run together.

@@ -67,7 +67,7 @@ class Upgrade:
         self.nodes.kill(node)
         self.write(self.old)
         self.start(node, release)
-        until("all is healthy", lambda: self.of(release).run("raftlog", "health").returncode == 0)
+        until("the cluster is healthy", lambda: self.of(release).run("raftlog", "health").returncode == 0)
 
 
 @pytest.fixture

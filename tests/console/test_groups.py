@@ -39,7 +39,7 @@ def preview(browser: Browser, body: str) -> tuple[int, int, int]:
 
 
 def test_a_group_shows_how_far_it_is_behind(log: Log, browser: Browser) -> None:
-    until("the next sample", lambda: browser.get("groups")["rows"])
+    until("the console lists the group", lambda: browser.get("groups")["rows"])
     row = browser.get("groups")["rows"][0]
     assert (row["name"], row["members"], row["lag"], row["topics"]) == (NAME, 0, 4, ["orders"])
     group = browser.get(f"group?name={quote(NAME)}")

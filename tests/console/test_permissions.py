@@ -23,7 +23,7 @@ def test_console_shows_only_what_its_user_may_see() -> None:
             raftlog.console(mine) as console,
         ):
             browser = Browser(console)
-            until("a sample with groups", lambda: browser.get("groups")["rows"])
+            until("the console has sampled the groups", lambda: browser.get("groups")["rows"])
             assert [each["name"] for each in browser.get("topics")["rows"]] == ["orders"]
             assert [each["name"] for each in browser.get("groups")["rows"]] == ["orders-readers"]
             assert browser.get("status")["state"] == "well"

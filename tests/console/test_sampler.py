@@ -25,5 +25,5 @@ def test_sampler_continues_after_any_error(cluster: LocalCluster, monkeypatch: p
     with raftlog.console(cluster.log) as console:
         browser = Browser(console)
         assert "several" in browser.get("status")["trouble"]
-        until("all is well", lambda: browser.get("status")["state"] == "well")
+        until("the status is healthy", lambda: browser.get("status")["state"] == "well")
         assert browser.get("status")["trouble"] == ""

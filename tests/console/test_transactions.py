@@ -30,7 +30,7 @@ def test_an_open_transaction_is_shown_and_aborted(
 
         with pytest.raises(TransactionAborted):
             abort_while_it_is_open()
-    until("nothing is open", lambda: not browser.get("transactions")["rows"])
+    until("no transaction is open", lambda: not browser.get("transactions")["rows"])
     assert [each["id"] for each in browser.get("transactions?all=1")["rows"]] == ["billing/1"]
 
 

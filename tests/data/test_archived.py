@@ -297,7 +297,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
             txn = producer.transaction().begin()
             txn.send("orders", b"-1:").result()
             txn.abort()
-        until("most is in the archive", lambda: archived_end(log) > COUNT // 2)
+        until("most records are archived", lambda: archived_end(log) > COUNT // 2)
         yield cluster
 
 

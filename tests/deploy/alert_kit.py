@@ -1,4 +1,4 @@
-"""A simulated cluster whose metrics are scraped as Prometheus would scrape Ray's, for ``promtool``."""
+"""A simulated cluster whose metrics are scraped like Ray's, as input for ``promtool``."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _workers = itertools.count()
 
 
 class Exposed:
-    """What Ray's agent shows of one process. Each process has series of its own."""
+    """The metrics that Ray's agent exposes for one process. Each process has its own series."""
 
     def __init__(self, **tags):
         self._tags = {"cluster": "sim", "WorkerId": next(_workers), **tags}
@@ -48,14 +48,14 @@ class Exposed:
 
 
 class ScrapedWorld(CoordinatedWorld):
-    """Brokers and a controller that export metrics. ``scrapes`` has one mapping of series for each scrape."""
+    """A simulated cluster that exports metrics. ``scrapes`` has the value of every series at each scrape."""
 
     def __init__(self, brokers, partitions=1, capacity=None, has_deployment=False, **config):
         settings = BrokerConfig(internal_partitions=1, **config)
         super().__init__(
             brokers, partitions=partitions, topic_config={"segment_bytes": 64 << 10}, config=settings
         )
-        self.loop.on_step = None  # the simulator's watch would object to some causes
+        self.loop.on_step = None  # some causes would violate the simulator's invariants
         if capacity is not None:
             self.cluster.disks[0].capacity = capacity
         self.scrapes = []
@@ -77,7 +77,7 @@ class ScrapedWorld(CoordinatedWorld):
         syncs, disk = Latency(), self.cluster.disks[broker_id]
         sampler, seen = BrokerSampler(self.broker(broker_id), syncs, 1000), [disk.syncs]
 
-        def sample(late_s):  # a real disk times its syncs itself
+        def sample(late_s):  # only a real disk measures its own syncs
             for _ in range(disk.syncs - seen[0]):
                 syncs.add(disk.latency)
             seen[0] = disk.syncs
@@ -98,7 +98,7 @@ class ScrapedWorld(CoordinatedWorld):
         self.loop.run_as(node, export(exposed, _SAMPLE_S, *samplers))
 
     def watch(self, minutes, meanwhile=None):
-        """Let time pass, and do something before each scrape."""
+        """Run for some minutes and scrape the metrics. ``meanwhile`` is called before each scrape."""
         for _ in range(minutes * 60 // SCRAPE_S):
             if meanwhile is not None:
                 meanwhile()
@@ -108,7 +108,9 @@ class ScrapedWorld(CoordinatedWorld):
             self.scrapes.append({name: value for each in living for name, value in each.values.items()})
 
     def input_series(self):
-        """In promtool's notation. Prometheus marks a series as stale at the first scrape without it."""
+        """Return the scraped series in promtool's notation. Prometheus marks a series as stale at the first
+        scrape that lacks it.
+        """
         found = []
         for name in sorted({name for scrape in self.scrapes for name in scrape}):
             values = [

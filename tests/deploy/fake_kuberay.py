@@ -19,7 +19,7 @@ sys.path.pop(0)
 
 STATE = "configmaps/raftlog-state"
 RUNNING_AGE, READY_AGE, IN_SYNC_AGE = 2, 4, 7
-"""The ages of a pod, in ticks. As with a stale probe, a pod is ready before it is in sync."""
+"""Pod ages in ticks. A pod becomes ready before its broker is in sync, as happens with a stale probe."""
 
 
 class Interrupted(Exception):
@@ -81,7 +81,7 @@ class World:
 
     def tick(self, _seconds=0):
         self._ticks += 1
-        assert self._ticks < 2000, "the Job waits for ever"
+        assert self._ticks < 2000, "the Job should finish, but is still waiting"
         is_deleting = self.cluster is not None and "deletionTimestamp" in self.cluster["metadata"]
         if is_deleting and not any(pod["group"] == "headgroup" for pod in self.pods.values()):
             self.cluster, self.is_up = None, False
@@ -115,10 +115,10 @@ class World:
 
     def _use(self, options):
         self.options = options
-        assert self.is_login_required or "kafka_port" not in options, "the Kafka port is open to anyone"
+        assert self.is_login_required or "kafka_port" not in options, "the Kafka port needs a login"
 
     def _unsettled(self):
-        """Return the groups of the head and the brokers that could not make up for another pod."""
+        """Return the groups of the head and the brokers that have no pod in sync."""
         names = ["headgroup", *(each["groupName"] for each in self.cluster["spec"]["workerGroupSpecs"])]
         settled = [
             pod["group"] for pod in self.pods.values() if pod["age"] >= IN_SYNC_AGE and not pod["stops_in"]

@@ -36,7 +36,7 @@ CAUSES = {}
 
 
 def causes(alert, brokers=1, quiet_minutes=1, **options):
-    """The function brings the cause about, and may return what has to be repeated before each scrape."""
+    """Register a function that causes an alert. It may return a callable to be run before each scrape."""
 
     def note(function):
         CAUSES[function.__name__] = alert, function, brokers, quiet_minutes, options
@@ -51,7 +51,7 @@ def write(world, count=1, size=1):
 
 
 def send(world, encoded, count):
-    """Without waiting for the answers."""
+    """Send a batch ``count`` times, without waiting for the responses."""
     for _ in range(count):
         task = world.produce(world.connection(0), encoded)
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -296,7 +296,7 @@ def test_each_alert_names_the_runbook_that_the_manual_links_to():
 
 
 def firing(scrapes, expected, selector=""):
-    """A test of promtool: whether such an alert fires after so many scrapes."""
+    """Return a promtool test of whether a matching alert is firing after ``scrapes`` scrapes."""
     return {
         "expr": f'count(ALERTS{{alertstate="firing"{selector}}}) > bool 0',
         "eval_time": f"{(scrapes - 1) * SCRAPE_S}s",

@@ -109,7 +109,7 @@ def test_only_changes_of_a_pod_change_its_revision():
 
     assert changed(image="raftlog:next") == list(before)
     assert changed(brokers={"rayStartParams": {"num-cpus": 2}}) == ["broker-0", "broker-1", "broker-2"]
-    assert changed(workerGroups={"gpu": GPU}) == ["headgroup"], "the head gets the autoscaler's container"
+    assert changed(workerGroups={"gpu": GPU}) == ["headgroup"], "only the head's pod should change"
 
 
 @needs_helm

@@ -1,4 +1,4 @@
-"""Commands in deployment files, the README and the manual exist."""
+"""Tests that the raftlog commands in deployment files, the README and the manual are valid."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ DEPLOYMENT = sorted(
     ]
 )
 RAFTLOG = re.compile(r"(?<![\w.-])raftlog ((?:[a-z]|--)(?:[^'`|>#;]|(?<= )'[^'`]*')*)")
-"""`raftlog` as a command, with its arguments, quoted ones too, up to what is the shell's."""
+"""Matches a ``raftlog`` command and its arguments, up to the first unquoted shell operator."""
 COMMAND_LINE = re.compile(r"^(?:#     |\$ )(.*)|`(raftlog [^`]*)`", re.MULTILINE)
-"""In comments of a deployment file, after a prompt, or quoted in a text."""
+"""Matches a command line in a deployment file's comment, after a ``$`` prompt, or between backticks."""
 
 
 def commands(text: str) -> Iterator[list[str]]:
-    """The arguments of each raftlog command that a text has somebody run."""
+    """Yield the arguments of each raftlog command that a text tells the reader to run."""
     for line in COMMAND_LINE.finditer(re.sub(r"\\\n#?", "", text)):
         for found in RAFTLOG.finditer(line.group(1) or line.group(2)):
             yield shlex.split(found.group(1))
 
 
 def parse(arguments: list[str]) -> dict[str, Any]:
-    """The options that the command line makes of these arguments, by its own parser; nothing is run."""
+    """Parse the arguments with the CLI's own parser, and return the options. The command is not run."""
     command: Any = typer.main.get_command(app)
     context = command.make_context("raftlog", list(arguments))
     while hasattr(command, "commands"):
@@ -53,13 +53,13 @@ def test_every_raftlog_command_is_one(path: Path) -> None:
     text = path.read_text()
     for arguments in commands(text):
         if arguments == ["--install-completion"]:
-            continue  # it acts while it is parsed
+            continue  # parsing this option would install the completion
         try:
             parse(arguments)
-        except Exception as error:  # whatever the parser says: told with the file that has the command
+        except Exception as error:  # report any parser error together with the file's name
             called = f"raftlog {shlex.join(arguments)}"
             is_short = "Missing parameter" in str(error) or type(error).__name__ == "NoArgsIsHelpError"
-            if not is_short or f"`{called}`" not in text:  # a sentence may only name it
+            if not is_short or f"`{called}`" not in text:  # prose may omit the arguments
                 raise AssertionError(f"{path.name}: {called}: {error}") from error
 
 

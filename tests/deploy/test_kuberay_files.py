@@ -279,7 +279,9 @@ def test_a_secret_gives_all_pods_the_archive() -> None:
 
 
 def test_the_budget_allows_one_eviction_among_the_head_and_the_brokers():
-    """Pods that no Deployment owns need a number in ``minAvailable``, says Kubernetes' documentation."""
+    """According to Kubernetes' documentation, ``minAvailable`` must be an integer for pods that no Deployment
+    owns.
+    """
     (budget,) = of_kind("PodDisruptionBudget")
     groups = ray_cluster().spec.worker_group_specs
     (expression,) = budget["spec"]["selector"]["matchExpressions"]
@@ -312,7 +314,7 @@ def test_the_job_runs_on_that_cluster_and_leaves_it() -> None:
     job = RayJob.model_validate(yaml.safe_load((KUBERAY / "rayjob.yaml").read_text()))
     assert job.spec.cluster_selector == {"ray.io/cluster": ray_cluster().metadata.name}
     assert not job.spec.shutdown_after_job_finishes
-    assert job.spec.backoff_limit == 0, "with another number KubeRay refuses a clusterSelector"
+    assert job.spec.backoff_limit == 0, "KubeRay rejects retries together with a clusterSelector"
 
 
 def test_an_unknown_field_is_refused() -> None:

@@ -1,5 +1,6 @@
-"""A Ray cluster started with the commands of the deployment files: two nodes on this machine, a head
-without CPUs, as on Kubernetes, and a worker. raftlog and the pipeline run on it."""
+"""Tests raftlog and the pipeline on a Ray cluster that is started with the deployment files' commands. Both
+nodes run on this machine: a worker, and a head without CPUs as on Kubernetes.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore")]
 
 ROOT = Path(__file__).parents[2]
 HAS_JOBS = importlib.util.find_spec("aiohttp_cors") is not None
-"""`ray job submit` is part of ray[default]; with less of Ray the pipeline is run as a driver."""
+"""Whether ``ray job submit`` is available. Without ray[default], the pipeline runs as a driver instead."""
 MODEL_JOB = """
 import raftlog
 
@@ -37,8 +38,9 @@ print(stats.records_out, "records went through the model")
 
 
 def ray_start(kind: str, port: int) -> list[str]:
-    """What cluster.yaml starts Ray with on a head or worker, on other ports; no autoscaler, for there is one
-    machine."""
+    """Return cluster.yaml's ``ray start`` command for a head or a worker. The ports are changed, and the
+    autoscaler is left out because there is only one machine.
+    """
     config = yaml.safe_load((ROOT / "cluster.yaml").read_text())
     command = config[f"{kind}_start_ray_commands"][1].split("; ")[-1]
     command = command.replace("$RAY_HEAD_IP", "127.0.0.1").replace("6379", str(port))
@@ -49,8 +51,8 @@ def ray_start(kind: str, port: int) -> list[str]:
 
 @pytest.fixture
 def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
-    """The environment of whoever uses the cluster, once that runs."""
-    with tempfile.TemporaryDirectory(prefix="ray-") as sessions:  # a short path: there are sockets below it
+    """Start the Ray cluster, and provide the environment variables that its clients need."""
+    with tempfile.TemporaryDirectory(prefix="ray-") as sessions:  # Ray's socket paths must be short
         port, dashboard = free_port(), free_port()
         settings = {**os.environ, **PATIENT, **SECRET, **LOOPBACK, **keep_to_itself(tmp_path / "home")}
         head = ["--num-cpus=0", f"--temp-dir={sessions}", f"--dashboard-port={dashboard}"]
@@ -81,7 +83,7 @@ def test_the_pipeline_runs_on_a_cluster_started_so(environment: dict[str, str], 
     until("Ray's nodes are up", lambda: "2.0 CPU" in run(str(BIN / "ray"), "status").stdout)
     started = run(str(BIN / "raftlog"), "start", "--new")
     assert started.returncode == 0, started.stderr
-    assert started.stdout.count("alive") == 1, "a broker on the worker, and none on the head"
+    assert started.stdout.count("alive") == 1, "only the worker should have a broker"
     pipeline = [sys.executable, str(ROOT / "deploy/pipeline.py"), "--connect", "--orders", "100"]
     submit = [str(BIN / "ray"), "job", "submit", "--"] if HAS_JOBS else []
     done = run(*submit, *pipeline)

@@ -1,4 +1,4 @@
-"""``ray up`` accepts cluster.yaml and deploy/aws.yaml, and they keep the nodes of brokers."""
+"""Tests that ``ray up`` accepts cluster.yaml and deploy/aws.yaml, and that both keep the brokers' nodes."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ each_file = pytest.mark.parametrize("path", PATHS, ids=lambda path: path.name)
 
 
 def load(path: Path) -> dict[str, Any]:
-    """A file as `ray up` reads it."""
+    """Load a file as ``ray up`` does."""
     config: dict[str, Any] = yaml.safe_load(path.read_text())
     return config
 
 
 def schema() -> dict[str, Any]:
-    """The schema that Ray has with it, without importing Ray."""
+    """Return the installed Ray's schema for cluster files, without importing Ray."""
     spec = importlib.util.find_spec("ray")
     assert spec is not None
     assert spec.submodule_search_locations
@@ -56,7 +56,7 @@ def test_ray_accepts_it_with_its_defaults(path: Path) -> None:
     config = prepare_config(load(path))
     validate_config(config)
     workers = sum(each.get("min_workers", 0) for each in config["available_node_types"].values())
-    assert workers == config["max_workers"] == 2, "the autoscaler may take nodes away"
+    assert workers == config["max_workers"] == 2, "the autoscaler must not be able to remove nodes"
 
 
 @pytest.mark.ray
@@ -122,7 +122,7 @@ def test_it_installs_what_it_starts(path: Path) -> None:
         assert then == (["raftlog autostart"] if kind == "head" else [])
         assert stop == "ray stop"
         assert "; ray start" in start
-    assert "RAY_AUTH_MODE=token" in setup, "whoever reaches the cluster may run what he likes on it"
+    assert "RAY_AUTH_MODE=token" in setup, "Ray must require a token"
     assert "~/.ray/auth_token" in config["file_mounts"]
 
 
@@ -155,8 +155,8 @@ def test_on_aws_nobody_takes_a_broker_or_its_disk_away() -> None:
     assert config["provider"]["cache_stopped_nodes"]
     for kind in config["available_node_types"].values():
         node = kind["node_config"]
-        assert "InstanceMarketOptions" not in node, "Ray's default for workers is spot"
-        assert node["ImageId"].startswith("ami-"), "Ray's default has a Python that cannot run Ray"
+        assert "InstanceMarketOptions" not in node, "brokers must not run on spot instances"
+        assert node["ImageId"].startswith("ami-"), "the default image's Python cannot run Ray"
         (data,) = [each for each in node["BlockDeviceMappings"] if each["DeviceName"] != "/dev/sda1"]
         assert data["Ebs"]["DeleteOnTermination"] is False
     assert any("mount /data" in command for command in config["initialization_commands"])
@@ -171,7 +171,7 @@ def test_an_archive_is_a_line_that_needs_only_be_uncommented(path: Path, tmp_pat
     jsonschema.validate(config, schema())
     (command,) = [each for each in config["setup_commands"] if "RAFTLOG_ARCHIVE" in each]
     assert command not in load(path)["setup_commands"]
-    for _ in range(2):  # each `ray up` runs it
+    for _ in range(2):  # every `ray up` runs the command again
         subprocess.run(["bash", "-c", f"touch ~/.bashrc; {command}"], check=True, env={"HOME": str(tmp_path)})
     (line,) = (tmp_path / ".bashrc").read_text().splitlines()
     assert line == "export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2"

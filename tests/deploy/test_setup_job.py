@@ -25,7 +25,7 @@ def new_world(monkeypatch):
 
 @pytest.fixture
 def world(new_world):
-    """An installed cluster."""
+    """Return a simulated Kubernetes cluster on which the chart is installed."""
     world = new_world()
     world.helm(release())
     return world

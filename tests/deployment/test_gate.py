@@ -113,7 +113,7 @@ def test_a_misspelled_topic_fails_before_the_gate(gate, raftlog_log, kind):
 def test_failed_calls_and_dead_letters_are_no_successes(gate, raftlog_log, topic, kind):
     gate.obey(RUN)
     ended = start(kind, raftlog_log, topic, lambda _: 1 / 0, retries=0)
-    until("all have failed", lambda: [each.dead_letters for each in gate.report().loops] == [3])
+    until("all three records have failed", lambda: [each.dead_letters for each in gate.report().loops] == [3])
     loop = only_loop(gate)
     assert (loop.succeeded, loop.failed_calls, loop.error) == (0, 3, "ZeroDivisionError: division by zero")
     gate.obey(STOP)

@@ -89,7 +89,7 @@ def test_aborted_transactions_are_listed_in_record_order(cluster: LocalCluster, 
         (row,) = fetched(client, 12, name, offset, isolation_level=1)
         return [each.first_offset for each in row.aborted_transactions]
 
-    until("all have ended", lambda: len(named(0)) == 3)
+    until("all transactions have ended", lambda: len(named(0)) == 3)
     expected = [[0, 1, 2], [1, 2, 0], [2, 0, 1], [2, 0, 1], [0, 1, 2], [1, 0, 2], [1, 0, 2], [0, 2], [2]]
     assert [named(offset) for offset in range(9)] == expected
 

@@ -149,7 +149,7 @@ def test_clients_that_never_read_are_closed_and_others_are_served(
         for _ in range(20):
             assert other.ask("metadata", 1, topics=None).topics[0].name == "much"
         port = port_of(cluster)
-        until("some are closed", lambda: len(port.connections) <= 9)
+        until("the broker closes some connections", lambda: len(port.connections) <= 9)
         assert port.buffered_bytes <= 4 << 20
 
 
@@ -173,7 +173,7 @@ def test_memory_for_incomplete_requests_is_limited_across_clients(
         for _ in range(8):
             with contextlib.suppress(ConnectionError):
                 clients(cluster).send(begun)
-        until("some are closed", lambda: len(port_of(cluster).connections) <= 4)
+        until("the broker closes some connections", lambda: len(port_of(cluster).connections) <= 4)
         assert clients(cluster).ask("api_versions", 3).api_keys
 
 
@@ -188,7 +188,7 @@ def test_longest_idle_connection_is_closed_at_the_connection_limit(
         for _ in range(300):
             idle.append(clients(cluster))
             assert busy.ask("api_versions", 0).api_keys
-        until("the others are closed", lambda: len(port_of(cluster).connections) <= 100)
+        until("the excess connections are closed", lambda: len(port_of(cluster).connections) <= 100)
         assert idle[0].receive() == b""
         assert idle[-1].ask("api_versions", 0).api_keys
 

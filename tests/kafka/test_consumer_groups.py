@@ -109,7 +109,9 @@ def test_a_member_changes_its_subscription_while_it_gives_up_partitions(
 
 def test_a_kafka_client_and_a_native_consumer_share_a_group(cluster: LocalCluster, group: str) -> None:
     with cluster.log.consumer(TOPIC, group=group) as consumer:
-        until("it has all partitions", lambda: consumer.poll(0.01) or len(consumer.assignment()) == 4)
+        until(
+            "the consumer has all partitions", lambda: consumer.poll(0.01) or len(consumer.assignment()) == 4
+        )
         one = Member(cluster, group)
 
         def is_shared() -> bool:
@@ -118,7 +120,7 @@ def test_a_kafka_client_and_a_native_consumer_share_a_group(cluster: LocalCluste
             native = {each.partition for each in consumer.assignment()}
             return len(native) == len(one.assigned) == 2 and not native & one.assigned
 
-        until("each has two partitions", is_shared)
+        until("each member has two partitions", is_shared)
         (found,) = one.client.ask("consumer_group_describe", 1, group_ids=[group]).groups
         assert (found.group_state, found.assignor_name, len(found.members)) == ("Stable", "uniform", 2)
         one.leave()
@@ -156,11 +158,11 @@ def test_regex_subscription_matches_only_topics_that_the_member_may_see(
         assert one.assigned == {0}
         log.create_topic(f"{group}.secret2", partitions=5)
         log.allow("everybody", "describe", "topic", f"{group}.secret")
-        until("it may see another topic", lambda: one.beat() and one.assigned == {0, 1, 2})
+        until("the permitted topic is assigned", lambda: one.beat() and one.assigned == {0, 1, 2})
         found = log.describe_group(group)
         assert {each.topic for each in found.members[0].partitions} == {f"{group}.open", f"{group}.secret"}
         log.deny("everybody", "describe", "topic", f"{group}.secret")
-        until("it may not see it any more", lambda: one.beat() and one.assigned == {0})
+        until("the denied topic is revoked", lambda: one.beat() and one.assigned == {0})
         assert found.members[0].topics == [f"re2:{expression}"]
         one.leave()
         log.allow("everybody", "describe", "topics")

@@ -249,7 +249,7 @@ class Group:
             self.poll()
             return len(self.values) == self.sent
 
-        until("everything is read", is_read)
+        until("all records are read", is_read)
         for member in self.members:
             member.commit()
 
@@ -375,7 +375,7 @@ def test_group_continues_without_a_member_that_dies(cluster: LocalCluster) -> No
             group.poll()
             return len(group.members[0].assigned()) == PARTITIONS // 2
 
-        until("it is a member", is_shared)
+        until("the consumer has joined", is_shared)
         victim.kill()
     group.until_shared()
     group.work()

@@ -33,7 +33,7 @@ def cluster() -> Iterator[LocalCluster]:
 def group(client: Client) -> str:
     """Provide a new group id, once its coordinator is ready."""
     name = f"g-{uuid.uuid4().hex}"
-    until("it has a coordinator", lambda: not client.ask("find_coordinator", 3, key=name).error_code)
+    until("the group has a coordinator", lambda: not client.ask("find_coordinator", 3, key=name).error_code)
     beat = partial(client.ask, "heartbeat", 4, group_id=name)
     until("the coordinator serves", lambda: beat().error_code.name == "unknown_member_id")
     return name
@@ -186,7 +186,7 @@ def test_list_groups(cluster: LocalCluster, client: Client, group: str, version:
     member(client, group)
     native = f"native-{group}"
     with cluster.log.consumer(TOPIC, group=native) as consumer:
-        until("it is a member", lambda: consumer.poll(0.01) or native in cluster.log.groups())
+        until("the consumer has joined", lambda: consumer.poll(0.01) or native in cluster.log.groups())
         answer = client.ask("list_groups", version)
         found = {each.group_id: each for each in answer.groups}
         assert {found[group].protocol_type, found[native].protocol_type} == {"consumer"}
@@ -261,8 +261,8 @@ def test_group_does_not_wait_for_a_disconnected_client(
     me = member(client, group)
     other = Client(cluster.kafka_servers)
     other.send(encode("join_group", 3, **join_values(group)))
-    until("both are members", lambda: count_members(client, group) == 2)
+    until("the group has two members", lambda: count_members(client, group) == 2)
     other.close()
-    until("only one is", lambda: count_members(client, group) == 1)
+    until("the group has one member", lambda: count_members(client, group) == 1)
     rejoined = client.ask("join_group", 9, **join_values(group, me["member_id"]))
     assert len(rejoined.members) == 1

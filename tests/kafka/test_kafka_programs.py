@@ -154,6 +154,7 @@ def test_a_distributed_connect_worker(cluster: LocalCluster, programs: Programs,
         for name, connector in connectors(tmp_path, "distributed").items():
             values = {each: str(value) for each, value in connector.items()}
             until(
-                "the worker takes it", lambda name=name, values=values: create_connector(port, name, values)
+                "the worker accepts the connector",
+                lambda name=name, values=values: create_connector(port, name, values),
             )
         until_copied(tmp_path)

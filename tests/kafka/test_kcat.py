@@ -69,14 +69,20 @@ def test_a_group_loses_a_member(cluster: LocalCluster, tmp_path: Path) -> None:
     )
     members = [start(cluster, each, *quick, "-G", "pair", "shared") for each in outputs]
     try:
-        until("both have partitions", lambda: len(set(_holders(cluster))) == 2)
+        until("both members have partitions", lambda: len(set(_holders(cluster))) == 2)
         members[0].kill()
-        until("one has all", lambda: len(set(_holders(cluster))) == 1 and len(_holders(cluster)) == 4)
+        until(
+            "one member has all partitions",
+            lambda: len(set(_holders(cluster))) == 1 and len(_holders(cluster)) == 4,
+        )
         with cluster.log.producer() as producer:
             for partition in range(4):
                 producer.send("shared", b"in %d" % partition, partition=partition)
         expected = [f"in {partition}" for partition in range(4)]
-        until("it reads all", lambda: sorted(outputs[1].read_text().splitlines()) == expected)
+        until(
+            "the survivor reads all partitions",
+            lambda: sorted(outputs[1].read_text().splitlines()) == expected,
+        )
     finally:
         for each in members:
             each.kill()

@@ -135,7 +135,7 @@ def send_with_confluent(login: Login) -> str:
         settings |= {"sasl.username": "ann", "sasl.password": login.password}
     producer, sent = Producer(settings), []
     producer.produce("t", b"x", on_delivery=lambda error, _: sent.append(error))
-    until("delivered, or an error", lambda: producer.poll(0.1) + len(sent) + len(errors))
+    until("the record is delivered or fails", lambda: producer.poll(0.1) + len(sent) + len(errors))
     producer.purge()
     producer.flush()
     return errors[0].str() if errors else ""

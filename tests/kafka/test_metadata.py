@@ -70,7 +70,7 @@ def test_a_client_learns_all_leaders_from_any_broker(cluster: LocalCluster, ask:
                 partial(lambda *of: ask(*of) == native_leaders(cluster, of[1]), server, topic),
             )
     cluster.kill_broker(0)
-    until("others lead", lambda: {1, 2} >= set(native_leaders(cluster, "orders").values()))
+    until("other brokers lead", lambda: {1, 2} >= set(native_leaders(cluster, "orders").values()))
     for server in (second, third):
         until(
             f"{server} knows the next leaders",

@@ -45,7 +45,10 @@ def cluster() -> Iterator[LocalCluster]:
         client.ask("offset_commit", 8, group_id=GROUP, **none, topics=offsets)
         producer = {"transactional_id": TRANSACTION, "transaction_timeout": timedelta(minutes=1)}
         producer |= {"producer_id": -1, "producer_epoch": -1}
-        until("it has a producer", lambda: not client.ask("init_producer_id", 3, **producer).error_code)
+        until(
+            "the client gets a producer id",
+            lambda: not client.ask("init_producer_id", 3, **producer).error_code,
+        )
         yield cluster
 
 
@@ -283,9 +286,9 @@ def test_regex_subscribers_get_only_topics_that_they_may_see(cluster: LocalClust
     set_acls(cluster, acl(READ_GROUP), see("seen"))
     assert beat(subscribed_topic_regex=".*seen") == {"seen"}
     set_acls(cluster, acl(READ_GROUP), see("seen"), see("also-seen"))
-    until("it gets the other one", lambda: beat() == {"seen", "also-seen"})
+    until("the second topic is assigned", lambda: beat() == {"seen", "also-seen"})
     set_acls(cluster, acl(READ_GROUP), see("also-seen"))
-    until("it loses the first one", lambda: beat() == {"also-seen"})
+    until("the first topic is revoked", lambda: beat() == {"also-seen"})
     (group,) = client.ask("consumer_group_describe", 1, group_ids=[f"{GROUP}-2"]).groups
     assert group.members[0].subscribed_topic_regex == ".*seen"
     set_acls(cluster, acl(READ_GROUP))

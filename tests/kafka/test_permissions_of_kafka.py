@@ -72,7 +72,7 @@ class Administrator:
         ]
         cluster = Resource.CLUSTER, CLUSTER_NAME, Pattern.LITERAL
         everything.append(Acl(*cluster, ANONYMOUS, KAFKA, Operation.ALL, Permission.ALLOW))
-        until("ACLs can be made", lambda: self._create(everything, KAFKA))
+        until("ACLs can be created", lambda: self._create(everything, KAFKA))
         ask = self.client.ask
         topic = {"name": TOPIC, "num_partitions": 1, "replication_factor": 1}
         created = ask("create_topics", 5, topics=[topic], timeout=timedelta(seconds=60))
@@ -93,7 +93,7 @@ class Administrator:
         until("the group exists", commit)
         producer = {"transactional_id": TRANSACTION, "transaction_timeout": timedelta(minutes=1)}
         producer |= {"producer_id": -1, "producer_epoch": -1}
-        until("it has a producer", lambda: not ask("init_producer_id", 3, **producer).error_code)
+        until("the client gets a producer id", lambda: not ask("init_producer_id", 3, **producer).error_code)
 
     def _connect(self) -> bool:
         with suppress(OSError):
@@ -130,7 +130,7 @@ class Administrator:
         self.client.ask("delete_acls", 3, filters=[wanted])
         until("the former ACLs are gone", lambda: not count())
         assert self._create(acls, CLIENT)
-        until("the ACLs hold", lambda: count() == len(acls))
+        until("the ACLs are in effect", lambda: count() == len(acls))
 
 
 def test_apache_kafka_rejects_the_same_requests(kafka: Administrator) -> None:

@@ -109,7 +109,7 @@ def test_confluent_kafka_shares_a_queue_with_a_native_worker(cluster: LocalClust
                     begun[bytes(task.value)] += 1
             return queue.size() == 0
 
-        until("everything is done", is_empty)
+        until("all records are processed", is_empty)
     consumer.close()
     assert begun.keys() == {b"value %d" % n for n in range(COUNT)}
     assert all(count == 1 for value, count in begun.items() if not value.endswith(b"0"))
@@ -145,7 +145,7 @@ def test_records_of_a_killed_consumer_go_to_another_one(cluster: LocalCluster) -
             consumer.acknowledge(message)
         return len(deliveries) == COUNT
 
-    until("it has all of them", has_all)
+    until("the consumer holds all records", has_all)
     consumer.close()
 
 
@@ -160,13 +160,13 @@ def test_leader_dies_while_share_consumers_work(cluster: LocalCluster) -> None:
                 consumer.acknowledge(message)
         return len(done) >= count
 
-    until("it has begun", lambda: has(1))
+    until("the first record is processed", lambda: has(1))
     leader = cluster.log.describe_topic("moved").partitions[0].leader
     cluster.kill_broker(leader)
     try:
-        until("everything is done", lambda: has(COUNT))
+        until("all records are processed", lambda: has(COUNT))
     finally:
         cluster.restart_broker(leader)
     # Acknowledgements that were sent to the dead leader are lost, so keep polling for the redeliveries.
-    until("all of it is committed", lambda: has(COUNT) and waiting(cluster, "moved") == 0)
+    until("all acknowledgements are committed", lambda: has(COUNT) and waiting(cluster, "moved") == 0)
     consumer.close()

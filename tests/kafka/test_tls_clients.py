@@ -60,8 +60,8 @@ def test_closed_connection_leaves_no_reference_cycles(cluster: LocalCluster) -> 
     try:
         for _ in range(5):
             with context.wrap_socket(socket.create_connection((host, int(port))), server_hostname=host):
-                until("it is there", lambda: left() == before + 1)
-            until("it is gone", lambda: left() == before)
+                until("the connection is open", lambda: left() == before + 1)
+            until("the connection is freed", lambda: left() == before)
     finally:
         gc.enable()
 

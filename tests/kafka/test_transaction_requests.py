@@ -351,7 +351,10 @@ def test_codes_after_a_transaction_has_timed_out(
     assert producer.init(transaction_timeout=timedelta(milliseconds=1)) == ErrorCode.none
     assert producer.add_partitions() == [ErrorCode.none] * 2
 
-    until("it has timed out", lambda: cluster.log.describe_transaction(topic).state == "complete_abort")
+    until(
+        "the transaction has timed out",
+        lambda: cluster.log.describe_transaction(topic).state == "complete_abort",
+    )
     assert codes_of_all_versions(producer) == expected
     assert committed(cluster, topic) == ([], 0)
 

@@ -53,11 +53,11 @@ def kill_all_in_turn(cluster: LocalCluster, source: str, group: str, is_over: Ca
     write(cluster, source, range(written))
     try:
         for broker_id in brokers:
-            until("the copy is under way", lambda before=written - share: copied() > before)
+            until("the copy has started", lambda before=written - share: copied() > before)
             cluster.kill_broker(broker_id)
             try:
                 write(cluster, source, range(written, written + share))
-                until("the copy goes on without the broker", lambda before=written: copied() > before)
+                until("the copy continues without the broker", lambda before=written: copied() > before)
             finally:
                 cluster.restart_broker(broker_id)
             written += share

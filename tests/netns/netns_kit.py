@@ -227,7 +227,7 @@ class Network:
             found[:] = [] if leader is None else [leader]
             return bool(found)
 
-        until("a leader", is_led)
+        until("there is a leader", is_led)
         return found[0]
 
     def writer(self, name: str, host: int | None = None) -> Writer:

@@ -49,7 +49,7 @@ def check_one_history(network: Network, *writers: Writer) -> None:
         partition = network.log.describe_topic("t").partitions[0]
         return partition.leader is not None and not partition.lagging
 
-    until("all replicas level", is_level)
+    until("all replicas have caught up", is_level)
     values = consumed(network)
     assert len(values) == len(set(values)), "records were duplicated"
     for writer in writers:

@@ -133,7 +133,7 @@ class Scenario:
         """Run all steps in order."""
         nodes, others = self._nodes, self._nodes.others
         begin = time.perf_counter()
-        self._until("nothing happens", lambda: time.perf_counter() - begin > STEADY_S)
+        self._until("the steady phase is over", lambda: time.perf_counter() - begin > STEADY_S)
         with self._step("two nodes join"):
             others += [nodes.add(), nodes.add()]
             self._settled(5)
@@ -271,7 +271,9 @@ def measure(directory: Path, replace_after: float) -> dict[str, Any]:
                 stream.finish()
             accounts = read_back(log, TOPIC, stream)
             wait_until(
-                lambda: len(set(readers.seen)) == stream.sent, "the group has read all", timeout=STEP_S
+                lambda: len(set(readers.seen)) == stream.sent,
+                "the group has read all records",
+                timeout=STEP_S,
             )
             readers.stop()
             accounts["read_by_group"] = len(set(readers.seen))

@@ -151,7 +151,7 @@ def lose_a_leader(log: Log) -> int:
     pid = {broker.id: broker.pid for broker in log.describe_cluster().brokers}[leader]
     os.kill(pid, signal.SIGKILL)
     until(
-        "it is back",
+        "the broker is back",
         lambda: all(each.state == "alive" and each.pid != pid for each in log.describe_cluster().brokers),
     )
     return leader

@@ -193,7 +193,7 @@ def kill_tree(*nodes: subprocess.Popen[bytes]) -> None:
             os.kill(pid, signal.SIGKILL)
     for node in nodes:
         node.wait()
-    until("they are gone", lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids))
+    until("the node's processes have ended", lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids))
 
 
 class RayNodes:
@@ -291,7 +291,7 @@ class RayNodes:
         def are_there() -> bool:
             return self.run("ray", "status").stdout.count(" 1 node_") == nodes
 
-        until(f"{nodes} nodes", are_there)
+        until(f"Ray has {nodes} nodes", are_there)
 
     def processes(self, number: int) -> list[int]:
         """Return the ids of a node's processes, or none if the node was killed."""

@@ -62,7 +62,10 @@ def test_after_the_loss_of_all_disks_a_start_says_what_it_waits_for(
     monkeypatch.setattr(waiting, "_REPEAT_INTERVAL_S", 0.5)
     with ThreadPoolExecutor() as pool:
         patient = pool.submit(launch.start, StartOptions(name="all-lost", **options))
-        until("it names the way out", lambda: patient.done() or any("--take-over" in each for each in told))
+        until(
+            "the start suggests --take-over",
+            lambda: patient.done() or any("--take-over" in each for each in told),
+        )
         with raftlog.start("all-lost", **options, take_over=True) as log, log.consumer("orders") as consumer:
             assert [record.value for record in consumer.records(until="end")] == [b"kept"]
         patient.result()

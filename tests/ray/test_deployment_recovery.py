@@ -352,7 +352,7 @@ def test_the_old_version_returns_after_a_broken_one_and_after_a_rejected_shutdow
     rejected = site.nodes.run("raftlog", "shutdown")
     assert "is in use by 1 client" in " ".join(rejected.stderr.split())
     before = len(stamps(site))
-    until("it processes records again", lambda: len(stamps(site)) > before)
+    until("the program processes records again", lambda: len(stamps(site)) > before)
     found = stamps(site)
     assert [(number, version) for number, version, _ in found] == [(each, 1) for each in range(len(found))]
     assert site.statuses()["stamp"]["restarts"] == 0

@@ -162,7 +162,7 @@ def test_a_task_that_is_cancelled_while_it_sends_leaves_whole_batches(log: raftl
             ray.cancel(sending)
             return bool(ray.wait([sending], timeout=1.0)[0])
 
-        until("it is cancelled", has_ended)
+        until("the task is cancelled", has_ended)
         with pytest.raises(ray.exceptions.TaskCancelledError):
             ray.get(sending, timeout=PATIENCE_S)
     with log.producer() as producer:

@@ -35,7 +35,7 @@ def test_a_killed_leader_costs_no_record(log: raftlog.Log, cluster_name: str, ho
     offsets = [delivery.result().offset for delivery in before + during + after]
     assert offsets == list(range(1500)), "the offsets should be in order, without gaps or duplicates"
     assert values_of(log, topic) == [b"%d" % n for n in range(1500)]
-    until("all have caught up", lambda: all_caught_up(log, topic))
+    until("all replicas have caught up", lambda: all_caught_up(log, topic))
 
 
 def test_pending_refs_of_a_killed_leader_resolve(log: raftlog.Log, cluster_name: str) -> None:
@@ -48,7 +48,7 @@ def test_pending_refs_of_a_killed_leader_resolve(log: raftlog.Log, cluster_name:
         resolved = ray.get(refs, timeout=PATIENCE_S)
     assert [one.offset for one in resolved] == list(range(5000))
     assert [one.offset for one in resolved] == [delivery.result().offset for delivery in deliveries]
-    until("all have caught up", lambda: all_caught_up(log, "killed-refs"))
+    until("all replicas have caught up", lambda: all_caught_up(log, "killed-refs"))
 
 
 def test_refs_of_a_killed_producer_raise(log: raftlog.Log, cluster_name: str) -> None:
@@ -114,7 +114,7 @@ def test_producing_and_consuming_continue_without_the_metadata_actor(
     assert again.describe_cluster().cluster_id == log.describe_cluster().cluster_id
     leader = leader_of(log, "headless")
     ray.kill(broker_actor(cluster_name, leader))
-    until("all have caught up", lambda: all_caught_up(log, "headless"))
+    until("all replicas have caught up", lambda: all_caught_up(log, "headless"))
 
 
 def test_the_metadata_actor_comes_back_by_itself(log: raftlog.Log, cluster_name: str) -> None:
@@ -125,5 +125,5 @@ def test_the_metadata_actor_comes_back_by_itself(log: raftlog.Log, cluster_name:
     log.create_topic("came-back", partitions=1)
     leader = leader_of(log, "came-back")
     ray.kill(broker_actor(cluster_name, leader))
-    until("all have caught up", lambda: all_caught_up(log, "came-back"))
+    until("all replicas have caught up", lambda: all_caught_up(log, "came-back"))
     assert raftlog.connect(cluster_name, timeout=PATIENCE_S) is not None

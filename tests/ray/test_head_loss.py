@@ -109,7 +109,7 @@ def test_with_rocksdb_brokers_outlive_the_head(tmp_path: Path, sessions: str) ->
         until("the metadata actor is back", lambda: nodes.run("raftlog", "rebalance").returncode == 0)
         assert broker_pid() == before
         os.kill(before, signal.SIGKILL)
-        until("it restarts the broker", lambda: nodes.run("raftlog", "health").returncode == 0)
+        until("the broker is restarted", lambda: nodes.run("raftlog", "health").returncode == 0)
         assert broker_pid() != before
         assert nodes.values("orders") == [1, 2]
     finally:
@@ -148,7 +148,7 @@ def test_a_node_comes_back_with_its_disk(tmp_path: Path, sessions: str) -> None:
                 and all(not each["lagging"] and each["leader"] is not None for each in partitions)
             )
 
-        until("the broker is back and level", is_back)
+        until("the broker is back and has caught up", is_back)
         assert set(before) == {each["id"] for each in status()["cluster"]["brokers"]}
         assert nodes.values("orders") == list(range(400))
     finally:

@@ -33,7 +33,7 @@ def test_cluster_is_recovered_from_its_last_disk(tmp_path: Path, sessions: str) 
         nodes.raftlog("start", *DATA_DIR)
         nodes.raftlog("topics", "create", "orders", "-p", "2", "-r", "3")
         produce(0, 500)
-        until("all replicas have everything", is_whole)
+        until("all replicas have all records", is_whole)
         nodes.raftlog("shutdown")
         for lost in (1, 2):
             shutil.rmtree(tmp_path / f"disk-{lost}")
@@ -55,6 +55,6 @@ def test_cluster_is_recovered_from_its_last_disk(tmp_path: Path, sessions: str) 
         assert nodes.values("orders") == list(range(600)), (
             "expected the survivor's records followed by the new ones"
         )
-        until("new brokers have what it has", is_whole)
+        until("the new brokers have caught up", is_whole)
     finally:
         nodes.kill()

@@ -83,7 +83,7 @@ def test_a_failed_load_in_a_replacement_does_not_stop_the_pool(log, topic, tmp_p
                 producer.send(topic, b"y", partition=partition)
         until("the other worker does all the work", lambda: pool.stats.records_in == 4)
         (tmp_path / "down").unlink()
-        until("the pool is whole again", lambda: pool.stats.workers == 2)
+        until("the pool has all its workers again", lambda: pool.stats.workers == 2)
     assert (len(list(tmp_path.glob("*.pid"))), len(list(tmp_path.glob("*.closed")))) == (3, 2)
 
 

@@ -50,11 +50,11 @@ def test_workers_that_are_killed_come_back_and_every_record_comes_out_once(log: 
     settings: dict[str, Any] = {"batch_records": 10, "transaction_timeout_ms": 5000}
     settings["actor_options"] = {"max_restarts": -1, "max_task_retries": -1}  # the supervisor overrides these
     with log.process("in", "out", "g", make_function(), workers=2, **settings) as processing:
-        until("it has begun", lambda: len(came_out(log, "out")) > COUNT // 8)
+        until("the first results are written", lambda: len(came_out(log, "out")) > COUNT // 8)
         pids = {int(each.client_id.split(":")[1]) for each in log.describe_group("g").members}
         os.kill(min(pids), signal.SIGKILL)
         fill(log, "in", COUNT, 2 * COUNT)
-        until("everything comes out", lambda: len(came_out(log, "out")) == 2 * COUNT)
+        until("all results are written", lambda: len(came_out(log, "out")) == 2 * COUNT)
         assert not processing.done()
     assert processing.done()
     assert came_out(log, "out") == Counter(b"<%d>" % number for number in range(2 * COUNT))
@@ -68,7 +68,7 @@ def test_in_this_process_and_until_the_end(log: raftlog.Log) -> None:
     assert (stats.records_in, stats.records_out) == (50, 50)
     stats = log.process("few", "fewer", "actors", make_function(), workers=2, until="end").wait(PATIENCE_S)
     assert stats.records_in == 50
-    until("each group's own", lambda: came_out(log, "fewer").total() == 100)
+    until("each group has written its results", lambda: came_out(log, "fewer").total() == 100)
 
 
 def test_what_a_worker_ends_with_is_raised(log: raftlog.Log) -> None:
@@ -169,18 +169,20 @@ def test_twenty_kills_of_workers_and_brokers(log: raftlog.Log, cluster_name: str
             until("both workers run", lambda: len(living()) == processing.stats.workers == 2)
             before = processing.stats.records_in
             fill(log, "kills", kill * 400, kill * 400 + 100)
-            until("they have made progress", lambda before=before: processing.stats.records_in > before)
+            until(
+                "the workers have made progress", lambda before=before: processing.stats.records_in > before
+            )
             fill(log, "kills", kill * 400 + 100, (kill + 1) * 400)  # the kill interrupts the work on these
             if kill % 4 == 3:
                 until(
-                    "all is well",
+                    "the cluster is healthy",
                     lambda: all(each.state == "alive" for each in log.describe_cluster().brokers),
                 )
                 ray.kill(ray.get_actor(broker_name(cluster_name, kill % 3), NAMESPACE))
             else:
                 killed.add(victim := min(living()))
                 os.kill(victim, signal.SIGKILL)
-        until("everything comes out", lambda: len(came_out(log, "kills-out")) == 8000)
+        until("all results are written", lambda: len(came_out(log, "kills-out")) == 8000)
         until("the last worker is replaced", lambda: len(living()) == 2)
     assert came_out(log, "kills-out") == Counter(b"<%d>" % number for number in range(8000))
     assert [path.read_text() for path in tmp_path.iterdir()] == ["loaded\n"] * (2 + len(killed))

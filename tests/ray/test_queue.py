@@ -36,7 +36,7 @@ def make_worker() -> Any:
 
 def kill_broker(log: raftlog.Log, number: int) -> None:
     """Wait until all replicas have caught up, then kill a broker."""
-    until("all have caught up", lambda: all_caught_up(log, "jobs"))
+    until("all replicas have caught up", lambda: all_caught_up(log, "jobs"))
     brokers = log.describe_cluster().brokers
     os.kill(brokers[number % len(brokers)].pid, signal.SIGKILL)
 
@@ -68,7 +68,7 @@ def test_each_task_is_done_once_while_workers_and_brokers_are_killed(log: raftlo
                 kill_worker(log)
                 if number % 2:
                     kill_broker(log, number)
-            until("all are done", lambda: queue.size() == 0)
+            until("all tasks are done", lambda: queue.size() == 0)
     finally:
         for each in workers:
             ray.cancel(each, force=True)

@@ -92,7 +92,7 @@ def test_a_wiped_disk_comes_back_as_a_new_broker(ray_session: None, tmp_path: Pa
             # The next disk may be wiped only after the new broker has become a metadata voter.
             return brokers == expected and holders == [expected] * 2 and metadata_voters(log) == expected
 
-        until(f"another has the place of broker {gone}", is_so)
+        until(f"broker {gone} is replaced", is_so)
         assert not (tmp_path / f"broker-{gone}" / "IDENTITY").exists()
         with log.consumer("kept") as consumer:
             values = [record.value for record in consumer.records(until="end")]

@@ -81,7 +81,7 @@ def results(log: raftlog.Log, queue: str) -> Counter[bytes | None]:
 
 
 def end_of(queue: TaskQueue, task: TaskResult) -> TaskResult:
-    until("it has ended", lambda: queue.get_task_status_sync(task.id).status in DONE)
+    until("the task has ended", lambda: queue.get_task_status_sync(task.id).status in DONE)
     return queue.get_task_status_sync(task.id)
 
 
@@ -160,7 +160,7 @@ def test_long_tasks_survive_ten_redeployments(serving: None, cluster_name: str, 
         serve.run(Films.bind(version), name="films", route_prefix=None)
         deployments.until_busy(tmp_path, version + 1, deployments.AT_A_TIME)
         assert queue.get_metrics_sync()["failed"] == 0
-    until("the others are gone", lambda: len(queue.get_metrics_sync()["workers"]) == 1)
+    until("only one worker is left", lambda: len(queue.get_metrics_sync()["workers"]) == 1)
     assert queue.get_metrics_sync()["failed"] == 0
     (tmp_path / "last").touch()
     assert [end_of(queue, task).result for task in tasks] == list(range(deployments.TASKS))
@@ -206,5 +206,5 @@ def test_examples_in_the_serve_documentation_work(serving: None, cluster_name: s
     def answer() -> Any:
         return site.remote(SimpleNamespace(query_params=task)).result()
 
-    until("it is rendered", lambda: answer()["status"] == "SUCCESS")
+    until("the task has succeeded", lambda: answer()["status"] == "SUCCESS")
     assert answer() == {"status": "SUCCESS", "result": "{'path': 'cat.mp4', 'width': 1280}"}

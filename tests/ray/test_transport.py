@@ -93,7 +93,7 @@ def test_actor_transport_survives_a_broker_crash(
     offsets = [delivery.result().offset for delivery in before + during + after]
     assert offsets == list(range(1500)), "the offsets should be in order, without gaps or duplicates"
     assert values_of(through, "through") == [b"%d" % n for n in range(1500)]
-    until("all have caught up", lambda: all_caught_up(through, "through"))
+    until("all replicas have caught up", lambda: all_caught_up(through, "through"))
 
     done, victim = 0, None
     with (
@@ -113,7 +113,7 @@ def test_actor_transport_survives_a_broker_crash(
     assert sorted(values_of(through, "copied"), key=int) == [b"%d" % n for n in range(1500)]
     assert not through.describe_group("copiers").members
     assert through.transport == "actor"
-    until("all have caught up", lambda: all_caught_up(through, "through"))
+    until("all replicas have caught up", lambda: all_caught_up(through, "through"))
 
 
 def test_large_values_through_actors(log: raftlog.Log, through_actors: raftlog.Log) -> None:

@@ -67,4 +67,4 @@ def until_level(log: Log) -> None:
             group is not None and group.leader is not None and not group.lagging for group in groups
         )
 
-    until("all replicas are level", is_level)
+    until("all replicas have caught up", is_level)

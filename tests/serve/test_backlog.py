@@ -40,7 +40,7 @@ def until_wanted(policy: Any, replicas: float, ctx: Any) -> None:
         policy._asked_at = float("-inf")  # Pretend that the two seconds between queries have passed.
         return bool(policy(ctx) == (replicas, {}))
 
-    until(f"{replicas} replicas", is_wanted)
+    until(f"the policy wants {replicas} replicas", is_wanted)
 
 
 def test_replica_count_follows_the_backlog(cluster: LocalCluster, login: dict[str, Any]) -> None:

@@ -223,11 +223,11 @@ def test_unfinished_tasks_of_a_removed_replica_are_done_once_elsewhere(configure
     queue = instantiate_adapter_from_config(config)
     with Replica(config, Videos, concurrency=2):
         ids = [queue.enqueue_task_sync("render", [number]).id for number in range(1, 5)]
-        until("two have begun", lambda: len(began) == 2)
+        until("two tasks have started", lambda: len(began) == 2)
     assert len(began) == 2
     first = set(began)
     with Replica(config, Videos, concurrency=2):
-        until("all have begun", lambda: set(began) == {1, 2, 3, 4})
+        until("all tasks have started", lambda: set(began) == {1, 2, 3, 4})
         go_on.set()
         results = [ended(queue, each).result for each in ids]
     assert results == [number * (2 if number in first else 1) for number in range(1, 5)]
@@ -241,7 +241,7 @@ def test_concurrency_stays_within_serves_limit(configure: Configures) -> None:
         @task_handler
         def render(self) -> None:
             self._count(1)
-            until("three run", lambda: most >= 3)
+            until("three tasks run at once", lambda: most >= 3)
             self._count(-1)
 
         @task_handler
@@ -297,7 +297,7 @@ def test_rate_limits_apply_and_results_can_be_disabled(configure: Configures, lo
     queue = instantiate_adapter_from_config(config)
     first, second = (queue.enqueue_task_sync("render", key="ann").id for _ in range(2))
     with Replica(config, Videos):
-        until("one has ended", lambda: queue.get_task_status_sync(first).status == "FINISHED")
+        until("the first task has ended", lambda: queue.get_task_status_sync(first).status == "FINISHED")
     assert queue.get_task_status_sync(second).status == "PENDING"
     assert f"{limit}.results" not in log.topics()
 

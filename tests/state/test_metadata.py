@@ -78,14 +78,14 @@ FOUNDERS = ((1, 11), (2, 12), (3, 13))
 
 
 class Metadata:
-    """A metadata group in miniature: ``state`` is what its leader stages."""
+    """Applies commands to a metadata state machine as a leader would, and keeps the log entries."""
 
     def __init__(self) -> None:
         self.state = MetadataState()
         self.entries: list[Entry] = []
 
     def do(self, command: Command) -> object:
-        """Apply the command; what the leader's check says must be what apply does."""
+        """Apply a command and return its result. Assert that ``check`` predicted any rejection."""
         refusal = self.state.check(command)
         before = self.state.copy()
         result = self.append(FrameKind.COMMAND, CODEC.encode(command))
@@ -95,7 +95,7 @@ class Metadata:
             assert isinstance(result, RaftlogError)
             assert to_wire(result) == to_wire(refusal)
             before.applied_index += 1
-            assert self.state == before, "a refused command changes nothing"
+            assert self.state == before, "a rejected command must change nothing"
         return result
 
     def append(self, kind: int, payload: bytes) -> object:
@@ -127,7 +127,7 @@ def register(broker_id: int, disk_id: bytes | None = None, **changes: Any) -> Re
 
 @pytest.fixture
 def metadata() -> Metadata:
-    """A founded cluster with brokers 1, 2 and 3."""
+    """Return a bootstrapped cluster with brokers 1, 2 and 3."""
     made = Metadata()
     made.do(BootstrapCluster("c1", FOUNDERS, 1))
     for broker_id in (1, 2, 3):
@@ -141,7 +141,7 @@ def metadata() -> Metadata:
 def test_a_cluster_is_bootstrapped_once() -> None:
     metadata = Metadata()
     assert metadata.do(BootstrapCluster("c1", FOUNDERS, 1)) == "c1"
-    assert metadata.do(BootstrapCluster("c1", FOUNDERS, 1)) == "c1", "its retry finds it founded"
+    assert metadata.do(BootstrapCluster("c1", FOUNDERS, 1)) == "c1", "a retry should succeed"
     refusal = metadata.do(BootstrapCluster("c2", FOUNDERS, 1))
     assert isinstance(refusal, ForeignDataDir)
     assert "c1" in refusal.message
@@ -158,12 +158,14 @@ def test_a_broker_registers_again_after_moving_to_another_node(metadata: Metadat
 def test_a_wiped_disk_cannot_register_as_its_former_broker(metadata: Metadata) -> None:
     assert isinstance(metadata.do(register(2, b"new disk")), ForeignDataDir)
     assert isinstance(metadata.do(register(4, b"disk2")), ForeignDataDir)
-    assert isinstance(metadata.do(register(4, b"new disk")), ForeignDataDir), "nobody was added under that id"
+    assert isinstance(metadata.do(register(4, b"new disk")), ForeignDataDir), "broker 4 was never added"
     added = metadata.do(AddBroker(b"new disk", "node2", "zone", 1))
     assert added == (Broker(4, b"new disk", "node2", "zone", FIRST_REPLICA_ID), FOUNDERS)
-    assert metadata.do(AddBroker(b"new disk", "node2", "zone", 1)) == added, "its retry gives the same broker"
+    assert metadata.do(AddBroker(b"new disk", "node2", "zone", 1)) == added, "a retry should add no broker"
     assert metadata.do(register(4, b"new disk", metadata_replica=FIRST_REPLICA_ID, node_id="node9")) is None
-    assert isinstance(metadata.do(register(4, b"new disk")), ForeignDataDir), "another metadata replica"
+    assert isinstance(metadata.do(register(4, b"new disk")), ForeignDataDir), (
+        "the metadata replica id differs"
+    )
     other = metadata.do(AddBroker(b"another disk", "node3", "zone", 1))
     assert isinstance(other, tuple)
     assert other[0].broker_id == 5
@@ -173,7 +175,7 @@ def test_a_removed_broker_does_not_come_back_and_its_id_is_not_given_again(metad
     metadata.do(TakeControl())
     for broker_id in (3, 2):
         assert metadata.do(RemoveBroker(1, broker_id)) is None
-    assert isinstance(metadata.do(RemoveBroker(1, 1)), ConfigError), "the last one"
+    assert isinstance(metadata.do(RemoveBroker(1, 1)), ConfigError), "the last broker must stay"
     assert isinstance(metadata.do(register(3)), ForeignDataDir)
     added = metadata.do(AddBroker(b"disk3", "node3", "zone", 1))
     assert isinstance(added, tuple)
@@ -240,7 +242,7 @@ def test_invalid_new_topics_are_rejected(metadata: Metadata) -> None:
 
 
 def test_a_delayed_deletion_does_not_affect_a_recreated_topic(metadata: Metadata) -> None:
-    """A delayed delete must not hit the topic that was made again under the name."""
+    """A delayed deletion must not remove a newer topic with the same name."""
     metadata.do(create())
     assert metadata.do(DeleteTopic("t", ID_A)) is None
     assert metadata.state.topics == {}
@@ -254,7 +256,7 @@ def test_a_delayed_deletion_does_not_affect_a_recreated_topic(metadata: Metadata
 
 
 def moved(metadata: Metadata, *replicas: tuple[int, int]) -> Partition:
-    """The first partition, wanted on these (broker id, replica id or 0)."""
+    """Assign partition 0 to these (broker id, replica id) pairs, and return it. Id 0 adds a new replica."""
     result = metadata.do(AlterPartition(metadata.state.controller_epoch, ID_A, 0, list(replicas)))
     assert isinstance(result, Partition)
     assert metadata.state.partition(ID_A, 0) is result
@@ -262,7 +264,7 @@ def moved(metadata: Metadata, *replicas: tuple[int, int]) -> Partition:
 
 
 def test_a_replica_moves_in_two_steps(metadata: Metadata) -> None:
-    """Wanted elsewhere, it stays until the group's leader says that the configuration has followed."""
+    """The old replica stays until the leader reports that the Raft configuration has changed."""
     metadata.do(TakeControl())
     topic = metadata.do(create(assignment=[[1, 2]]))
     a, b, c = FIRST_REPLICA_ID, FIRST_REPLICA_ID + 1, FIRST_REPLICA_ID + 2
@@ -270,8 +272,8 @@ def test_a_replica_moves_in_two_steps(metadata: Metadata) -> None:
     state = metadata.state
     assert [next(state.replicas_on(broker))[2] for broker in (1, 2, 3)] == [a, b, c]
     assert state.topic("t") is state.topic_by_id(ID_A) is not topic
-    assert isinstance(metadata.do(RemoveBroker(1, 1)), ConfigError), "its replica has not left yet"
-    assert isinstance(metadata.do(CompletePartition(ID_A, 0, 1)), UnknownReplica), "of an older assignment"
+    assert isinstance(metadata.do(RemoveBroker(1, 1)), ConfigError), "broker 1 still has a replica"
+    assert isinstance(metadata.do(CompletePartition(ID_A, 0, 1)), UnknownReplica), "the version is outdated"
     done = metadata.do(CompletePartition(ID_A, 0, 2))
     assert done == Partition(((c, 3), (b, 2)), (), (a, b), 3)
     assert list(metadata.state.replicas_on(1)) == []
@@ -283,9 +285,9 @@ def test_a_move_can_be_cancelled_and_requested_twice(metadata: Metadata) -> None
     metadata.do(create(assignment=[[1, 2]]))
     a, b, c = FIRST_REPLICA_ID, FIRST_REPLICA_ID + 1, FIRST_REPLICA_ID + 2
     moving = moved(metadata, (1, a), (3, 0))
-    assert moved(metadata, (1, a), (3, c)) is moving, "nothing new"
+    assert moved(metadata, (1, a), (3, c)) is moving, "repeating a move should change nothing"
     assert moved(metadata, (1, a), (2, b)) == Partition(((a, 1), (b, 2)), ((c, 3),), (a, b), 3)
-    assert moved(metadata, (2, b), (1, a)).version == 4, "another preferred leader"
+    assert moved(metadata, (2, b), (1, a)).version == 4, "a new preferred leader is a change"
 
 
 def test_a_lost_replica_is_replaced_on_its_broker(metadata: Metadata) -> None:
@@ -293,7 +295,7 @@ def test_a_lost_replica_is_replaced_on_its_broker(metadata: Metadata) -> None:
     a, b, c = FIRST_REPLICA_ID, FIRST_REPLICA_ID + 1, FIRST_REPLICA_ID + 2
     assert metadata.do(ReplaceReplica(ID_A, 0, b)) == c
     assert metadata.state.partition(ID_A, 0) == Partition(((a, 1), (c, 2)), ((b, 2),), (a, b), 2)
-    assert isinstance(metadata.do(ReplaceReplica(ID_A, 0, b)), UnknownReplica), "its retry"
+    assert isinstance(metadata.do(ReplaceReplica(ID_A, 0, b)), UnknownReplica), "a retry should fail"
 
 
 def test_invalid_moves_are_rejected(metadata: Metadata) -> None:
@@ -342,7 +344,7 @@ def test_of_two_controllers_only_the_later_one_acts(metadata: Metadata) -> None:
     assert 3 in metadata.state.brokers
     assert metadata.do(RemoveBroker(2, 3)) is None
     assert 3 not in metadata.state.brokers
-    assert isinstance(metadata.do(SetFeatureLevel(3, 1)), StaleController), "an epoch that nobody was given"
+    assert isinstance(metadata.do(SetFeatureLevel(3, 1)), StaleController), "epoch 3 was never assigned"
 
 
 def test_a_broker_that_holds_replicas_is_not_removed(metadata: Metadata) -> None:
@@ -366,7 +368,7 @@ def test_a_level_above_this_release_is_not_proposed_and_halts_if_it_comes(metada
     metadata.do(TakeControl())
     command = SetFeatureLevel(1, FEATURE_LEVEL_MAX + 1)
     refusal = metadata.do(command)
-    assert isinstance(refusal, ConfigError), "brokers do not know it"
+    assert isinstance(refusal, ConfigError), "the brokers do not support this level"
     for broker_id in (1, 2, 3):
         metadata.do(register(broker_id, level=FEATURE_LEVEL_MAX + 1))
     assert isinstance(metadata.state.check(command), ConfigError)
@@ -471,7 +473,7 @@ def test_a_topic_gets_more_partitions_once(metadata: Metadata) -> None:
     topic = metadata.do(more)
     assert topic.partitions[:count] == before.partitions
     assert [[holder for _, holder in each.replicas] for each in topic.partitions[count:]] == [[2, 1], [1]]
-    assert isinstance(metadata.do(more), ConfigError), "its retry adds nothing"
+    assert isinstance(metadata.do(more), ConfigError), "a retry must add no partitions"
     assert isinstance(metadata.do(AddPartitions(ID_B, 1, [[1]])), UnknownTopic)
     assert isinstance(metadata.do(AddPartitions(ID_A, count + 2, [[1, 1]])), ConfigError)
     assert isinstance(metadata.do(AddPartitions(ID_A, count + 2, [[9]])), ConfigError)
@@ -499,7 +501,7 @@ def test_users_and_their_settings_are_added_and_removed(metadata: Metadata) -> N
     metadata.do(SetFeatureLevel(1, 3))
     state, revision = metadata.state, metadata.state.access_revision
     assert isinstance(metadata.do(DropUser("ann")), UnknownUser)
-    assert state.access_revision == revision, "nothing has changed"
+    assert state.access_revision == revision, "the revision should be unchanged"
     limits = {"producer_byte_rate": 1.0}
     for command in (PutUser(ANN), ChangeAcls((ANN_READS,)), SetQuota("ann", None, limits)):
         assert metadata.do(command) is None
@@ -511,7 +513,9 @@ def test_users_and_their_settings_are_added_and_removed(metadata: Metadata) -> N
     for command in (DropUser("ann"), ChangeAcls((), (ANN_READS,)), SetQuota("ann", None, {})):
         assert metadata.do(command) is None
     assert (state.users, state.acls, state.quotas) == ({}, {}, {})
-    assert msgspec.msgpack.decode(state.snapshot())[0] == 2, "older releases can read it"
+    assert msgspec.msgpack.decode(state.snapshot())[0] == 2, (
+        "older releases must be able to read the snapshot"
+    )
 
 
 def test_a_topic_gets_other_settings_once_the_cluster_is_upgraded(metadata: Metadata) -> None:
@@ -532,7 +536,7 @@ def test_a_topic_gets_other_settings_once_the_cluster_is_upgraded(metadata: Meta
 def test_a_broker_drains_until_draining_is_cancelled_or_it_runs_on_another_node(metadata: Metadata) -> None:
     assert metadata.do(SetDraining(1, True)).draining
     metadata.do(register(1))
-    assert metadata.state.brokers[1].draining, "started again on the same node"
+    assert metadata.state.brokers[1].draining, "a restart on the same node should not end the drain"
     assert not metadata.do(SetDraining(1, False)).draining
     metadata.do(SetDraining(1, True))
     metadata.do(msgspec.structs.replace(register(1), node_id="another"))
@@ -661,7 +665,9 @@ def test_a_deployment_changes_only_from_the_expected_revision(metadata: Metadata
     metadata.do(SetDeployment("embed", first, None))
     assert metadata.state.deployments == {}
     metadata.do(SetDeployment("embed", 0, b"three"))
-    assert isinstance(metadata.do(SetDeployment("embed", first, None)), StaleDeclaration), "never reused"
+    assert isinstance(metadata.do(SetDeployment("embed", first, None)), StaleDeclaration), (
+        "revisions are never reused"
+    )
 
 
 def test_deployments_survive_a_snapshot_and_a_restore_from_the_archive(metadata: Metadata) -> None:

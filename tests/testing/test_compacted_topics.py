@@ -102,4 +102,4 @@ def test_all_readers_of_a_compacted_topic_get_the_same_records() -> None:
                 records == _read_as_kafka_client(cluster.kafka_servers) and len(records) == describe().records
             )
 
-        until("the last compaction is over, and all read the same", is_the_same)
+        until("the last compaction is over and all readers agree", is_the_same)

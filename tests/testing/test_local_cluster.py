@@ -111,7 +111,7 @@ def test_a_wiped_directory_is_a_new_broker_in_the_place_of_the_old_one(tmp_path:
                 return [sorted(partition.replicas) for partition in topic.partitions]
 
             until(
-                "broker 3 has the place of broker 1",
+                "broker 3 has replaced broker 1",
                 lambda: brokers() == [0, 2, 3] and holders() == [[0, 2, 3]] * 2,
             )
             with cluster.log.consumer("kept") as consumer:

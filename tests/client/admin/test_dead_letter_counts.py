@@ -34,7 +34,7 @@ def test_the_count_follows_failures_retries_removals_and_a_restart(tmp_path):
         with log.producer(transactional_id="x") as producer, producer.transaction() as txn:
             txn.send("videos.dead", b"aborted").result()
             txn.abort()
-        until("the count is right", lambda: dead(log) == 5)
+        until("the dead letter count is right", lambda: dead(log) == 5)
         assert "queue videos has 5 dead letters: `raftlog dead-letters list videos" in str(
             raftlog.health(log)
         )
@@ -45,7 +45,7 @@ def test_the_count_follows_failures_retries_removals_and_a_restart(tmp_path):
         assert dead(log) == 3
     with LocalCluster(data_dir=tmp_path) as cluster:
         log = cluster.log
-        until("the count is right", lambda: len(log.describe_queues()) == 2 and dead(log) == 3)
+        until("the dead letter count is right", lambda: len(log.describe_queues()) == 2 and dead(log) == 3)
         log.remove_dead_letters("videos", "all")
         assert dead(log) == 0
         log.reset_queue("videos.dead", "earliest", "videos.revive")

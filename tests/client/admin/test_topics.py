@@ -52,7 +52,7 @@ def test_settings_are_shown_as_soon_as_they_are_changed(cluster: LocalCluster) -
             return changed
 
     assert asyncio.run(reset()) == {}
-    until("other clients see it", lambda: log.describe_topic(TOPIC).config == {})
+    until("other clients see the change", lambda: log.describe_topic(TOPIC).config == {})
 
 
 @pytest.mark.parametrize(

@@ -81,7 +81,10 @@ def test_all_threads_process_tasks_and_interrupted_tasks_are_released(
         (again,) = queue.take()
         assert (again.value, again.attempt) == (b"long", 1)
         again.done()
-    until("its threads end", lambda: not any(each.name.startswith(NAMES) for each in threading.enumerate()))
+    until(
+        "the worker's threads end",
+        lambda: not any(each.name.startswith(NAMES) for each in threading.enumerate()),
+    )
 
 
 def test_a_task_that_has_lost_two_workers_runs_alone(log: Log, topic: str, monkeypatch) -> None:
@@ -98,9 +101,9 @@ def test_a_task_that_has_lost_two_workers_runs_alone(log: Log, topic: str, monke
         running.add(task.value)
         if task.value == b"first":
             first_runs.set()
-            until("the deadly one waits", lambda: threads._running.has_paused)
+            until("the suspect task waits", lambda: threads._running.has_paused)
         if task.value == b"deadly":
-            until("only it is held", lambda: queue.status(first) == "finished")
+            until("the first task is finished", lambda: queue.status(first) == "finished")
             later = other.put(b"later")
             (taken,) = other.take()
             beside.update(running=set(running), taken=(taken.id == later, taken.attempt))
@@ -114,7 +117,7 @@ def test_a_task_that_has_lost_two_workers_runs_alone(log: Log, topic: str, monke
         first = queue.put(b"first")
         assert first_runs.wait(PATIENCE_S)
         queue.put(b"deadly")
-        until("all three are done", lambda: beside and queue.size() == 0)
+        until("all three tasks are done", lambda: beside and queue.size() == 0)
         assert threads.stop(PATIENCE_S) == 0
     assert beside == {"running": {b"deadly"}, "taken": (True, 1)}
 
@@ -127,7 +130,7 @@ def test_queue_error_ends_the_work_unless_retrying_is_enabled(log: Log, caplog) 
             ending.work(print)
         threads = WorkThreads(queue, lambda task: b"done", 2, retries_on_error=True)
         threads.start()
-        until("it says why", lambda: "retrying in" in caplog.text)
+        until("the retry is logged", lambda: "retrying in" in caplog.text)
         log.create_topic("later")
         assert queue.result(queue.put(b""), PATIENCE_S) == b"done"
         threads.stop(PATIENCE_S)
@@ -136,6 +139,6 @@ def test_queue_error_ends_the_work_unless_retrying_is_enabled(log: Log, caplog) 
 def test_stop_ends_iterations_and_take_on_other_threads(log: Log, topic: str) -> None:
     with log.queue(topic) as queue, ThreadPoolExecutor(2) as pool:
         waiting = [pool.submit(list, queue), pool.submit(queue.take)]
-        until("both wait", lambda: queue._worker and len(queue._worker._waiting) == 2)
+        until("both threads wait", lambda: queue._worker and len(queue._worker._waiting) == 2)
         queue.stop()
         assert [each.result(PATIENCE_S) for each in waiting] == [[], []]

@@ -21,7 +21,7 @@ TOPIC = "numbers"
 PARTITIONS = 6
 RECORDS_PER_S = 5
 RECORDS = 4 * 3600 * RECORDS_PER_S
-"""A producer that somebody has forgotten stops after four hours."""
+"""A producer that was left running stops after four hours."""
 
 
 def numbered(name: str) -> Iterator[tuple[str, int]]:

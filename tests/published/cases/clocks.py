@@ -51,8 +51,9 @@ def change_leaders(cluster: Cluster) -> None:
     topic=SHORT,
 )
 def clock_jumps(cluster: Cluster) -> None:
-    """Leaders' clocks jump by hours and days, forwards and back, and others take over. Records expire after
-    an hour."""
+    """Leaders' clocks jump forwards and backwards by hours and days, and leadership moves. Retention is one
+    hour.
+    """
     writer = cluster.load(500, members=1, size=1000)
     for number in range(cluster.rounds):
         jump_h = JUMPS_H[number % len(JUMPS_H)]
@@ -76,7 +77,7 @@ def clock_jumps(cluster: Cluster) -> None:
     topic=SHORT,
 )
 def clock_ahead_for_a_moment(cluster: Cluster) -> None:
-    """One leader's clock is six hours ahead for ten seconds. Records expire after an hour."""
+    """One leader's clock is six hours ahead for ten seconds. Retention is one hour."""
     write_and_rest(cluster)
     for _ in range(cluster.rounds):
         leader = cluster.leader()
@@ -96,8 +97,9 @@ def clock_ahead_for_a_moment(cluster: Cluster) -> None:
     clock_h=-400 * 24,
 )
 def clocks_set_right(cluster: Cluster) -> None:
-    """All clocks are 400 days behind and are then set right, as on machines without a battery for the clock.
-    Records and positions expire after a week."""
+    """All clocks are 400 days behind and are then corrected, as on machines without a clock battery. Records
+    and committed offsets expire after a week.
+    """
     write_and_rest(cluster)
     for host in cluster.hosts:
         host.set_clock(0)

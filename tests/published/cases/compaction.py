@@ -19,13 +19,13 @@ COMPACTED = {
 
 @case(
     "compacted-topic",
-    holds="the newest value of each key stays, and nothing that was replaced or deleted returns",
+    holds="the newest value of each key stays, and nothing that was replaced or deleted reappears",
     minutes=5,
     rounds=8,
     in_test_all=True,
 )
 def compacted_topic(cluster: Cluster) -> None:
-    """A topic is compacted all the while. Brokers are killed, lose power, pause, and have damaged files."""
+    """A topic is compacted continuously while brokers are killed, lose power, pause or are damaged."""
     cluster.log.create_topic("table", partitions=1, replication_factor=3, config=COMPACTED)
     writers = [cluster.client("keyed_clients.writer", f"writer{each}", topic="table") for each in range(2)]
     cluster.client("keyed_clients.table_reader", "reader", topic="table")

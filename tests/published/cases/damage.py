@@ -75,7 +75,7 @@ def start_all(cluster: Cluster, may_refuse: Sequence[int]) -> None:
     in_test_all=True,
 )
 def flipped_bits(cluster: Cluster) -> None:
-    """A bit flips in up to all files of one broker after another."""
+    """Bits are flipped in some or all files of one broker at a time."""
     damage_brokers(cluster, ["flipped"])
 
 
@@ -88,19 +88,19 @@ def flipped_bits(cluster: Cluster) -> None:
     topic=SMALL_SEGMENTS,
 )
 def truncated_files(cluster: Cluster) -> None:
-    """Files end too early."""
+    """Files of one broker at a time are truncated."""
     damage_brokers(cluster, ["truncated"])
 
 
 @case("missing-files", holds=KEPT, minutes=2, rounds=3, topic=SMALL_SEGMENTS)
 def missing_files(cluster: Cluster) -> None:
-    """Files are deleted, up to all of a broker's."""
+    """Some or all files of one broker at a time are deleted."""
     damage_brokers(cluster, ["missing"])
 
 
 @case("swapped-files", holds=KEPT, minutes=2, rounds=3, topic=SMALL_SEGMENTS)
 def swapped_files(cluster: Cluster) -> None:
-    """Two files of one kind exchange their names, as after a bad repair of the file system."""
+    """Two files of the same kind swap names, as after a faulty repair of the file system."""
     damage_brokers(cluster, ["swapped"])
 
 
@@ -114,20 +114,20 @@ def swapped_files(cluster: Cluster) -> None:
     topic=SMALL_SEGMENTS,
 )
 def two_of_five_damaged(cluster: Cluster) -> None:
-    """All four kinds of damage to logs and snapshots, on two of five brokers."""
+    """Logs and snapshots on two of five brokers are bit-flipped, truncated, deleted and swapped."""
     damage_brokers(cluster, KINDS, damaged=2)
 
 
 @case(
     "all-damaged",
     published=TIGERBEETLE_DAMAGE,
-    holds="nothing is lost, because each entry is whole on two brokers",
+    holds="nothing is lost, because each entry is intact on two brokers",
     minutes=3,
     rounds=3,
     topic=SMALL_SEGMENTS,
 )
 def all_damaged(cluster: Cluster) -> None:
-    """Bits flip in most of the segments: of each segment, on one of the three brokers."""
+    """Bits are flipped on all three brokers. Most segments are damaged, but each on only one broker."""
     writer = cluster.load(1500, size=1500)
     for _ in range(cluster.rounds):
         cluster.kill(*cluster.brokers)
@@ -149,13 +149,14 @@ def all_damaged(cluster: Cluster) -> None:
 @case(
     "damaged-end",
     published=NATS_DAMAGED_DATA,
-    holds="nothing is lost: a replica that may lack its newest records does not lead others to drop theirs",
+    holds="nothing is lost: a replica that may lack its newest records does not make others drop theirs",
     minutes=2,
     rounds=4,
 )
 def damaged_end(cluster: Cluster) -> None:
-    """A bit flips in what one broker synced last. Another one has the same records, but starts late; the
-    third was behind."""
+    """A bit is flipped in one broker's last synced write. The second broker has the same records but starts
+    late, and the third was behind.
+    """
     cluster.reader()
     for number in range(cluster.rounds):
         writer = cluster.writer(f"writer{number}", rate=100)

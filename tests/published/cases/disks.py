@@ -25,7 +25,7 @@ SLOW_SYNCS = ((100, 1), (600, 1), (2500, 1), (200, 2), (1500, 2), (300, 3))
     topic={"segment_bytes": 4 << 20},
 )
 def full_disks(cluster: Cluster) -> None:
-    """Another program fills one disk to the last byte, then two. A broker is killed on a full one."""
+    """Another program completely fills one disk, and then two. A broker is killed while its disk is full."""
     writer = cluster.load(size=6000, delivery_timeout_ms=110_000)
     for number in range(cluster.rounds):
         leader = cluster.leader(number % 2)
@@ -47,12 +47,12 @@ def full_disks(cluster: Cluster) -> None:
 @case(
     "slow-disks",
     published=TIGERBEETLE_SLOW_NODE,
-    holds="nothing is lost; one slow disk holds up nobody for long",
+    holds="nothing is lost; one slow disk does not delay clients for long",
     minutes=2,
     rounds=6,
 )
 def slow_disks(cluster: Cluster) -> None:
-    """Syncs take up to seconds at one, two and three brokers, of which one is killed."""
+    """Syncs take up to several seconds on one, two and then three brokers, and one of them is killed."""
     writer = cluster.load()
     for number in range(cluster.rounds):
         delay_ms, count = SLOW_SYNCS[number % len(SLOW_SYNCS)]
@@ -82,7 +82,7 @@ THIN: dict[str, Any] = {
 
 @case("thin-disk", **THIN, minutes=1, rounds=2, disk=ThinDisk)
 def thin_disk(cluster: Cluster) -> None:
-    """A thinly provisioned disk has no room left for a second, while a broker without others writes to it."""
+    """The only broker writes to a thinly provisioned disk, whose backing storage is full for a second."""
     writer = cluster.writer(rate=200, size=3000, delivery_timeout_ms=60_000)
     writer.wait_for(200)
     for _ in range(cluster.rounds):
@@ -99,7 +99,7 @@ def thin_disk(cluster: Cluster) -> None:
     needs={"mkfs.xfs": "xfsprogs"},
 )
 def thin_disk_xfs(cluster: Cluster) -> None:
-    """The same with XFS, and once more when the files of the broker's journal are used again."""
+    """A thinly provisioned disk with XFS runs out of backing storage, also while journal files are reused."""
     writer = cluster.writer(rate=200, size=3000, delivery_timeout_ms=60_000)
     writer.wait_for(200)
     lack_room(cluster, writer, 1)

@@ -214,15 +214,17 @@ def begin_clients(cluster: Cluster) -> ClientProcess:
 
 @case(
     "everything",
-    holds="nothing is lost, doubled or torn, and brokers' memory does not grow",
+    holds="nothing is lost, duplicated or torn, and brokers' memory does not grow",
     minutes=62,
     rounds=60,
     config={"kafka_port": 9092},
     topic={"segment_bytes": 1 << 20, "retention_ms": 3 * 3_600_000},
 )
 def everything(cluster: Cluster) -> None:
-    """Native and Kafka clients, transactions, groups, compaction, retention, and a fault every few seconds:
-    kills, power cuts, pauses, splits, slow disks, damage, clocks. A round is a minute."""
+    """Native and Kafka clients use transactions, groups, compaction and retention. Every few seconds there is
+    a kill, power cut, pause, network partition, slow disk, damaged file or clock jump. A round lasts a
+    minute.
+    """
     cluster.log.create_topic("table", partitions=1, replication_factor=3, config=COMPACTED)
     short = {"retention_bytes": 8 << 20, "segment_bytes": 1 << 20}
     cluster.log.create_topic("short", partitions=2, replication_factor=3, config=short)

@@ -15,6 +15,6 @@ from tests.published.publications import BUFSTREAM_OFFSETS
     in_test_all=True,
 )
 def healthy(cluster: Cluster) -> None:
-    """No fault at all: writers, readers, transactions, and a group."""
+    """Writers, readers, transactions and a group run without any fault."""
     cluster.load(1500 * cluster.rounds, members=1)
     cluster.examine()

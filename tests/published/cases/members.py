@@ -27,7 +27,9 @@ ELECTED_WITHIN_S = 10
     in_test_all=True,
 )
 def moves(cluster: Cluster) -> None:
-    """Replicas move between five brokers, while the network is cut and two are killed or lose power."""
+    """Replicas move between five brokers, while the network is partitioned and two brokers are killed or lose
+    power.
+    """
     random = cluster.random
     cluster.log.create_topic("moving", partitions=2, replication_factor=3)
     writer = cluster.writer("writer0", rate=150, topic="moving")
@@ -71,7 +73,7 @@ def moves(cluster: Cluster) -> None:
 @case(
     "lost-disks",
     published=TIGERBEETLE_LOST_DISK,
-    holds="a new broker takes the place of each lost one, and nothing is lost",
+    holds="a new broker replaces each lost one, and nothing is lost",
     minutes=4,
     rounds=5,
     brokers=4,
@@ -171,17 +173,17 @@ ELECTIONS = {
 
 @case("elections-of-three", **ELECTIONS)
 def elections_of_three(cluster: Cluster) -> None:
-    """60 idle partitions with three replicas, of which two run."""
+    """60 idle partitions elect leaders while two of their three replicas are running."""
     elect(cluster, 3)
 
 
 @case("elections-of-four", **ELECTIONS, brokers=4)
 def elections_of_four(cluster: Cluster) -> None:
-    """The same with four replicas, of which three run."""
+    """60 idle partitions elect leaders while three of their four replicas are running."""
     elect(cluster, 4)
 
 
 @case("elections-of-five", **ELECTIONS, brokers=5)
 def elections_of_five(cluster: Cluster) -> None:
-    """The same with five replicas, of which three run."""
+    """60 idle partitions elect leaders while three of their five replicas are running."""
     elect(cluster, 5)

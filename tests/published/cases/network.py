@@ -97,7 +97,9 @@ def split(cluster: Cluster) -> None:
     in_test_all=True,
 )
 def splits_of_three(cluster: Cluster) -> None:
-    """Three brokers: one-way losses, a bridge, halves, a ring that misses links, flapping."""
+    """The network between three brokers is partitioned: one-way losses, a bridge, halves, a ring with missing
+    links, and flapping.
+    """
     split(cluster)
 
 
@@ -110,7 +112,7 @@ def splits_of_three(cluster: Cluster) -> None:
     brokers=5,
 )
 def splits_of_five(cluster: Cluster) -> None:
-    """The same with five brokers."""
+    """The network between five brokers is partitioned in the same ways as that between three."""
     split(cluster)
 
 
@@ -135,12 +137,12 @@ def cut_off_clients(cluster: Cluster) -> None:
 @case(
     "late-ends",
     published=BUFSTREAM_TRANSACTIONS,
-    holds="a late request ends no other transaction: none is torn, lost or seen although it was aborted",
+    holds="a late request ends no other transaction: none is torn, lost, or visible after an abort",
     minutes=1.5,
     rounds=5,
 )
 def late_ends(cluster: Cluster) -> None:
-    """Requests that end transactions arrive late."""
+    """Requests that end transactions are delayed, and arrive after the client has retried them."""
     for number in range(2):
         cluster.transactions(f"transactions{number}", pause_s=0.005)
     cut_off_clients(cluster)
@@ -149,13 +151,13 @@ def late_ends(cluster: Cluster) -> None:
 @case(
     "late-ends-of-kafka-clients",
     published=BUFSTREAM_TRANSACTIONS,
-    holds="the same, as far as Kafka's protocol allows",
+    holds="a late request ends no other transaction, as far as Kafka's protocol allows",
     minutes=1.5,
     rounds=5,
     config={"kafka_port": 9092},
 )
 def late_ends_of_kafka_clients(cluster: Cluster) -> None:
-    """The same with librdkafka, which gives up after a second."""
+    """Requests that end librdkafka's transactions are delayed beyond its timeout of one second."""
     servers = cluster.log.kafka_servers
     for number in range(2):
         cluster.client("kafka_clients.transactions", f"transactions{number}", servers=servers)
@@ -165,14 +167,14 @@ def late_ends_of_kafka_clients(cluster: Cluster) -> None:
 @case(
     "idempotent-kafka-producers",
     published=REDPANDA_IDEMPOTENCE,
-    holds="nothing is doubled, lost or reordered",
+    holds="nothing is duplicated, lost or reordered",
     minutes=1.5,
     rounds=9,
     config={"kafka_port": 9092},
     in_test_all=True,
 )
 def idempotent_kafka_producers(cluster: Cluster) -> None:
-    """Two producers of librdkafka, while leaders are killed, paused, and cut off from clients."""
+    """Two librdkafka producers write while leaders are killed, paused and cut off from clients."""
     writers = [
         cluster.client("kafka_clients.writer", f"writer{number}", servers=cluster.log.kafka_servers)
         for number in range(2)

@@ -15,14 +15,14 @@ LENGTHS_S = (1.5, 4, 12, 35, 2.5, 1.2, 6)
 @case(
     "pauses",
     published=REDPANDA,
-    holds="offsets stay, nothing is doubled or lost, and groups' positions never go back",
+    holds="offsets never change, nothing is duplicated or lost, and committed offsets never decrease",
     minutes=2.5,
     rounds=7,
     config={"preferred_leader_after_ms": 3000},
     in_test_all=True,
 )
 def pauses(cluster: Cluster) -> None:
-    """Leaders are stopped for longer than every timeout and resumed, and others are killed."""
+    """Leaders are paused for longer than every timeout and then resumed, and other brokers are killed."""
     cluster.writer("writer1", rate=150, linger_ms=1)
     cluster.reader("uncommitted", isolation="read_uncommitted")
     writer = cluster.load(members=2)

@@ -49,21 +49,23 @@ def cut_and_pause(cluster: Cluster, reboot: bool = True) -> None:
     in_test_all=True,
 )
 def power_cut(cluster: Cluster) -> None:
-    """One of three brokers loses power, then another majority runs."""
+    """One of three brokers loses power, and then forms a majority with a broker that was behind."""
     cut_and_pause(cluster)
 
 
 @case(
     "power-cut-lazily-synced",
     published=NATS_ONE_LOSES_POWER,
-    holds="nothing is lost; there is no leader while only a doubtful majority is there",
+    holds="nothing is lost; a majority that may have lost records elects no leader",
     minutes=2,
     rounds=3,
     brokers=5,
     topic=LAZILY_SYNCED,
 )
 def power_cut_lazily_synced(cluster: Cluster) -> None:
-    """The same with five brokers and `flush="interval"`."""
+    """With `flush="interval"`, one of five brokers loses power, and then forms a majority with brokers that
+    were behind.
+    """
     cut_and_pause(cluster)
 
 
@@ -77,18 +79,21 @@ def power_cut_lazily_synced(cluster: Cluster) -> None:
     topic=LAZILY_SYNCED,
 )
 def disk_lost_writes(cluster: Cluster) -> None:
-    """The same, but the machine was not restarted: only the file system lost what was not synced."""
+    """With `flush="interval"`, the file system of one of five brokers loses its unsynced writes without a
+    reboot.
+    """
     cut_and_pause(cluster, reboot=False)
 
 
 @case(
     "restored-copy",
-    holds="a broker refuses an older copy of its data, and the others go on",
+    holds="a broker rejects an older copy of its data, and the others continue",
     minutes=1,
 )
 def restored_copy(cluster: Cluster) -> None:
-    """A broker is killed, and started again on a copy of its data of some seconds before. It would make a
-    majority with one that was behind."""
+    """A broker is killed, and restarted on a copy of its data that is some seconds old. It could form a
+    majority with a broker that was behind.
+    """
     writer = cluster.writer(rate=150)
     cluster.reader()
     writer.wait_for(300)
@@ -154,7 +159,7 @@ def die_slowly(cluster: Cluster) -> None:
     topic=SYNCED,
 )
 def dead_file_system(cluster: Cluster) -> None:
-    """A file system dies below a running broker."""
+    """The file system of a running broker shuts down."""
     die_slowly(cluster)
 
 
@@ -167,20 +172,20 @@ def dead_file_system(cluster: Cluster) -> None:
     topic=LAZILY_SYNCED,
 )
 def dead_file_system_lazily_synced(cluster: Cluster) -> None:
-    """The same with `flush="interval"`."""
+    """With `flush="interval"`, the file system of a running broker shuts down."""
     die_slowly(cluster)
 
 
 @case(
     "all-lose-power",
     published=NATS_ALL_LOSE_POWER,
-    holds="nothing is lost, and groups' positions never go back",
+    holds="nothing is lost, and committed offsets never decrease",
     minutes=3,
     rounds=20,
     topic=SYNCED,
 )
 def all_lose_power(cluster: Cluster) -> None:
-    """All brokers go down at once, again and again: killed and without power in turn."""
+    """All brokers repeatedly go down at once, alternately by a kill and by a power cut."""
     writer = cluster.load(members=1, delivery_timeout_ms=100_000)
     for number in range(cluster.rounds):
         let_pass(cluster.random.uniform(0, 1.5))

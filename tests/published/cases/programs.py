@@ -19,14 +19,15 @@ TRANSACTION_TIMEOUT_S = 10
 @case(
     "dying-programs",
     published=BUFSTREAM_TRANSACTIONS,
-    holds="no transaction is torn or seen although it was aborted, and each record is copied once",
+    holds="no transaction is torn or visible after an abort, and each record is copied once",
     minutes=2.5,
     rounds=10,
     in_test_all=True,
 )
 def dying_programs(cluster: Cluster) -> None:
-    """Programs kill themselves at each step of their transactions, and begin anew under their names. Some
-    copy a topic: records and positions are one transaction. Leaders are killed, too."""
+    """Programs kill themselves at each step of their transactions, and restart with the same transactional
+    ids. Some copy a topic, and commit records and offsets in one transaction. Leaders are killed too.
+    """
     for topic in ("source", "copy"):
         cluster.log.create_topic(topic, partitions=2, replication_factor=3)
     writer = cluster.writer(rate=150, topic="source")
@@ -93,7 +94,7 @@ def copy(cluster: Cluster, name: str, transactional_id: str, dies: str, at_once:
 @case(
     "shared-transactional-id",
     published=REDPANDA,
-    holds="no transaction is torn or seen although it was aborted",
+    holds="no transaction is torn or visible after an abort",
     minutes=1.5,
     rounds=5,
 )

@@ -26,13 +26,13 @@ def is_shared_out(path: Path, broker: int, brokers: int) -> bool:
 @case(
     "damage-while-running",
     published=NATS_DAMAGED_DATA,
-    holds="no reader gets anything wrong or misses anything, and the damage is repaired",
+    holds="no reader gets a wrong record or misses one, and the damage is repaired",
     minutes=2,
     rounds=6,
     topic=SMALL_SEGMENTS,
 )
 def damage_while_running(cluster: Cluster) -> None:
-    """Bits flip in segments of a running leader, while others read them from the start."""
+    """Bits are flipped in a running leader's segments, while consumers read them from the start."""
     writer = cluster.load(1500, size=1500)
     for number in range(cluster.rounds):
         leader = cluster.leader()

@@ -13,14 +13,15 @@ PASSWORDS = {"ann": "password of ann", "eve": "password of eve", "kim": "passwor
 
 @case(
     "closed-cluster",
-    holds="nothing is lost while a cluster is closed, and nobody writes who may not",
+    holds="nothing is lost while the cluster is being secured, and no unauthorized write succeeds",
     minutes=2,
     rounds=4,
     config={"kafka_port": 9092},
 )
 def closed_cluster(cluster: Cluster) -> None:
-    """TLS, logins and permissions are turned on under load, one after another, while leaders are killed and
-    cut off. One user may write, another one only read; a third one uses Kafka's protocol."""
+    """TLS, logins and permissions are turned on one after another under load, while leaders are killed and
+    cut off. One user may write, one may only read, and a third uses Kafka's protocol.
+    """
     ca_file = cluster.folder / "ca.pem"
     ca_file.write_bytes(Authority(cluster.plan.secret).certificate)
     servers = ",".join(f"{host.address}:{PORT}" for host in cluster.hosts)
