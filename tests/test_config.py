@@ -50,7 +50,7 @@ def test_every_setting_has_a_dotted_name(kind: type[Settings]) -> None:
 
 
 @pytest.mark.parametrize("kind", ALL)
-def test_kafkas_names_lead_to_settings_that_exist(kind: type[Settings]) -> None:
+def test_kafkas_setting_names_map_to_existing_settings(kind: type[Settings]) -> None:
     assert set(kind.kafka_names.values()) <= set(kind.model_fields)
 
 
@@ -97,9 +97,7 @@ def test_kafkas_names_and_values(
         (BrokerConfig, "heartbeat", "heartbeat_ms"),
     ],
 )
-def test_an_unknown_setting_is_answered_with_the_one_that_was_meant(
-    kind: type[Settings], wrong: str, meant: str
-) -> None:
+def test_an_unknown_setting_gets_a_suggestion(kind: type[Settings], wrong: str, meant: str) -> None:
     with pytest.raises(ConfigError) as caught:
         kind.model_validate({wrong: 1})
     assert caught.value.message == f"unknown setting {wrong!r}: did you mean {meant!r}?"
@@ -121,7 +119,7 @@ def test_an_unknown_setting_is_answered_with_the_one_that_was_meant(
         (BrokerConfig, "log.retention.ms", "each topic"),
     ],
 )
-def test_what_only_kafka_has_is_not_taken_for_something_similar(
+def test_kafka_only_settings_are_not_mistaken_for_similar_ones(
     kind: type[Settings], given: str, answer: str, spelling: str
 ) -> None:
     with pytest.raises(ConfigError, match=answer) as caught:
@@ -129,7 +127,7 @@ def test_what_only_kafka_has_is_not_taken_for_something_similar(
     assert "did you mean" not in caught.value.message
 
 
-def test_kafkas_other_settings_of_topics_are_stored_as_kafka_writes_them() -> None:
+def test_kafkas_other_topic_settings_are_stored_in_kafkas_form() -> None:
     given = {"flush.messages": " 5", "min_insync_replicas": 2, "preallocate": True}
     made = TopicConfig.model_validate({**given, "retention.ms": 5})
     assert made.model_dump(exclude_unset=True) == {
@@ -156,7 +154,9 @@ def test_kafkas_other_settings_of_topics_are_stored_as_kafka_writes_them() -> No
         ("flush_interval_ms", 60_001, "at most 60000"),
     ],
 )
-def test_a_value_that_promises_what_is_not_done_is_refused(name: str, value: object, answer: str) -> None:
+def test_a_value_that_promises_unsupported_behaviour_is_rejected(
+    name: str, value: object, answer: str
+) -> None:
     with pytest.raises(ConfigError, match=answer) as caught:
         TopicConfig.model_validate({name: value, "flush": "interval"})
     assert name in caught.value.message
@@ -170,7 +170,7 @@ def test_kafkas_flush_interval_is_accepted_where_every_record_is_synced() -> Non
         check_level({"flush_interval_ms": never}, 1)
 
 
-def test_settings_of_compaction_may_be_written_as_in_kafka() -> None:
+def test_compaction_settings_may_be_written_as_in_kafka() -> None:
     given = {
         "cleanup.policy": " compact, delete",
         "delete.retention.ms": "5",
@@ -202,16 +202,14 @@ def test_settings_of_compaction_may_be_written_as_in_kafka() -> None:
         ("min.compaction.lag.ms", None, "Not a number of type LONG"),
     ],
 )
-def test_what_is_wrong_with_settings_of_compaction_is_said_as_in_kafka(
-    name: str, value: object, reason: str
-) -> None:
+def test_invalid_compaction_settings_get_kafkas_error_messages(name: str, value: object, reason: str) -> None:
     for spelling in (name, name.replace(".", "_")):
         with pytest.raises(ConfigError) as caught:
             TopicConfig.model_validate({spelling: value})
         assert caught.value.message == f"Invalid value {value} for configuration {name}: {reason}"
 
 
-def test_the_lags_of_compaction_do_not_contradict_each_other() -> None:
+def test_compaction_lags_must_not_contradict_each_other() -> None:
     with pytest.raises(ConfigError) as caught:
         TopicConfig(min_compaction_lag_ms=9, max_compaction_lag_ms=8)
     assert caught.value.message == (
@@ -226,12 +224,12 @@ def test_the_oldest_record_of_a_growing_segment() -> None:
     assert TopicConfig(cleanup_policy="compact", segment_ms=4).segment_ms_max == 4
 
 
-def test_kafkas_listeners_lead_to_the_port_for_its_clients() -> None:
+def test_kafkas_listeners_setting_points_to_kafka_port() -> None:
     with pytest.raises(ConfigError, match="kafka_port"):
         BrokerConfig(listeners="PLAINTEXT://0.0.0.0:9092")
 
 
-def test_an_unknown_setting_like_no_other_lists_what_there_is() -> None:
+def test_an_unknown_setting_without_a_close_match_lists_all_settings() -> None:
     with pytest.raises(
         ConfigError, match="unknown setting 'zzz'; valid settings are cleanup_policy, delete_"
     ):
@@ -244,7 +242,7 @@ def test_one_setting_under_two_names_is_refused() -> None:
 
 
 @pytest.mark.parametrize("wrong", [[], "retention_ms=1", 7])
-def test_settings_are_made_from_mappings(wrong: object) -> None:
+def test_settings_are_created_from_mappings(wrong: object) -> None:
     with pytest.raises(ConfigError, match="must be created from a mapping"):
         TopicConfig.model_validate(wrong)
 
@@ -285,12 +283,12 @@ def test_a_value_out_of_range_is_refused_by_name(kind: type[Settings], setting: 
     kind.model_validate({})
 
 
-def test_several_mistakes_are_told_at_once() -> None:
+def test_several_mistakes_are_reported_at_once() -> None:
     with pytest.raises(ConfigError, match=r"linger_ms=-1: .*; compression='gzip': "):
         ProducerConfig(linger_ms=-1, compression="gzip")  # type: ignore[arg-type]
 
 
-def test_settings_do_not_change() -> None:
+def test_settings_are_immutable() -> None:
     with pytest.raises(ValueError, match="frozen"):
         TopicConfig().retention_ms = 5  # type: ignore[misc]
 
@@ -315,7 +313,7 @@ def test_assign_takes_plain_pairs() -> None:
 @pytest.mark.parametrize(
     ("semantics", "acks"), [("at-most-once", 0), ("at-least-once", "all"), ("exactly-once", "all")]
 )
-def test_producer_semantics_set_and_defend_acks(semantics: Any, acks: Any) -> None:
+def test_producer_semantics_set_acks_and_reject_conflicting_values(semantics: Any, acks: Any) -> None:
     assert ProducerConfig(semantics=semantics).acks == acks
     assert ProducerConfig(semantics=semantics, acks=acks).acks == acks
     other = "all" if acks == 0 else 0
@@ -344,7 +342,7 @@ def test_consumer_semantics() -> None:
 
 @pytest.mark.parametrize("kind", [ProducerConfig, ConsumerConfig])
 @pytest.mark.parametrize("wrong", ["exactly_once", "EOS", 1, []])
-def test_unknown_semantics(kind: type[Settings], wrong: Any) -> None:
+def test_unknown_semantics_are_rejected(kind: type[Settings], wrong: Any) -> None:
     with pytest.raises(ConfigError, match=r"semantics=.*'at-most-once', 'at-least-once' or 'exactly-once'"):
         kind.model_validate({"semantics": wrong})
 
@@ -373,7 +371,9 @@ def test_unknown_semantics(kind: type[Settings], wrong: Any) -> None:
         (BrokerConfig, {"kafka_port": 0, "kafka_advertised": "host:99999"}, "must be host:port or host"),
     ],
 )
-def test_contradictions(kind: type[Settings], given: dict[str, Any], complaint: str) -> None:
+def test_contradictory_settings_are_rejected(
+    kind: type[Settings], given: dict[str, Any], complaint: str
+) -> None:
     with pytest.raises(ConfigError, match=complaint):
         kind.model_validate(given)
 
@@ -407,7 +407,7 @@ def test_the_environment_is_read_and_empty_means_unset() -> None:
     assert (read.cluster, read.data_dir, read.log_level) == ("prod", Path("/data"), "DEBUG")
 
 
-def test_the_environment_of_the_process_is_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_process_environment_is_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTLOG_CLUSTER", "from-env")
     assert Environment.read().cluster == "from-env"
 
@@ -448,13 +448,15 @@ def test_programs_get_the_same_environment_from_the_settings() -> None:
         assert Environment.read(given).model_dump() == asdict(environment.Environment.read(given))
 
 
-def test_data_lives_in_the_users_folder_one_folder_per_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_default_data_directory_is_in_the_users_folder_and_per_cluster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("XDG_DATA_HOME", "/users/me/data")
     assert default_data_dir() != default_data_dir("other")
     assert default_data_dir("other").parts[-2:] == ("raftlog", "other")
 
 
-def test_a_retention_in_seconds_or_days_is_doubted() -> None:
+def test_a_retention_that_looks_like_seconds_or_days_causes_a_warning() -> None:
     doubts = {each: TopicConfig(retention_ms=each).doubt for each in (7, 3600, 604_800, 432_000)}
     assert all(doubts.values())
     assert "only 10m4s800ms" in doubts[604_800]

@@ -32,7 +32,7 @@ def assert_same(found: RaftlogError, sent: RaftlogError) -> None:
     )
 
 
-def test_there_are_as_many_errors_as_the_module_defines() -> None:
+def test_all_error_classes_of_the_module_are_tested() -> None:
     defined = {
         value
         for value in vars(errors).values()

@@ -48,7 +48,7 @@ def test_the_same_release_gets_all_fields():
 
 
 @pytest.mark.parametrize("expected", [First("a", 1), Second("a", 1, 2)])
-def test_an_earlier_release_gets_those_that_it_knows(expected, monkeypatch):
+def test_an_earlier_release_gets_the_fields_that_it_knows(expected, monkeypatch):
     lenient, strict = pickle.dumps(ANSWER), pickle.dumps(all_or_nothing(ANSWER))
     monkeypatch.setattr(sys.modules[__name__], "Answer", type(expected))
     monkeypatch.delattr(sys.modules[__name__], "Detail")
@@ -57,7 +57,7 @@ def test_an_earlier_release_gets_those_that_it_knows(expected, monkeypatch):
         pickle.loads(strict)
 
 
-def test_a_later_release_has_defaults_for_the_rest(monkeypatch):
+def test_a_later_release_uses_defaults_for_missing_fields(monkeypatch):
     pickled = pickle.dumps(Second("a", 1, 2))
     monkeypatch.setattr(sys.modules[__name__], "Second", Answer)
     assert pickle.loads(pickled) == Answer("a", 1, 2)

@@ -78,7 +78,7 @@ def test_starting_raylet_is_not_said_to_have_lost_its_socket(files, monkeypatch)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
-def test_kernel_tells_a_deleted_socket_from_one_that_was_never_created():
+def test_the_kernel_distinguishes_a_deleted_socket_from_one_that_was_never_created():
     with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
         raylet = raylets.Raylet(os.getpid(), HEAD, f"{folder}/raylet")
         assert (raylet.lacks_socket, raylet.has_created_socket) == (True, False)

@@ -73,7 +73,7 @@ def test_string_is_utf8() -> None:
         serde.string.serialize(7)  # type: ignore[arg-type]
 
 
-def test_pydantic_checks_both_ways() -> None:
+def test_pydantic_validates_in_both_directions() -> None:
     orders = serde.pydantic(Order)
     order = Order(id=1, at=datetime(2013, 1, 1, tzinfo=UTC))
     assert orders.deserialize(orders.serialize(order)) == order
@@ -85,7 +85,7 @@ def test_pydantic_checks_both_ways() -> None:
         orders.serialize({"id": 1})  # type: ignore[arg-type]
 
 
-def test_msgspec_checks_what_it_reads() -> None:
+def test_msgspec_validates_what_it_reads() -> None:
     points = serde.msgspec(Point)
     assert points.deserialize(points.serialize(Point(1, 2))) == Point(1, 2)
     with pytest.raises(msgspec.ValidationError):
@@ -110,5 +110,5 @@ def test_invalid_serializer_is_a_config_error_that_shows_the_value(wrong: object
             take(wrong)
 
 
-def test_there_is_no_pickle() -> None:
+def test_pickle_is_not_offered_as_a_serde() -> None:
     assert "import pickle" not in Path(serde.__file__).read_text()

@@ -99,7 +99,7 @@ def test_a_disk_that_missed_the_last_start_does_not_keep_the_cluster_down(monkey
     assert asyncio.run(start_records.read_newest(records, "/data", "id")) == records["n"]
 
 
-def test_dropped_options_are_named_but_changed_ones_are_not():
+def test_dropped_options_are_named_in_the_warning_but_changed_ones_are_not():
     before = ClusterSpec(
         "c", 3, "/data", replace_after_s=600, config={"kafka_port": 9092, "num_partitions": 6}
     )

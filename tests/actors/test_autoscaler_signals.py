@@ -41,7 +41,7 @@ def test_a_broker_closes_before_its_node_stops(
         assert loop.run_until_complete(wait()) == pytest.approx(closes_after_s, abs=1.1)
 
 
-def test_the_configuration_is_that_of_this_clusters_monitor(tmp_path):
+def test_the_autoscaler_configuration_comes_from_this_clusters_monitor(tmp_path):
     for pid, port in ((10, 6379), (11, 7000)):
         words = ["python", "/ray/autoscaler/v2/monitor.py", f"--gcs-address=10.0.0.1:{port}"]
         (tmp_path / str(pid)).mkdir()
@@ -157,7 +157,7 @@ def test_no_broker_joins_until_kubernetes_has_answered(kuberay, run, error):
     assert (observed.is_joining, observed.unusable) == (False, {})
 
 
-def test_node_of_a_new_group_is_not_taken_for_a_permanent_one(kuberay, run):
+def test_node_of_a_new_group_is_not_mistaken_for_a_permanent_one(kuberay, run):
     run(kuberay.observe_for(2))
     kuberay.types["b"], kuberay.delay_s = "gpus", 10
     kuberay.response["available_node_types"]["gpus"] = {"min_workers": 0}

@@ -45,7 +45,7 @@ def test_a_renamed_broker_folder_is_ignored(folders: Path) -> None:
     assert (identities.keys(), damaged) == ({0}, ())
 
 
-def test_a_damaged_identity_hides_no_other(folders: Path) -> None:
+def test_a_damaged_identity_file_does_not_hide_other_brokers(folders: Path) -> None:
     path = folders / "broker-1" / "IDENTITY"
     path.write_bytes(path.read_bytes()[:-3] + b"xxx")
     identities, damaged = asyncio.run(broker._identities(sorted(folders.glob("broker-*"))))

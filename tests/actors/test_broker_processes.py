@@ -85,7 +85,7 @@ def test_a_broker_that_is_just_being_started_is_stopped_too(actors: dict[int, Fa
 
 
 @pytest.mark.parametrize("is_busy", [True, False])
-def test_a_broker_may_take_long_to_start_as_long_as_it_works(
+def test_a_slow_broker_start_continues_while_it_makes_progress(
     actors: dict[int, FakeBroker], is_busy: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Progress(Call):
@@ -117,7 +117,7 @@ def test_a_broker_may_take_long_to_start_as_long_as_it_works(
     assert bool(actors) is is_busy
 
 
-def test_a_process_that_takes_long_to_begin_is_not_killed_for_it(
+def test_a_broker_process_that_is_slow_to_launch_is_not_killed(
     actors: dict[int, FakeBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a busy node a replacement process would be just as slow, so no broker would ever start."""
@@ -140,7 +140,7 @@ def test_a_process_that_takes_long_to_begin_is_not_killed_for_it(
     assert started == [0]
 
 
-def test_an_actor_that_is_not_placed_is_named_and_does_not_stay(
+def test_an_unscheduled_actor_is_reported_and_removed(
     actors: dict[int, FakeBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(FakeBroker, "found", Call(1e6), raising=False)
@@ -221,7 +221,7 @@ def test_a_node_whose_data_cannot_be_read_says_why(
         asyncio.run(processes.probe([NODE.node_id]))
 
 
-def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_goes_and_says_so(monkeypatch, tmp_path):
+def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_dies_and_reports_it(monkeypatch, tmp_path):
     nodes = {
         f"n{each:03}": RayNode(f"n{each:03}", "", "abc"[each % 3], each % 2 == 1) for each in range(1000)
     }

@@ -9,7 +9,7 @@ from raftlog.actors import cluster_archive
 from raftlog.actors.cluster_archive import ClusterArchive
 
 
-def test_take_over_ends_the_wait_for_that_archive_only(tmp_path, monkeypatch):
+def test_take_over_ends_the_wait_only_for_the_named_archive(tmp_path, monkeypatch):
     waiting = asyncio.Event()
 
     async def find_cut(bucket, cluster_id, *, has_data, take_over, waits=None):

@@ -64,11 +64,11 @@ def chosen(cluster: str = "c") -> str:
     return choose_data_dir(cluster, USUAL, recorded_data_dirs(cluster, USUAL))
 
 
-def test_a_cluster_that_never_ran_is_founded_in_the_usual_place() -> None:
+def test_a_new_cluster_is_bootstrapped_in_the_default_directory() -> None:
     assert chosen() == USUAL
 
 
-def test_data_that_are_gone_can_come_from_an_archive(node: Path) -> None:
+def test_missing_data_can_be_restored_from_an_archive(node: Path) -> None:
     run_on(node / "a")
     shutil.rmtree(node / "a")
     known = recorded_data_dirs("c", USUAL)
@@ -92,7 +92,7 @@ def test_a_cluster_resumes_in_its_last_directory(node: Path) -> None:
     assert chosen("d") == str(node / "other")
 
 
-def test_the_last_place_is_the_last_also_when_the_clock_was_set_back(
+def test_the_last_directory_is_remembered_even_if_the_clock_was_set_back(
     node: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_on(node / "a")
@@ -102,7 +102,7 @@ def test_the_last_place_is_the_last_also_when_the_clock_was_set_back(
         assert chosen() == str(node / name)
 
 
-def test_data_that_are_gone_lead_to_the_archive(node: Path) -> None:
+def test_the_error_for_missing_data_points_to_the_archive(node: Path) -> None:
     record_data_dir("c", run_on(node / "a"), str(node / "a"), "s3://key:secret@bucket/folder")
     shutil.rmtree(node / "a")
     with pytest.raises(DataNotFound) as caught:
@@ -114,7 +114,7 @@ def test_data_that_are_gone_lead_to_the_archive(node: Path) -> None:
     assert "secret" not in str(caught.value)
 
 
-def test_data_that_have_moved_are_asked_for_and_found_again(node: Path) -> None:
+def test_moved_data_is_found_again_once_its_directory_is_given(node: Path) -> None:
     run_on(node / "a")
     (node / "a").rename(node / "b")
     with pytest.raises(DataNotFound, match=f"data in {node}/a, but the data is no longer there"):
@@ -133,7 +133,7 @@ def test_other_data_in_a_recorded_directory_is_not_mistaken_for_the_clusters(nod
         chosen()
 
 
-def test_a_volume_that_is_not_mounted(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unmounted_volume_is_reported(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """When a disk is not mounted, its mount point is just an empty directory on the parent file system."""
     mounts = {str(node / "disk"), "/"}
     monkeypatch.setattr(os.path, "ismount", lambda path: str(path) in mounts)
@@ -151,7 +151,9 @@ def test_a_volume_that_is_not_mounted(node: Path, monkeypatch: pytest.MonkeyPatc
     check_explicit_data_dir("c", recorded_data_dirs("c", str(node / "elsewhere")))
 
 
-def test_variables_are_those_of_the_node(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variables_in_the_data_dir_are_expanded_on_the_node(
+    node: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("DISK", str(node / "disk-1"))
     run_on("$DISK/data")
     assert chosen() == "$DISK/data"
@@ -160,7 +162,7 @@ def test_variables_are_those_of_the_node(node: Path, monkeypatch: pytest.MonkeyP
         chosen()
 
 
-def test_of_several_nodes_one_that_has_the_data_is_enough(node: Path) -> None:
+def test_one_node_with_the_data_is_enough(node: Path) -> None:
     run_on(node / "a")
     here = recorded_data_dirs("c", USUAL)
     shutil.rmtree(node / "a")

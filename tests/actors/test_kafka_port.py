@@ -74,7 +74,7 @@ def test_a_broker_serves_kafka_clients_at_any_port_if_its_own_is_taken(launch: A
     assert asyncio.run(serve(advertised)) == ("kafka-0.test", 1909)
 
 
-def test_a_broker_without_its_address_does_not_run(launch: Any) -> None:
+def test_a_broker_that_cannot_bind_its_address_does_not_run(launch: Any) -> None:
     async def start_twice() -> None:
         host = broker.BrokerHost(launch(kafka_port=0, kafka_host="203.0.113.7"))
         await host.found()
@@ -98,7 +98,7 @@ def test_missing_packages_are_named_before_anything_starts(monkeypatch: pytest.M
         raftlog.testing.LocalCluster(kafka=True)
 
 
-def test_kafka_clients_are_named_as_users_of_a_cluster(launch: Any) -> None:
+def test_kafka_clients_are_listed_when_a_cluster_is_in_use(launch: Any) -> None:
     """`raftlog shutdown` must not stop a cluster while Kafka clients are consuming, but ignores idle ones."""
 
     async def connect() -> list[str]:

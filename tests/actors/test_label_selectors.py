@@ -19,7 +19,7 @@ from raftlog.errors import ConfigError
         ("!", {"a", "b", "c"}),
     ],
 )
-def test_each_kind_of_condition(condition, matching):
+def test_each_kind_of_selector_condition_is_evaluated(condition, matching):
     selector = check_selector({"kind": condition})
     nodes = {value: {"kind": value} for value in "abc"} | {None: {}}
     assert {value for value, labels in nodes.items() if matches(selector, labels)} == matching

@@ -46,7 +46,7 @@ def init_calls(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[dict[str
     return calls
 
 
-def test_the_users_job_stays_as_ray_makes_it(init_calls: list[dict[str, Any]]) -> None:
+def test_the_users_job_configuration_is_left_unchanged(init_calls: list[dict[str, Any]]) -> None:
     with pytest.raises(ConnectionError):
         raftlog.start()
     with pytest.raises(NoRay):
@@ -57,7 +57,7 @@ def test_the_users_job_stays_as_ray_makes_it(init_calls: list[dict[str, Any]]) -
         assert settings.get("log_to_driver", True)
 
 
-def test_a_ray_that_does_not_start_has_one_error(init_calls: list[dict[str, Any]]) -> None:
+def test_a_failed_ray_start_raises_a_single_error(init_calls: list[dict[str, Any]]) -> None:
     """The error must not be chained to the earlier "no Ray cluster is running" error."""
     with pytest.raises(ConnectionError, match="not in this test") as caught:
         raftlog.start()
@@ -81,13 +81,13 @@ def test_a_locked_data_dir_error_suggests_an_ephemeral_cluster(monkeypatch: pyte
     assert killed, "the actor should be killed, so that the next start tries again"
 
 
-def test_a_command_is_silent_about_what_actors_print(init_calls: list[dict[str, Any]]) -> None:
+def test_a_command_does_not_print_the_output_of_actors(init_calls: list[dict[str, Any]]) -> None:
     with pytest.raises(NoRay):
         session._connect("nobody")
     assert init_calls[0]["log_to_driver"] is False
 
 
-def test_a_ray_address_at_which_nothing_listens(
+def test_an_unreachable_ray_address_is_reported(
     init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ray itself would retry silently for many minutes."""
@@ -134,7 +134,7 @@ def answering(server: socket.socket, answer: bytes) -> Iterator[None]:
         thread.join()
 
 
-def test_the_ray_that_ran_last_was_killed(
+def test_a_killed_local_ray_is_not_waited_for(
     init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The dead cluster's address remains in a file, and Ray itself would retry it silently for many
@@ -158,7 +158,7 @@ def test_the_ray_that_ran_last_was_killed(
         assert init_calls[-1]["address"] == "auto", "Ray should be left to find the running cluster"
 
 
-def test_the_ray_that_ran_last_was_on_another_machine(
+def test_a_remote_ray_that_ran_last_is_waited_for(
     init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """A remote head node may be restarting, so raftlog waits for it and tells the user."""
@@ -243,7 +243,7 @@ def test_finding_a_cluster_does_not_import_broker_code() -> None:
     assert (found.returncode, found.stdout.strip()) == (0, ""), found.stderr
 
 
-def test_a_server_of_grpc_is_taken_for_ray() -> None:
+def test_a_grpc_server_is_recognised_as_ray() -> None:
     """Ray's head node is a gRPC server, which sends its SETTINGS frame without waiting for a request."""
     grpc = pytest.importorskip("grpc")
     with ThreadPoolExecutor(1) as workers:
@@ -256,7 +256,7 @@ def test_a_server_of_grpc_is_taken_for_ray() -> None:
             server.stop(None).wait()
 
 
-def test_a_missing_token_raises_no_ray(
+def test_a_missing_token_raises_the_no_ray_error(
     init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Before Ray 2.61, AuthenticationError is not a subclass of ConnectionError."""
@@ -271,7 +271,7 @@ def test_a_missing_token_raises_no_ray(
         launch.attach_ray()
 
 
-def test_a_slow_metadata_actor_is_not_taken_for_a_missing_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_metadata_actor_is_not_mistaken_for_a_missing_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "get_actor", MagicMock())
     monkeypatch.setattr(

@@ -95,7 +95,7 @@ def test_series_that_are_merged_are_not_counted_twice(reported: list[Any]) -> No
     assert [value for _, value, _ in reported] == [0, 3]
 
 
-def test_a_gauge_that_is_gone_is_0_once(reported: list[Any]) -> None:
+def test_a_gauge_that_disappears_is_reported_as_zero_once(reported: list[Any]) -> None:
     metrics = make()
     metrics.publish([Sample(LAG, (7,), ("billing",)), Sample(LAG, (1,), ("other",))])
     reported.clear()
@@ -109,14 +109,14 @@ def test_a_gauge_that_is_gone_is_0_once(reported: list[Any]) -> None:
     assert reported == [("raftlog_lag_records", 3, tags(group="other"))]
 
 
-def test_a_topic_that_is_created_again_counts_on(reported: list[Any]) -> None:
+def test_counters_of_a_recreated_topic_continue(reported: list[Any]) -> None:
     metrics = make()
     for total in (7, 2, 3):
         metrics.publish([Sample(SENT, (total,), ("orders",))])
     assert [value for _, value, _ in reported] == [7, 2, 1]
 
 
-def test_ray_gets_a_limited_number_of_series_in_all(
+def test_the_total_number_of_series_sent_to_ray_is_limited(
     reported: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftlog.actors.metrics.SERIES_PER_METRIC_MAX", 3)

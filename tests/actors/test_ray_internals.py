@@ -9,7 +9,7 @@ from raftlog.actors import logs, ray_connection
 from raftlog.actors.ray_internals import ray_private
 
 
-def test_the_installed_ray_has_what_is_used() -> None:
+def test_the_installed_ray_has_the_private_apis_that_are_used() -> None:
     assert callable(ray_private("state", "state", "get_draining_nodes"))
     assert hasattr(ray_private("worker"), "_global_node")
 

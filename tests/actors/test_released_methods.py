@@ -22,6 +22,6 @@ RELEASED = {
 
 
 @pytest.mark.parametrize("actor", RELEASED)
-def test_a_lasting_actor_has_exactly_the_released_methods_including_private_ones(actor):
+def test_a_detached_actor_has_exactly_the_released_methods_including_private_ones(actor):
     methods = {name for name, _ in inspect.getmembers(actor, inspect.isroutine) if not name.startswith("__")}
     assert methods == set(RELEASED[actor].split())

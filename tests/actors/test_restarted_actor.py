@@ -78,7 +78,7 @@ def test_a_restarted_actor_does_not_set_aside_the_first_disk_that_returns(tmp_pa
     assert [each.name for each in (tmp_path / "data").iterdir()] == ["broker-0"]
 
 
-def test_only_a_start_with_new_intentions_replaces_an_actor_that_waits_for_its_nodes():
+def test_only_a_start_with_new_options_replaces_an_actor_that_waits_for_its_nodes():
     waiting = ClusterSpec("c", None, "/data", config={"archive": "s3://a"}, asked_by="first")
     again = msgspec.structs.replace(waiting, asked_by="second")
 

@@ -195,7 +195,7 @@ def scaled() -> Iterator[Callable[[int, int], ScaledCluster]]:
     [(3, 1), (4, 2), pytest.param(5, 3, marks=pytest.mark.slow), pytest.param(6, 3, marks=pytest.mark.slow)],
 )
 @pytest.mark.parametrize("first", ["stop", pytest.param("power cut", marks=pytest.mark.slow)])
-def test_a_smaller_cluster_starts_again_and_grows_again(
+def test_a_shrunken_cluster_can_restart_and_grow_again(
     scaled: Callable[[int, int], ScaledCluster], before: int, after: int, first: str
 ) -> None:
     world = scaled(before, min(after, 3))
@@ -244,7 +244,7 @@ def test_removed_brokers_do_not_affect_the_majority_at_start(
 
 
 @pytest.mark.parametrize("leave", [[1, 2], [2, 0]])
-def test_the_power_fails_while_votes_leave(
+def test_a_power_failure_while_voters_are_removed_is_survived(
     scaled: Callable[[int, int], ScaledCluster], leave: list[int]
 ) -> None:
     """A joint configuration needs two majorities. All brokers must be started, because any of them may be a
@@ -264,7 +264,7 @@ def test_the_power_fails_while_votes_leave(
     assert world.start() == [0, 1, 2]
 
 
-def test_a_vote_is_shown_until_it_has_left_both_majorities(
+def test_a_voter_is_listed_until_it_has_left_the_joint_configuration(
     scaled: Callable[[int, int], ScaledCluster],
 ) -> None:
     """Stopping these brokers during the joint configuration would leave the metadata group permanently
@@ -308,7 +308,7 @@ def test_nodes_that_vanish_are_forgotten_and_a_start_needs_only_the_others(
     assert not world.can_start([3])
 
 
-def test_a_smaller_cluster_needs_no_recovery(scaled: Callable[[int, int], ScaledCluster]) -> None:
+def test_a_shrunken_cluster_needs_no_forced_recovery(scaled: Callable[[int, int], ScaledCluster]) -> None:
     """No recovery is needed even if the disks do not yet record the last configuration change as committed.
 
     The change before it must have been committed, or the last one could not have been appended.

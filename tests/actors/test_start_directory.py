@@ -22,7 +22,7 @@ def chosen(environment=None, **options):
     return choose_directory(StartOptions(**options), environment or Environment())
 
 
-def test_a_relative_directory_is_anchored_where_the_caller_is(tmp_path, monkeypatch):
+def test_a_relative_directory_is_resolved_against_the_callers_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert chosen(data_dir="data").data_dir == str(tmp_path / "data")
     assert chosen(Environment.read({"RAFTLOG_DATA_DIR": "data"})).data_dir == str(tmp_path / "data")

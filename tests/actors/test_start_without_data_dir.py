@@ -64,7 +64,9 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     return run
 
 
-def test_a_plain_start_finds_what_a_named_directory_has(metadata: Any, tmp_path: Path) -> None:
+def test_a_start_without_a_data_dir_finds_the_previously_named_directory(
+    metadata: Any, tmp_path: Path
+) -> None:
     first = metadata(tmp_path / "named")
     assert metadata() == first
     assert not (tmp_path / "usual").exists()

@@ -227,13 +227,13 @@ def test_upload_payloads_are_signed_only_without_tls(
     assert ("unsigned_payload" not in _settings("s3://bucket/folder")) is is_signed
 
 
-def test_others_may_not_read_a_folder(tmp_path: Path) -> None:
+def test_an_archive_folder_is_not_readable_by_other_users(tmp_path: Path) -> None:
     asyncio.run(FolderBucket(tmp_path / "new").put("a/b", b"secret"))
     for path in (tmp_path / "new", tmp_path / "new/a", tmp_path / "new/a/b"):
         assert path.stat().st_mode & 0o077 == 0, path
 
 
-def test_an_interrupted_write_is_in_no_listing(tmp_path: Path) -> None:
+def test_an_interrupted_write_does_not_appear_in_listings(tmp_path: Path) -> None:
     bucket = FolderBucket(tmp_path)
     asyncio.run(bucket.put("a/b", b"1"))
     (tmp_path / "a" / ".partial-0123").write_bytes(b"half")
@@ -378,7 +378,7 @@ except PermissionError:
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="such threads end by themselves")
-def test_a_program_may_end_right_after_its_last_request() -> None:
+def test_a_program_can_exit_right_after_its_last_request() -> None:
     """If the interpreter exits while the library is delivering a result, the process sometimes aborts."""
     with answering(403, b"") as endpoint:
         variables = os.environ | environment(endpoint)

@@ -136,7 +136,7 @@ def test_reading_a_cut_returns_the_same_logs(bucket: Bucket) -> None:
     assert contents(found) == contents(pieces)
 
 
-def test_a_snapshot_alone_is_enough(bucket: Bucket) -> None:
+def test_a_log_can_be_restored_from_a_snapshot_alone(bucket: Bucket) -> None:
     pieces = CutIndex(bucket)
     write(bucket, pieces, GroupToArchive(TOPIC, 0, snapshot_at(30)))
     assert asyncio.run(pieces.contents(TOPIC, 0)) == GroupContents(snapshot_at(30), [])

@@ -132,7 +132,7 @@ def test_liveness_of_a_cluster_of_an_earlier_release_is_unknown(world: World) ->
         world.find("b")
 
 
-def test_a_living_cluster_that_is_taken_over_loses_nothing_until_then(world: World) -> None:
+def test_a_running_cluster_loses_nothing_before_it_is_taken_over(world: World) -> None:
     """The old cluster creates one more cut while the new cluster is starting."""
     first = world.find("b", take_over=True) if world.cut("a") else None
     later = world.cut("a", [Tail("tails/2", 9)])
@@ -195,7 +195,7 @@ def test_a_clean_stop_is_recorded_after_a_cut_in_flight(world: World) -> None:
     assert (newest.number, newest.tails[0].name) == (3, "tails/last")
 
 
-def test_an_empty_cluster_does_not_begin_in_the_folder_of_another_one(world: World) -> None:
+def test_an_empty_cluster_does_not_start_in_another_clusters_archive_folder(world: World) -> None:
     world.run(check_archive_unused(world.bucket, "a"))
     world.take("a", None)
     world.run(check_archive_unused(world.bucket, "a"))

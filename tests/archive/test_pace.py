@@ -23,7 +23,7 @@ def test_every_upload_eventually_completes(bytes_per_s: float) -> None:
         )
 
 
-def test_a_store_that_never_answers_is_noticed_soon() -> None:
+def test_an_unresponsive_store_is_detected_quickly() -> None:
     pace = BandwidthEstimator()
     pace.record_upload(40 * MIB, 1.0)
     assert pace.timeout_s(10_000) < RESPONSE_TIMEOUT_S + 1

@@ -154,7 +154,7 @@ def test_a_missing_delete_permission_is_reported_as_a_rejection(s3: S3, s3_bucke
 # -- buckets with rules --------------------------------------------------------------------------------------
 
 
-def test_the_store_gives_no_upload_the_id_of_another(s3: S3) -> None:
+def test_the_store_gives_concurrent_uploads_different_ids(s3: S3) -> None:
     """A rejected upload is aborted and restarted while other uploads are still in flight."""
 
     def begin(name: str) -> bytes:

@@ -27,7 +27,7 @@ signal.pause()
 """
 
 
-def test_a_system_ends_its_processes(tmp_path: Path) -> None:
+def test_a_benchmarked_system_stops_its_processes(tmp_path: Path) -> None:
     system = System()
     system.spawn([sys.executable, "-c", SLEEP], tmp_path / "output")
     (pid,) = system.pids()
@@ -40,7 +40,7 @@ def test_a_system_ends_its_processes(tmp_path: Path) -> None:
         os.kill(pid, 0)
 
 
-def test_a_server_that_ends_makes_its_system_unavailable(tmp_path: Path) -> None:
+def test_a_server_that_exits_makes_its_system_unavailable(tmp_path: Path) -> None:
     system = System()
     system.spawn([sys.executable, "-c", "pass"], tmp_path / "output")
     with pytest.raises(Unavailable, match="ended instead of: it is up"):
@@ -49,7 +49,7 @@ def test_a_server_that_ends_makes_its_system_unavailable(tmp_path: Path) -> None
 
 
 @pytest.mark.skipif(shutil.which("setpriv") is None, reason="needs setpriv")
-def test_a_server_ends_with_a_parent_that_is_killed(tmp_path: Path) -> None:
+def test_a_server_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     bench = Path(__file__).parents[2] / "bench"
     parent = subprocess.Popen(
         [sys.executable, "-c", PARENT, str(tmp_path / "output")],

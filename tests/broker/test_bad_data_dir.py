@@ -71,7 +71,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_data_directory_of_another_cluster(tmp_path: Path) -> None:
+def test_data_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     ours, theirs, aside = tmp_path / "ours", tmp_path / "theirs", tmp_path / "aside"
     begin(ours, 2)
     begin(theirs, 2, b"other")
@@ -85,7 +85,7 @@ def test_data_directory_of_another_cluster(tmp_path: Path) -> None:
     starts(ours, 2)
 
 
-def test_data_directory_of_another_broker(tmp_path: Path) -> None:
+def test_data_directory_of_another_broker_is_rejected(tmp_path: Path) -> None:
     data = tmp_path / "data"
     begin(data, 2)
 
@@ -101,7 +101,7 @@ def test_data_directory_of_another_broker(tmp_path: Path) -> None:
     starts(data, 2)
 
 
-def test_data_directory_whose_identity_was_lost(folder: Path) -> None:
+def test_data_directory_whose_identity_was_lost_is_rejected(folder: Path) -> None:
     """The broker must not start with a new identity, because the journal (WAL) records the id of the original
     disk.
     """
@@ -117,7 +117,7 @@ def test_data_directory_whose_identity_was_lost(folder: Path) -> None:
 # -- locked --------------------------------------------------------------------------------------------------
 
 
-def test_data_directory_locked(folder: Path) -> None:
+def test_locked_data_directory_is_rejected(folder: Path) -> None:
     with local(folder) as cluster:
         said = refuses(folder, DataDirLocked)
         assert str(folder / "broker-0") in said
@@ -132,7 +132,7 @@ def test_data_directory_locked(folder: Path) -> None:
 # -- unwritable ----------------------------------------------------------------------------------------------
 
 
-def test_data_directory_unwritable(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unwritable_data_directory_is_rejected(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         # Patch the check, because file permissions do not restrict root.
         patch.setattr(real_disk.os, "access", lambda path, mode: False)
@@ -142,7 +142,7 @@ def test_data_directory_unwritable(folder: Path, monkeypatch: pytest.MonkeyPatch
     starts(folder)
 
 
-def test_data_directory_that_is_a_file(tmp_path: Path) -> None:
+def test_data_directory_that_is_a_file_is_rejected(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
     (data / "broker-0").write_bytes(b"a file of mine")
@@ -179,7 +179,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], Path], int]] = {
 
 @pytest.mark.slow_cases("journal")
 @pytest.mark.parametrize("case", DAMAGE)
-def test_data_directory_damaged(folder: Path, case: str) -> None:
+def test_damaged_data_directory_is_rejected(folder: Path, case: str) -> None:
     find, position = DAMAGE[case]
     path = find(folder)
     flip(path, position)
@@ -193,7 +193,7 @@ def test_data_directory_damaged(folder: Path, case: str) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 10])
-def test_data_directory_with_a_truncated_identity_file(folder: Path, size: int) -> None:
+def test_data_directory_with_a_truncated_identity_file_is_rejected(folder: Path, size: int) -> None:
     path = folder / "broker-0" / "IDENTITY"
     kept = path.read_bytes()
     path.write_bytes(kept[:size])

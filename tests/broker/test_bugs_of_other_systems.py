@@ -49,7 +49,7 @@ def serving(world: World) -> list[int]:
 
 
 @pytest.mark.parametrize("kept", [CrashMode.NONE, CrashMode.RANDOM])
-def test_1_acknowledged_before_it_was_synced(world: World, kept: CrashMode) -> None:
+def test_1_nothing_is_acknowledged_before_it_is_synced(world: World, kept: CrashMode) -> None:
     """nats-io/nats-server#7564: acknowledged messages were lost when all servers lost power.
 
     This test repeatedly cuts the power at the moment when the client receives an acknowledgement.
@@ -69,7 +69,7 @@ def test_1_acknowledged_before_it_was_synced(world: World, kept: CrashMode) -> N
         assert world.fetched(world.dial(world.leader())) == acknowledged
 
 
-def test_2_a_late_sync_confirms_other_entries_in_a_higher_term(world: World) -> None:
+def test_2_a_late_sync_does_not_confirm_other_entries_in_a_higher_term(world: World) -> None:
     """rabbitmq/ra#516: the disk finished writing entry 5 of term 1 after entry 5 of term 2 had replaced it,
     and the follower mistook that for a sync of the new entry.
 
@@ -237,7 +237,7 @@ def test_5_membership_changes_during_a_network_partition(seed: int) -> None:
         assert acknowledged.items() <= found.items()
 
 
-def test_7_the_last_stable_offset_ahead_of_applied_state() -> None:
+def test_7_the_last_stable_offset_is_never_ahead_of_applied_state() -> None:
     """redpanda-data/redpanda#10671: readers got a last stable offset beyond the replica's applied state, and
     saw the records of an aborted transaction.
 
@@ -262,7 +262,7 @@ def test_7_the_last_stable_offset_ahead_of_applied_state() -> None:
         assert visible(payload, response.partitions[0].aborted)[0] == [b"before"]
 
 
-def test_9_dedup_advanced_before_persisting(world: World) -> None:
+def test_9_deduplication_does_not_advance_before_the_batch_is_persisted(world: World) -> None:
     """apache/pulsar#5218: a sequence number was recorded although its write had failed, so the retry was
     acknowledged and dropped as a duplicate.
 
@@ -300,7 +300,7 @@ def test_9_dedup_advanced_before_persisting(world: World) -> None:
     assert world.fetched(connection) == [b"of another", b"0"]
 
 
-def test_10_state_changed_before_append_poisons_a_snapshot() -> None:
+def test_10_state_changed_before_an_append_does_not_corrupt_a_snapshot() -> None:
     """apache/kafka PR 4755: a producer's sequence was added to the state before its append, which then
     failed. A snapshot that was taken in between kept the sequence for ever.
 
@@ -322,7 +322,7 @@ def test_10_state_changed_before_append_poisons_a_snapshot() -> None:
         assert kept[0] == kept[1] == kept[2]
 
 
-def test_19_duplicates_when_a_partition_moves() -> None:
+def test_19_moving_a_partition_causes_no_duplicates() -> None:
     """AutoMQ/automq#437: the producers' state did not move with a partition, so resent batches were appended
     again.
 
@@ -356,7 +356,7 @@ def test_19_duplicates_when_a_partition_moves() -> None:
         assert world.fetched(connection, 15) == [b"7", b"8"]
 
 
-def test_20_heartbeats_that_do_not_reset_election_timers() -> None:
+def test_20_heartbeats_reset_election_timers() -> None:
     """redpanda-data/redpanda#30817: optimized heartbeats no longer reset the followers' election timers,
     which caused needless elections.
 

@@ -200,7 +200,7 @@ def test_each_loss_leaves_a_gap_of_its_own(after_loss: Archived) -> None:
     third.cluster.close()
 
 
-def test_offsets_outside_of_gaps_are_counted() -> None:
+def test_record_counts_exclude_offset_gaps() -> None:
     assert offsets_between(7, 7) == offsets_between(9, 7) == 0
     assert offsets_between(7, 9 + 3 * GAP_OFFSETS) == 2
 

@@ -78,7 +78,7 @@ def ask(cluster, what):
 
 
 @pytest.mark.slow
-def test_heartbeats_go_to_partners_and_rarely_to_voters(monkeypatch):
+def test_heartbeats_go_to_partner_brokers_and_rarely_to_voters(monkeypatch):
     with World(12, partitions=4) as world:
         world.loop.run_for(3.0)
         partners = sharing(world)
@@ -320,7 +320,7 @@ def test_a_reconcile_pass_requests_only_what_has_changed(monkeypatch):
 
 @pytest.mark.slow_cases("20")
 @pytest.mark.parametrize("brokers", [20, pytest.param(100, marks=pytest.mark.slow)])
-def test_three_of_ten_brokers_are_lost_at_once(brokers):
+def test_the_cluster_survives_losing_three_of_ten_brokers_at_once(brokers):
     with World(brokers, partitions=brokers) as world:
         cluster = world.cluster
         mover = Reassignments(cluster, Policy(replace_after_ms=5000, brokers=0), set())

@@ -340,6 +340,6 @@ class New(Struct, frozen=True):
     c: tuple[int, ...] = ()
 
 
-def test_a_field_at_the_end_of_a_struct_is_read_by_both_releases() -> None:
+def test_a_field_added_at_the_end_of_a_struct_is_compatible_with_both_releases() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(New(1, "x", (2,))), type=Old) == Old(1, "x")
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(Old(1, "x")), type=New) == New(1, "x", ())

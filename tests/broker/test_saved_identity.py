@@ -7,7 +7,7 @@ from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import Host
 
 
-def test_an_address_that_came_while_the_disk_was_full_is_saved_later() -> None:
+def test_an_address_learned_while_the_disk_was_full_is_saved_later() -> None:
     host = Host(1)
     disk = host.cluster.disks[0]
     disk.capacity = disk.used_bytes

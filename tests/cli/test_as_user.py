@@ -56,7 +56,7 @@ def test_change_that_locks_out_its_author_needs_confirmation(cluster: LocalClust
     assert "User:ann may not" in ann("security").stderr
 
 
-def test_users_change_their_own_passwords_and_no_others(cluster: LocalCluster) -> None:
+def test_users_can_change_only_their_own_passwords(cluster: LocalCluster) -> None:
     cluster.log.allow("bob", "read", "topics")
     bob = commands_of(cluster, "bob", "two")
     assert "User:bob may not ALTER" in bob("users", "passwd", "ann", input="three\n").stderr

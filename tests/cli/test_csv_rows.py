@@ -253,7 +253,7 @@ def test_a_rejected_record_is_reported_with_its_own_line(run) -> None:
         ("2024-05-31 09:00:00.25 GMT", 250),
     ],
 )
-def test_times_as_programs_and_databases_write_them(text: str, milliseconds: int) -> None:
+def test_common_time_formats_are_parsed(text: str, milliseconds: int) -> None:
     assert parse_timestamp_ms(text) == 1_717_146_000_000 + milliseconds
 
 

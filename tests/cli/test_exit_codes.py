@@ -83,7 +83,7 @@ def test_shutdown_says_who_is_connected() -> None:
     assert "force" in result.stderr
 
 
-def test_ctrl_c_exits_130_and_says_nothing() -> None:
+def test_ctrl_c_exits_130_without_output() -> None:
     result = CliRunner().invoke(app, ["status"], obj=session_that_raises(KeyboardInterrupt))
     assert result.exit_code == 130
     assert result.output == ""
@@ -143,7 +143,7 @@ def test_invalid_value_is_reported_before_contacting_the_cluster(command: list[s
     assert result.stderr.count("\n") == 1
 
 
-def test_a_bug_is_one_line_unless_the_traceback_is_asked_for() -> None:
+def test_an_internal_error_prints_one_line_unless_a_traceback_is_requested() -> None:
     code = (
         "from raftlog.cli import main, status\n"
         "status.connected = None\n"
@@ -178,7 +178,7 @@ def test_stray_prints_of_other_code_stay_out_of_the_output() -> None:
     assert "a node has died" in result.stderr
 
 
-def test_the_command_line_loads_nothing_heavy(tmp_path: Path) -> None:
+def test_the_command_line_imports_no_heavy_modules(tmp_path: Path) -> None:
     result = python(
         "import sys\n"
         "from typer.testing import CliRunner\n"

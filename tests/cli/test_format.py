@@ -37,7 +37,7 @@ BARE = Record(topic="t", partition=0, offset=0, timestamp_ms=0, key=None, value=
         ("", b"\n"),
     ],
 )
-def test_template(text: str, printed: bytes) -> None:
+def test_template_placeholders_are_filled_in(text: str, printed: bytes) -> None:
     assert template(text)(RECORD) == printed
 
 
@@ -50,7 +50,7 @@ def test_template(text: str, printed: bytes) -> None:
         (-(2**63), b"@-9223372036854775808\n"),
     ],
 )
-def test_any_time_is_printed(timestamp_ms: int, printed: bytes) -> None:
+def test_any_timestamp_can_be_printed(timestamp_ms: int, printed: bytes) -> None:
     record = Record("t", 0, 0, timestamp_ms, None, None)
     assert template("%D")(record) == printed
     assert record.datetime.year in (1, 1969, 9999)
@@ -60,7 +60,7 @@ def test_template_of_a_record_without_key_and_value() -> None:
     assert template("[%k][%v][%K][%V][%h]")(BARE) == b"[][][-1][-1][]\n"
 
 
-def test_raw_is_the_value_and_nothing_else() -> None:
+def test_raw_format_prints_only_the_value() -> None:
     assert template("%v", end="")(RECORD) == "grün".encode()
 
 
@@ -74,7 +74,7 @@ def test_unknown_template_placeholder_is_rejected_with_the_valid_ones(text: str)
     ("text", "data"),
     [("\\t", b"\t"), ("::", b"::"), ("%", b"%"), ("\\x00", b"\0"), ("\\\\", b"\\"), ("ü", b"\xc3\xbc")],
 )
-def test_unescape(text: str, data: bytes) -> None:
+def test_escape_sequences_in_arguments_are_decoded(text: str, data: bytes) -> None:
     assert unescape(text) == data
 
 
@@ -120,7 +120,7 @@ NOW_MS = 1_700_000_000_000
         ("2013-01-01", Start(Where.TIME, 1_356_998_400_000)),
     ],
 )
-def test_parse_start(text: str, start: Start) -> None:
+def test_start_positions_are_parsed(text: str, start: Start) -> None:
     assert parse_start(text, NOW_MS) == start
 
 

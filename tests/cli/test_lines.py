@@ -173,7 +173,7 @@ def test_record_for_a_missing_partition_is_rejected_with_advice(
     assert ok(run("produce", topic, "--json", "--quiet", input=lines)) == ""
 
 
-def test_a_json_record_may_be_written_by_hand(run: Run) -> None:
+def test_a_hand_written_json_record_is_accepted(run: Run) -> None:
     ok(run("topics", "create", "by-hand"))
     ok(
         run(

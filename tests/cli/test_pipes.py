@@ -172,7 +172,9 @@ def test_from_end_prints_only_new_records(cluster: LocalCluster, run: Callable[.
 
 
 @pytest.mark.slow
-def test_from_beyond_the_end_waits_there(cluster: LocalCluster, run: Callable[..., Any]) -> None:
+def test_consuming_from_beyond_the_end_waits_at_that_offset(
+    cluster: LocalCluster, run: Callable[..., Any]
+) -> None:
     topic = topic_with(run, "beyond", 3)
     with command(cluster, "consume", topic, "--from", "100", "-f", "-n", "1", "--format", "%o") as process:
         assert process.stdout is not None

@@ -81,7 +81,7 @@ def test_a_drained_broker_holds_nothing() -> None:
         until("all replicas are on broker 0", lambda: (held(0), held(1)) == ((4, 4), (0, 0)))
 
 
-def test_the_plan_is_a_table(run: Run) -> None:
+def test_the_plan_is_printed_as_a_table(run: Run) -> None:
     shown = ok(run("rebalance", "--dry-run"))
     (row,) = [line.split() for line in shown.splitlines() if line.startswith("orders ")]
     assert row == ["orders", "2", "0", "1", "2", "0", "1", "3", "5MB", "balance"]

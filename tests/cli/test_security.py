@@ -235,7 +235,9 @@ def test_arguments_are_tab_completed(cluster: LocalCluster) -> None:
     assert completed("raftlog quotas set prod", session) == ["producer_byte_rate"]
 
 
-def test_certificates_of_the_clusters_authority(cluster: LocalCluster, run: Run) -> None:
+def test_the_ca_command_prints_the_authority_and_issues_user_certificates(
+    cluster: LocalCluster, run: Run
+) -> None:
     assert ok(run("ca")) == Path(cluster.ca_file).read_text()
     issued = ok(run("ca", "--user", "ann")).encode()
     assert x509.load_pem_x509_certificate(issued).subject.rfc4514_string() == "CN=ann"

@@ -51,7 +51,7 @@ def totals(records: int, elections: int = 0) -> dict[str, int]:
     }
 
 
-def test_partitions_of_compacted_topics_show_how_much_is_dirty() -> None:
+def test_partitions_of_compacted_topics_show_how_much_is_not_compacted_yet() -> None:
     dirty = PartitionDescription(0, 0, [0], 3, 0, 9, 9, [], clean_bytes=30_000_000, dirty_bytes=10_000_000)
     compacted = TopicDescription("prices", "t", {"cleanup_policy": "compact,delete"}, [dirty])
     for shown, is_shown in (([topic(5)], False), ([topic(5), compacted], True)):

@@ -96,7 +96,7 @@ def test_pipes_get_every_column_in_one_line() -> None:
     assert all("search-indexer-2 42,379" in row for row in rows)
 
 
-def test_any_table_keeps_its_numbers() -> None:
+def test_numbers_are_never_truncated_in_any_table() -> None:
     draw = random.Random(1)
     for _ in range(200):
         count = draw.randint(1, 9)

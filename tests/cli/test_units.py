@@ -72,7 +72,7 @@ def test_every_setting_that_is_a_time_or_a_size_takes_units(model):
                 model(**{name: "2h" if unit == "bytes" else "1GB"})
 
 
-def test_no_environment_variable_is_a_number():
+def test_no_environment_variable_takes_a_number():
     assert not any(
         is_number(get_type_hints(Environment)[each.name]) for each in dataclasses.fields(Environment)
     )

@@ -126,7 +126,7 @@ def test_flipped_bit_is_reported_and_exits_1(data_dir: Path, find: Callable[[Pat
     assert verify(data_dir).exit_code == 0
 
 
-def test_a_broker_that_runs_is_left_alone(data_dir: Path) -> None:
+def test_verify_leaves_a_running_broker_alone(data_dir: Path) -> None:
     with LocalCluster(brokers=3, data_dir=data_dir):
         result = verify(data_dir)
     assert result.exit_code == 1

@@ -48,7 +48,7 @@ def launch(monkeypatch: pytest.MonkeyPatch) -> FakeLaunch:
     return fake
 
 
-def test_each_caller_has_a_log_of_its_own(launch: FakeLaunch, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_caller_gets_its_own_log(launch: FakeLaunch, monkeypatch: pytest.MonkeyPatch) -> None:
     with LocalCluster() as cluster:
         monkeypatch.setattr(launch, "find", lambda *_: cluster.bootstrap)
         monkeypatch.setattr(launch, "stop", lambda *_: None, raising=False)
@@ -99,7 +99,7 @@ def test_settings_of_brokers_are_passed_on(launch: FakeLaunch) -> None:
     assert launch.started_with.config == config
 
 
-def test_no_cluster_is_started_beside_the_one_that_the_environment_names(
+def test_no_cluster_is_started_if_the_environment_names_another_one(
     launch: FakeLaunch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFTLOG_SERVERS", "127.0.0.1:1")

@@ -65,7 +65,7 @@ def test_user_writes_and_reads_with_asyncio(cluster: LocalCluster) -> None:
     cluster.log.delete_topic("awaited")
 
 
-def test_nothing_shows_the_password(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_password_is_never_shown(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(AuthenticationFailed) as refused:
         raftlog.connect(servers=cluster.servers, user="ann", password="wrong 1")
     with raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD) as log:

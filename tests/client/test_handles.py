@@ -61,7 +61,7 @@ def world() -> Iterator[RealWorld]:
 # -- producing and consuming ---------------------------------------------------------------------------------
 
 
-def test_a_topic_from_creation_to_the_last_record(world: RealWorld) -> None:
+def test_a_topic_can_be_created_written_and_read(world: RealWorld) -> None:
     log = world.log
     log.create_topic(TOPIC, partitions=2)
     assert log.topics() == [TOPIC]
@@ -101,7 +101,7 @@ def test_many_threads_share_a_producer(world: RealWorld) -> None:
     assert len(values) == 1800
 
 
-def test_waiting_with_a_timeout_and_later_again(world: RealWorld) -> None:
+def test_a_wait_can_time_out_and_be_repeated(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC)
     world.cluster.every_fault = ignore
     with world.log.producer(linger_ms=0, request_timeout_ms=700) as producer:
@@ -199,7 +199,7 @@ def test_awaiting_a_delivery_on_the_users_own_loop(world: RealWorld) -> None:
         assert asyncio.run(work()) == sum(range(10))
 
 
-def test_callbacks_run_on_the_io_thread_which_refuses_to_wait_for_itself(world: RealWorld) -> None:
+def test_callbacks_run_on_the_io_thread_and_cannot_block_on_it(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC)
     heard: list[Any] = []
     done = threading.Event()
@@ -391,7 +391,7 @@ def test_closing_the_log_flushes_every_producer_though_one_fails(world: RealWorl
 # -- processes -----------------------------------------------------------------------------------------------
 
 
-def test_a_log_pickles_and_handles_say_what_to_pass_instead(world: RealWorld) -> None:
+def test_a_log_can_be_pickled_and_handles_explain_what_to_pass_instead(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC)
     copy = pickle.loads(pickle.dumps(world.log))
     assert copy.topics() == [TOPIC]
@@ -414,7 +414,7 @@ def test_a_log_pickles_and_handles_say_what_to_pass_instead(world: RealWorld) ->
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_after_a_fork_the_log_works_and_the_parents_handles_refuse(world: RealWorld) -> None:
+def test_after_a_fork_the_log_works_and_the_parents_handles_raise(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC)
     producer = world.log.producer(linger_ms=0, request_timeout_ms=2000, compression="none")
     consumer = world.log.consumer(TOPIC)
@@ -523,7 +523,7 @@ def test_handle_reprs_show_their_topics(world: RealWorld) -> None:
         assert "orders[4] and 2 more" in repr(assigned)
 
 
-def test_importing_raftlog_loads_nothing_heavy() -> None:
+def test_importing_raftlog_imports_no_heavy_modules() -> None:
     program = """
 import sys, raftlog
 heavy = {"ray", "pandas", "pyarrow", "aiokafka", "numpy", "uvloop", "pydantic"} & set(sys.modules)

@@ -162,7 +162,7 @@ def test_connect_gets_past_dead_brokers_behind_a_virtual_address(pods, port, mon
         assert log.topics() == []
 
 
-def test_own_certificate_needs_only_the_name_in_servers(pods, dns, port, tmp_path) -> None:
+def test_a_custom_certificate_needs_only_the_name_given_in_servers(pods, dns, port, tmp_path) -> None:
     """The client dials the leaders at their own addresses, which the certificate does not list."""
     company = Authority(b"a company's own authority")
     pem = save(tmp_path / "tls.pem", company.issue([NAME], datetime.now(UTC)))

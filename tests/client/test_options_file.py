@@ -106,6 +106,6 @@ def test_a_missing_file_is_an_error(path):
 
 
 @pytest.mark.parametrize("other", [{"new": True}, {"take_over": True}, {"cut": 1}, {"move_archive": "none"}])
-def test_recover_only_rejects_options_that_do_more(other):
+def test_recover_only_rejects_options_that_would_bootstrap_or_restore(other):
     with pytest.raises(ConfigError, match="recover_only cannot be combined"):
         checked_options(StartOptions(recover_only=True, **other))

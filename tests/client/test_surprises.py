@@ -218,7 +218,7 @@ def test_recreated_topic_is_read_according_to_auto_offset_reset(
     consume(world, work, auto_offset_reset=reset)
 
 
-def test_a_deleted_topic_is_found_when_it_is_there_again(world: SimWorld) -> None:
+def test_a_deleted_topic_is_found_again_after_it_is_recreated(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 
     async def work(consumer: aio.Consumer) -> None:

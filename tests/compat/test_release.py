@@ -28,7 +28,7 @@ esac
 
 
 @pytest.mark.parametrize("repository", [None, URL])
-def test_a_package_index_gets_no_dead_link(repository: str | None) -> None:
+def test_the_description_for_a_package_index_has_no_dead_link(repository: str | None) -> None:
     readme = (ROOT / "README.md").read_text()
     text = rewrite_links(readme, repository, "v1.0.0")
     links = re.findall(r"\]\(([^)]*)\)", text)

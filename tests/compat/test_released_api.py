@@ -134,7 +134,7 @@ def paths(data: bytes) -> set[str]:
     return {text for text in texts if text.startswith("raftlog.")}
 
 
-def test_ray_sends_classes_by_their_names() -> None:
+def test_ray_pickles_classes_by_reference() -> None:
     """A class that is pickled by value becomes a different class in the receiving process. Ray pickles a
     class by value if its module is not loaded, as it does for the classes of a script.
     """

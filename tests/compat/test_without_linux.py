@@ -67,7 +67,7 @@ def test_local_cluster_works_and_recovers_after_a_kill(tmp_path: Path) -> None:
 
 
 @pytest.mark.ray
-def test_a_broker_on_ray(tmp_path: Path) -> None:
+def test_a_broker_runs_on_ray_without_linux(tmp_path: Path) -> None:
     from ray_nodes import LOOPBACK, PATIENT, SECRET, keep_to_itself
 
     program = """

@@ -279,7 +279,7 @@ def test_the_shown_command_has_the_same_effect(twins, name: str) -> None:
     assert not any(each in f"{plan} {said}" for each in (ROOT_PASSWORD, NEW_PASSWORD))
 
 
-def test_no_action_is_left_out() -> None:
+def test_every_action_has_a_test_case() -> None:
     source = Path(__file__).read_text().partition("@contextmanager")[0]
     assert [name for name in ACTIONS if f'"{name}"' not in source] == []
 
@@ -305,11 +305,11 @@ def test_commands_name_the_default_cluster_where_the_shell_has_another(monkeypat
     assert shell.command("raftlog status") == "RAFTLOG_CLUSTER=default raftlog status"
 
 
-def test_a_password_is_in_no_repr() -> None:
+def test_no_repr_shows_a_password() -> None:
     assert "secret" not in repr(AddUser("ann", "secret"))
 
 
-def test_a_topic_is_deleted_only_by_its_name_and_as_it_was_shown(cluster, writer: Browser) -> None:
+def test_deleting_a_topic_needs_its_name_and_an_unchanged_plan(cluster, writer: Browser) -> None:
     log, body = cluster.log, {"topic": "precious"}
     log.create_topic("precious")
     plan = writer.plan("delete-topic", **body)
@@ -440,7 +440,7 @@ def test_the_first_permission_and_mistyped_names_are_pointed_out(cluster, browse
 
 
 @pytest.mark.parametrize("path", ["/api/plan/create-topic", "/api/do/create-topic"])
-def test_other_sites_can_neither_plan_nor_act(cluster, writer: Browser, path: str) -> None:
+def test_other_sites_can_neither_plan_nor_run_actions(cluster, writer: Browser, path: str) -> None:
     body = {"topic": "intruded"}
     path += f"?seal={writer.plan('create-topic', **body)['seal']}"
     assert writer.ask(path, "POST", body, Authorization="")[0] == 401
@@ -450,7 +450,7 @@ def test_other_sites_can_neither_plan_nor_act(cluster, writer: Browser, path: st
     assert "intruded" not in cluster.log.topics()
 
 
-def test_a_path_that_only_begins_like_a_plan_does_not_write(cluster, browser: Browser) -> None:
+def test_a_path_that_only_starts_like_the_plan_route_does_not_write(cluster, browser: Browser) -> None:
     body = {"topic": "intruded"}
     seal = browser.plan("create-topic", **body)["seal"]
     for path in ("/api/plan/../do/create-topic", "/api/plan/..%2Fdo%2Fcreate-topic"):

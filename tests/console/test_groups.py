@@ -48,7 +48,7 @@ def test_a_group_shows_how_far_it_is_behind(log: Log, browser: Browser) -> None:
     ]
 
 
-def test_a_reset_is_shown_before_it_is_done(log: Log, browser: Browser, writer: Browser) -> None:
+def test_a_reset_is_previewed_before_it_is_applied(log: Log, browser: Browser, writer: Browser) -> None:
     assert preview(browser, "to=earliest") == (0, 0, 6)
     assert preview(browser, "to=latest") == (10, 4, 0)
     assert preview(browser, "to=time&ms=1008") == (8, 2, 0)
@@ -60,7 +60,7 @@ def test_a_reset_is_shown_before_it_is_done(log: Log, browser: Browser, writer: 
     assert log.describe_group(NAME).offsets[0].committed == 8
 
 
-def test_each_row_of_a_preview_counts_without_gaps(
+def test_each_row_of_a_reset_preview_excludes_offset_gaps(
     log: Log, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(

@@ -76,7 +76,7 @@ def test_partitions_that_are_added_are_shown_from_their_beginning(
 @pytest.mark.parametrize(
     ("happens", "shown"), [(truncated, [9, 10, 11, 12, 13]), (deleted, [14, 15, 16, 17, 18, 19])]
 )
-def test_what_is_written_next_is_shown(
+def test_newly_written_records_are_shown(
     happens: Callable[[FakePartition], list[RaftlogError]],
     shown: list[int],
     simulated: tuple[SimWorld, Executor],

@@ -82,7 +82,7 @@ async def pages(
 @pytest.mark.quick_cases("1000-False-False", "70-True-True")
 @pytest.mark.parametrize("newest", [False, True])
 @pytest.mark.parametrize(("count", "many"), [(9, False), (1000, False), (70, True)])
-def test_all_pages_have_each_record_once_in_the_order_of_time(
+def test_pages_contain_each_record_once_in_time_order(
     cluster: LocalCluster, count: int, many: bool, newest: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if many:  # take the code path for topics with many partitions
@@ -97,7 +97,7 @@ def test_all_pages_have_each_record_once_in_the_order_of_time(
 
 
 @pytest.mark.parametrize("newest", [False, True])
-def test_a_search_finds_what_is_there(cluster: LocalCluster, newest: bool) -> None:
+def test_a_search_finds_all_matching_records(cluster: LocalCluster, newest: bool) -> None:
     with cluster.log.consumer("mixed") as consumer:
         expected = {
             (each.partition, each.offset) for each in consumer.records(until="end") if b".7 x" in each.value

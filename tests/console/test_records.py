@@ -103,7 +103,7 @@ def test_search_finds_keys_text_and_times(browser: Browser, topic: str) -> None:
     assert rows(browser, topic=topic, **{"from": f"@{moment}"})[-1]["offset"] == 5
 
 
-def test_partitions_may_have_blanks_between_them(cluster: LocalCluster, browser: Browser) -> None:
+def test_the_list_of_partitions_may_contain_spaces(cluster: LocalCluster, browser: Browser) -> None:
     cluster.log.create_topic("three", partitions=3)
     with cluster.log.producer() as producer:
         for partition in range(3):
@@ -176,7 +176,7 @@ def test_reading_ends_when_the_page_is_closed(
     assert ended.wait(PATIENCE_S)
 
 
-def test_a_page_that_follows_does_not_keep_the_console_open(
+def test_a_following_page_does_not_keep_the_console_from_closing(
     cluster: LocalCluster, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # With this long timeout, close() finishes in time only if it cancels the endless response.

@@ -13,7 +13,7 @@ from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser
 
 
-def test_every_page_is_the_same_file_and_may_load_only_the_consoles_resources(browser: Browser) -> None:
+def test_every_page_serves_the_same_file_and_may_load_only_the_consoles_resources(browser: Browser) -> None:
     for path in ("/", "/topics/orders"):
         status, headers, page = browser.ask(path, Authorization="")
         assert (status, b"<main" in page) == (200, True)

@@ -53,7 +53,7 @@ def test_wrong_parameters_are_refused(browser: Browser, query: str) -> None:
     assert (status, answer["error"]) == (400, "ConfigError")
 
 
-def test_a_topic_shows_size_retention_and_who_reads_it(browser: Browser) -> None:
+def test_a_topic_shows_its_size_retention_and_groups(browser: Browser) -> None:
     row = browser.get("topics?search=b")["rows"][0]
     assert (row["partitions"], row["records"], row["kept"]) == (2, 7, ["1m"])
     assert row["size_bytes"] > 0

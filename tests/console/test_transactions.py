@@ -34,7 +34,7 @@ def test_an_open_transaction_is_shown_and_aborted(
     assert [each["id"] for each in browser.get("transactions?all=1")["rows"]] == ["billing/1"]
 
 
-def test_a_dialog_of_a_transaction_that_has_ended_aborts_no_other(
+def test_the_dialog_of_an_ended_transaction_does_not_abort_the_next_one(
     cluster: LocalCluster, writer: Browser
 ) -> None:
     log, fields = cluster.log, {"id": "busy"}

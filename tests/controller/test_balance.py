@@ -88,7 +88,9 @@ def clusters(draw: st.DrawFn) -> tuple[list[PartitionAssignment], list[BrokerSum
 @pytest.mark.slow
 @settings(max_examples=examples(300), deadline=None)
 @given(clusters())
-def test_a_plan_is_legal_and_final(cluster: tuple[list[PartitionAssignment], list[BrokerSummary]]) -> None:
+def test_a_plan_is_valid_and_needs_no_second_plan(
+    cluster: tuple[list[PartitionAssignment], list[BrokerSummary]],
+) -> None:
     current, sites = cluster
     moves = plan(current, sites)
     assert moves == plan(current, sites)
@@ -126,7 +128,9 @@ def test_a_plan_is_legal_and_final(cluster: tuple[list[PartitionAssignment], lis
     st.lists(st.permutations(list(range(9))), min_size=1, max_size=40),
     st.integers(1, 3),
 )
-def test_one_broker_a_node_is_balanced_within_one(count: int, orders: list[list[int]], factor: int) -> None:
+def test_with_one_broker_per_node_loads_differ_by_at_most_one(
+    count: int, orders: list[list[int]], factor: int
+) -> None:
     brokers = list(range(count))
     current = [
         PartitionAssignment(TOPIC, index, tuple(each for each in order if each < count)[:factor], factor)
@@ -146,7 +150,7 @@ def test_one_broker_a_node_is_balanced_within_one(count: int, orders: list[list[
     assert added(moves) == sum(max(0, has - should) for has, should in zip(ranked, targets, strict=True))
 
 
-def test_what_is_balanced_stays() -> None:
+def test_a_balanced_cluster_is_left_unchanged() -> None:
     assert plan(ring(60, 6), one_per_node(6)) == []
 
 
@@ -160,7 +164,7 @@ def test_a_node_that_joins_gets_its_share_and_nothing_else_moves() -> None:
     assert set(led(after).values()) == {10}
 
 
-def test_a_draining_broker_gives_everything_away_leaders_first() -> None:
+def test_a_draining_broker_gives_up_its_leaderships_and_then_its_replicas() -> None:
     current = ring(60, 5)
     sites = one_per_node(5)
     sites[2] = replace(sites[2], state=DRAINING)
@@ -174,7 +178,7 @@ def test_a_draining_broker_gives_everything_away_leaders_first() -> None:
     assert Reason.LEADER_LEAVES not in reasons[12:]
 
 
-def test_a_lost_broker_is_replaced_and_one_that_is_away_is_not() -> None:
+def test_a_lost_broker_is_replaced_and_a_briefly_absent_one_is_not() -> None:
     sites = one_per_node(5)
     sites[0] = replace(sites[0], state=AWAY)
     assert plan(ring(20, 5), sites, balance=False) == []
@@ -230,7 +234,7 @@ def test_bytes_are_evened_out_without_changing_the_counts() -> None:
 
 
 @pytest.mark.slow
-def test_two_hundred_nodes_and_twenty_thousand_partitions() -> None:
+def test_planning_handles_two_hundred_nodes_and_twenty_thousand_partitions() -> None:
     sites = one_per_node(200, zones=4)
     sites[7] = replace(sites[7], state=LOST)
     sites[8] = replace(sites[8], state=DRAINING)

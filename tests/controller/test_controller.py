@@ -118,7 +118,7 @@ def test_a_cluster_in_which_nothing_changes_needs_no_plan(
     assert sorted(world.held.values()) == [6, 6, 6, 6]
 
 
-def test_a_broker_drains_leaders_first_and_may_stay_after_all(
+def test_a_drain_moves_leaders_first_and_can_be_undone(
     controlled_cluster: Callable[..., ControlledCluster],
 ) -> None:
     world = controlled_cluster(4, 8)
@@ -242,7 +242,7 @@ def test_a_new_broker_that_is_slow_to_start_is_not_replaced(
     world.wait(lambda: world.mover.forgotten() == [added])
 
 
-def test_a_broker_that_comes_back_just_too_late_is_not_replaced(
+def test_a_broker_that_returns_just_after_the_timeout_is_not_replaced(
     controlled_cluster: Callable[..., ControlledCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression test: one reconcile pass used to both start the broker and declare it lost."""
@@ -307,7 +307,7 @@ def test_two_controllers_converge(controlled_cluster: Callable[..., ControlledCl
     assert sorted(world.held.values()) == [6, 6, 6, 6]
 
 
-def test_a_topic_gets_more_partitions_and_other_replication(
+def test_a_topic_gets_more_partitions_and_another_replication_factor(
     controlled_cluster: Callable[..., ControlledCluster],
 ) -> None:
     world = controlled_cluster(4, 2, 1)

@@ -92,7 +92,7 @@ def unconverged(state, observed):
 BALANCED = ((0, 1, 2), (1, 2, 0), (2, 0, 1))
 
 
-def test_where_all_is_well_there_is_nothing_to_do() -> None:
+def test_a_healthy_cluster_needs_no_action() -> None:
     state = image(3, *BALANCED)
     assert decide(state, seen(state), 0, POLICY) == []
     assert not unconverged(state, seen(state))
@@ -101,14 +101,14 @@ def test_where_all_is_well_there_is_nothing_to_do() -> None:
 # -- processes -----------------------------------------------------------------------------------------------
 
 
-def test_a_process_that_has_died_is_started_where_its_data_are() -> None:
+def test_a_dead_broker_is_restarted_on_the_node_with_its_data() -> None:
     state = image(3, *BALANCED)
     nodes = {f"n{each}": Node(f"n{each}", disks=frozenset({each})) for each in range(3)}
     assert brokers_to_start(state, nodes, {0, 2}) == [StartBroker(1, "n1")]
     assert decide(state, seen(state, {0, 2}, nodes=nodes), 0, POLICY) == []
 
 
-def test_without_metadata_everything_is_started() -> None:
+def test_without_metadata_all_brokers_are_started() -> None:
     nodes = {"a": Node("a", disks=frozenset({0, 1})), "b": Node("b", disks=frozenset({2}))}
     assert brokers_to_start(None, nodes, ()) == [
         StartBroker(0, "a"),
@@ -117,7 +117,7 @@ def test_without_metadata_everything_is_started() -> None:
     ]
 
 
-def test_brokers_that_several_nodes_see_are_spread_over_them() -> None:
+def test_brokers_on_a_shared_directory_are_spread_over_the_nodes() -> None:
     nodes = {each: Node(each, disks=frozenset({0, 1})) for each in "ab"}
     assert brokers_to_start(None, nodes, ()) == [StartBroker(0, "a"), StartBroker(1, "b")]
 
@@ -130,7 +130,7 @@ def test_a_broker_that_was_removed_is_not_started() -> None:
     assert brokers_to_start(state, nodes, {0, 1}) == [StartBroker(2, "n2")]
 
 
-def test_a_node_that_comes_gets_a_broker() -> None:
+def test_a_new_node_gets_a_broker() -> None:
     state = image(3, *BALANCED)
     observed = seen(state)
     nodes = {**observed.nodes, "new": Node("new")}
@@ -139,7 +139,7 @@ def test_a_node_that_comes_gets_a_broker() -> None:
     assert decide(state, seen(state, nodes=leaving), 0, POLICY) == []
 
 
-def test_a_node_that_comes_back_before_its_old_self_is_known_to_be_dead_gets_no_other_broker() -> None:
+def test_a_node_that_returns_before_it_is_declared_dead_gets_no_second_broker() -> None:
     state = image(3, *BALANCED)
     observed = seen(state, {0, 1})
     twice = {f"n{each}": Node(f"n{each}", disks=frozenset({each})) for each in range(3)}
@@ -155,7 +155,7 @@ def test_a_node_that_comes_back_before_its_old_self_is_known_to_be_dead_gets_no_
     assert JoinBroker("new") in late
 
 
-def test_a_node_has_as_many_brokers_as_it_should() -> None:
+def test_a_node_gets_the_configured_number_of_brokers() -> None:
     state = image(1)
     nodes = {"n0": Node("n0", disks=frozenset({0}))}
     two = Policy(brokers_per_node=2)
@@ -196,7 +196,7 @@ def test_a_node_that_is_away_for_a_moment_is_not_replaced_by_another() -> None:
 # -- lost and draining brokers -------------------------------------------------------------------------------
 
 
-def test_brokers_of_a_node_that_is_to_go_drain() -> None:
+def test_brokers_on_a_draining_node_are_drained() -> None:
     state = image(4, *BALANCED)
     observed = seen(state)
     nodes = {**observed.nodes, "n1": Node("n1", draining=True, disks=frozenset({1}))}
@@ -265,14 +265,14 @@ def test_a_broker_that_lost_its_data_is_replaced_at_once_and_removed() -> None:
     assert decide(state, seen(state, {0, 1, 3}, gone={2}), 0, POLICY) == [RemoveEmptyBroker(2)]
 
 
-def test_where_a_lost_broker_and_the_newest_hold_a_partition_another_one_takes_it() -> None:
+def test_the_newest_broker_is_not_chosen_to_replace_a_replica_if_it_already_has_one() -> None:
     """Both brokers were alive when the topic was created. The simulator found this case with seed 200329."""
     state = image(4, (0, 2, 3), (1, 2, 0))
     moves = decide(state, seen(state, {0, 1, 3}, gone={2}), 0, POLICY)
     assert [set(brokers(move)) for move in moves] == [{0, 1, 3}, {0, 1, 3}]
 
 
-def test_a_broker_is_forgotten_when_it_holds_nothing_and_enough_others_are_there() -> None:
+def test_an_empty_broker_is_removed_if_enough_others_remain() -> None:
     state = image(4, (0, 1, 2))
     assert decide(state, seen(state, {0, 1, 2}), 999, POLICY) == []
     assert decide(state, seen(state, {0, 1, 2}), 1000, POLICY) == [RemoveEmptyBroker(3)]
@@ -294,7 +294,7 @@ def test_concurrent_moves_are_limited() -> None:
     assert len(decide(state, seen(state), 0, Policy(copies_per_broker_max=2, leader_changes_max=0))) == 1
 
 
-def test_lost_replicas_are_made_anew_on_all_brokers_at_once():
+def test_lost_replicas_are_recreated_on_all_brokers_at_once():
     state = image(40, *((index % 10, 10 + index % 30, 10 + (index + 1) % 30) for index in range(300)))
     alive = range(10, 40)
     empty = decide(state, seen(state, alive, gone=range(10)), 0, POLICY)
@@ -311,7 +311,7 @@ def test_a_new_broker_gets_its_share_beside_partitions_that_have_lost_their_majo
     assert any(5 in brokers(move) for move in moves)
 
 
-def test_few_bytes_move_at_a_time() -> None:
+def test_the_bytes_in_concurrent_moves_are_limited() -> None:
     state = image(6, *((0, 1, 2) for _ in range(12)))
     policy = Policy(copies_per_broker_max=9, leader_changes_max=0, bytes_max=250)
     assert len(decide(state, seen(state, size=100), 0, policy)) in (1, 2)
@@ -323,7 +323,7 @@ def test_few_bytes_move_at_a_time() -> None:
     )
 
 
-def test_few_leaders_change_at_a_time_for_balance() -> None:
+def test_concurrent_leader_changes_for_balance_are_limited() -> None:
     state = image(3, *((0, 1, 2) for _ in range(30)))
     moves = decide(state, seen(state), 0, Policy(leader_changes_max=5))
     assert len(moves) == 5
@@ -342,7 +342,7 @@ def test_a_move_in_progress_changes_only_if_its_target_is_lost() -> None:
         assert move.replicas[2] == (2, 13), "the replica that was leaving should be kept"
 
 
-def test_replication_is_raised_as_brokers_come_and_never_lowered_by_itself() -> None:
+def test_replication_is_raised_as_brokers_join_and_never_lowered_automatically() -> None:
     state = image(3, (0,), (1,), (2,))
     moves = decide(state, seen(state), 0, POLICY)
     assert all(set(brokers(each)) == {0, 1, 2} for each in moves)
@@ -357,7 +357,7 @@ def test_replication_is_raised_as_brokers_come_and_never_lowered_by_itself() -> 
     assert set(brokers(move)) < {0, 1, 2, 3, 4}
 
 
-def test_internal_topics_survive_what_users_topics_survive() -> None:
+def test_internal_topics_tolerate_as_many_failures_as_users_topics() -> None:
     def internal(brokers: int, replicas: int, factor: int = 0) -> int:
         state = image(brokers, tuple(range(replicas)), replication=factor)
         group = Partition.founded(((100, 0), (101, 1), (102, 2)))
@@ -379,7 +379,7 @@ def test_no_rebalancing_while_a_broker_is_away() -> None:
     assert broker_states(state, observed, 500, POLICY)[2] is BrokerState.AWAY
 
 
-def test_a_partition_is_not_at_rest_before_its_leader_says_so() -> None:
+def test_a_move_is_not_complete_until_the_leader_confirms_it() -> None:
     state = image(3, *BALANCED)
     observed = seen(state)
     rows = dict(observed.led)

@@ -82,13 +82,13 @@ def test_every_metric_of_the_cluster_is_sampled() -> None:
     assert {each.metric for each in cluster_samples(view(image(3), 0, 1, 2), 0.0)} == set(CLUSTER_METRICS)
 
 
-def test_a_partition_that_nobody_leads_is_offline() -> None:
+def test_a_partition_without_a_leader_is_offline() -> None:
     assert value(view(image(3), 0, 1, 2), c.OFFLINE) == 0
     assert value(view(image(3), 0, 1, 2, led=(12,)), c.OFFLINE) == 1
     assert value(view(image(3), led=()), c.OFFLINE) == value(view(image(3)), c.PARTITIONS) == 2
 
 
-def test_brokers_by_state() -> None:
+def test_brokers_are_counted_by_state() -> None:
     found = view(image(4, draining=1), 0, 1, 2)
     assert [value(found, c.BROKERS, state) for state in ("alive", "draining", "lost")] == [2, 1, 1]
 
@@ -107,7 +107,7 @@ def test_nothing_is_logged_without_a_change(caplog: pytest.LogCaptureFixture) ->
     )
 
 
-def test_brokers_that_come_and_go(caplog: pytest.LogCaptureFixture) -> None:
+def test_joining_and_leaving_brokers_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     three, two = view(image(3), 0, 1, 2), view(image(3), 0, 2)
     assert logged_events(caplog, three, two) == [("broker_lost", 1)]
     assert caplog.records[0].levelno == logging.WARNING, "a lost broker should be logged as a warning"
@@ -116,7 +116,7 @@ def test_brokers_that_come_and_go(caplog: pytest.LogCaptureFixture) -> None:
     assert logged_events(caplog, view(image(4), 0, 1, 2, 3), three) == [("broker_forgotten", 3)]
 
 
-def test_a_drain_from_begin_to_end(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_drain_is_logged_from_start_to_end(caplog: pytest.LogCaptureFixture) -> None:
     steady, begun = view(image(3), 0, 1, 2), view(image(3, draining=2), 0, 1, 2)
     assert logged_events(caplog, steady, begun) == [("broker_drain_begun", 2)]
     assert logged_events(caplog, begun, steady) == [("broker_drain_undone", 2)]
@@ -129,13 +129,13 @@ def test_a_drain_from_begin_to_end(caplog: pytest.LogCaptureFixture) -> None:
     assert logged_events(caplog, done, done) == []
 
 
-def test_the_feature_level(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_change_of_the_feature_level_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     assert logged_events(caplog, view(image(3), 0, 1, 2), view(image(3, level=2), 0, 1, 2)) == [
         ("feature_level", None)
     ]
 
 
-def test_a_drain_in_a_cluster_that_is_governed(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_drain_is_reported_by_a_running_controller(caplog: pytest.LogCaptureFixture) -> None:
     cluster = SimCluster(7, 4, config=BrokerConfig(preferred_leader_after_ms=200))
     cluster.start()
     mover = Reassignments(cluster, Policy(replace_after_ms=3_000, brokers=0), set())

@@ -45,7 +45,7 @@ def founded(nodes, brokers=None, per_node=1):
         (1000, 1, 30, 29),
     ],
 )
-def test_how_many_brokers_a_cluster_is_founded_with(nodes, lasting, brokers, transient):
+def test_the_initial_number_of_brokers_follows_the_nodes(nodes, lasting, brokers, transient):
     chosen = founded(ray_nodes(nodes, lasting))
     assert len(set(chosen)) == len(chosen) == brokers
     assert sum(node.is_transient for node in chosen) == transient
@@ -82,13 +82,13 @@ def joins(load, brokers=30, policy=None, **changes):
     return [observed.nodes[action.node_id] for action in actions if isinstance(action, JoinBroker)]
 
 
-def test_brokers_that_have_little_to_do_get_no_help_however_many_nodes_there_are():
+def test_lightly_loaded_brokers_get_no_additions_however_many_nodes_there_are():
     assert joins(Load(50 * GB, 50 * GB, 0.5)) == []
     assert joins(Load(50 * GB, None, 0.0)) == [], "an unknown amount of disk space should not add brokers"
 
 
 @pytest.mark.parametrize("load", [Load(GB, 99 * GB, 0.7), Load(70 * GB, 30 * GB, 0.0)])
-def test_load_and_data_bring_in_brokers_on_nodes_that_last(load):
+def test_load_and_data_add_brokers_on_stable_nodes(load):
     new = joins(load)
     assert 5 <= len(new) <= 6
     assert not any(node.is_transient for node in new)
@@ -96,11 +96,11 @@ def test_load_and_data_bring_in_brokers_on_nodes_that_last(load):
     assert joins(load, is_joining=True) == []
 
 
-def test_several_brokers_join_at_once_in_the_place_of_lost_ones():
+def test_several_brokers_join_at_once_to_replace_lost_ones():
     assert len(set(joins(Load(), 21))) == 9
 
 
-def test_the_loss_of_a_node_that_lasted_does_not_fill_spot_nodes_with_brokers():
+def test_losing_a_stable_node_does_not_fill_spot_nodes_with_brokers():
     state = image(5, (0, 1, 2))
     nodes = {
         f"n{each}": Node(f"n{each}", disks=frozenset({each}), is_transient=each > 2) for each in range(1, 5)
@@ -110,7 +110,7 @@ def test_the_loss_of_a_node_that_lasted_does_not_fill_spot_nodes_with_brokers():
     assert sum(isinstance(action, JoinBroker) for action in actions) == 1
 
 
-def test_the_need_stays_the_same_while_new_brokers_get_their_share():
+def test_the_wanted_broker_count_is_stable_while_new_brokers_get_their_share():
     before = broker_count_for_load([Load(80 * GB, 20 * GB)] * 30, 3000)
     assert before == 40
     assert broker_count_for_load([Load(80 * GB, 20 * GB)] * 30 + [Load(0, 100 * GB)] * 10, 3000) == before

@@ -107,7 +107,7 @@ def test_only_changed_partitions_are_examined(monkeypatch):
     ]
 
 
-def test_a_plan_is_made_at_once_when_a_broker_goes_and_is_worked_off():
+def test_a_lost_broker_triggers_a_plan_immediately_and_it_is_carried_out():
     state, agenda = large(), WorkTracker()
     state.next_replica_id = 100_000
     reconcile_pass(agenda, state)
@@ -123,7 +123,7 @@ def test_a_plan_is_made_at_once_when_a_broker_goes_and_is_worked_off():
     assert 2 <= plans <= 3, "plans should be computed only when the drain begins and when a plan is finished"
 
 
-def test_a_plan_ends_when_the_user_takes_a_lower_replication_factor_back():
+def test_a_plan_ends_when_the_user_undoes_a_lower_replication_factor():
     state, agenda = large(), WorkTracker()
     for factor, moves in ((2, 1000), (3, 0)):
         state._apply_command(SetReplication(TOPIC_ID, factor))
@@ -131,7 +131,7 @@ def test_a_plan_ends_when_the_user_takes_a_lower_replication_factor_back():
         assert len(agenda.work().moves) == moves
 
 
-def test_an_observation_does_not_change_afterwards():
+def test_an_observation_is_immutable():
     state, agenda = large(), WorkTracker()
     observed, _ = reconcile_pass(agenda, state)
     before = dataclasses.replace(observed, led=agenda.led())

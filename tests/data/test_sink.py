@@ -261,7 +261,7 @@ raftlog.write_topic(ds, "deadly-out-" + when, value="value", key="key",
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_the_driver_dies_around_the_commit(log: raftlog.Log, when: str) -> None:
+def test_a_driver_crash_around_the_commit_causes_no_loss_or_duplicates(log: raftlog.Log, when: str) -> None:
     source, target = f"deadly-{when}", f"deadly-out-{when}"
     fill(log, source, range(300), partitions=2)
     log.create_topic(target)
@@ -301,7 +301,7 @@ def test_offsets_alone_are_committed_too(log: raftlog.Log) -> None:
     assert positions(log, "nobody", [("none", 0)]) == {("none", 0): 10}
 
 
-def test_at_least_once_is_written_by_the_tasks(log: raftlog.Log) -> None:
+def test_at_least_once_writes_come_from_the_tasks(log: raftlog.Log) -> None:
     fill(log, "direct", range(1000), partitions=2)
     log.create_topic("direct-out", partitions=2)
     ds = raftlog.read_topic("direct", group="workers", log=log)

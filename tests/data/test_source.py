@@ -66,7 +66,7 @@ def test_number_of_tasks_depends_on_the_amount_of_data(log: raftlog.Log) -> None
     assert "ReadTopic->MapBatches" in made, "Ray should fuse the read and the map into one task"
 
 
-def test_a_task_whose_worker_dies_reads_the_same_again(log: raftlog.Log, tmp_path: Path) -> None:
+def test_a_task_whose_worker_dies_rereads_the_same_records(log: raftlog.Log, tmp_path: Path) -> None:
     fill(log, "dying", range(1000), partitions=2)
     marker = tmp_path / "died"
     ds = raftlog.read_topic("dying", log=log)

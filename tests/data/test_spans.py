@@ -67,7 +67,7 @@ def test_large_partition_is_split_and_small_ones_are_not() -> None:
     assert sum(piece.partition == 1 for task in tasks for piece in task) == 4
 
 
-def test_where_partitions_begin_and_end(log: raftlog.Log) -> None:
+def test_partition_bounds_are_resolved(log: raftlog.Log) -> None:
     fill(log, "plain", range(100))
     (found,) = spans_of(log, "plain")
     assert (found.start, found.end, found.name) == (0, 100, ("plain", 0))

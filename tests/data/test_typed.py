@@ -69,7 +69,7 @@ def topic(log: raftlog.Log) -> str:
     return "typed"
 
 
-def test_fields_take_the_place_of_the_value(log: raftlog.Log, topic: str) -> None:
+def test_decoded_fields_replace_the_value_column(log: raftlog.Log, topic: str) -> None:
     table = read(log, topic, Order)
     others = ["key", "topic", "partition", "offset", "timestamp", "headers"]
     assert table.column_names == [*others, "id", "amount", "value_timestamp", "_error", "_value"]
@@ -257,7 +257,7 @@ def test_two_fields_with_the_same_column_name_are_rejected() -> None:
 
 @pytest.mark.ray
 @pytest.mark.usefixtures("ray_data")
-def test_from_topic_to_topic_on_ray(log: raftlog.Log, topic: str) -> None:
+def test_typed_rows_are_copied_between_topics_on_ray(log: raftlog.Log, topic: str) -> None:
     log.create_topic("typed-copy")
 
     def double(batch: dict[str, Any]) -> dict[str, Any]:

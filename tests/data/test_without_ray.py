@@ -39,7 +39,7 @@ def local_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sink, "_fetched", iter)
 
 
-def test_from_topic_to_topic(log: raftlog.Log) -> None:
+def test_records_are_copied_between_topics_without_ray(log: raftlog.Log) -> None:
     fill(log, "there", range(5000), partitions=3)
     log.create_topic("here", partitions=2)
     offsets = offsets_of_spans(spans_of(log, "there"))

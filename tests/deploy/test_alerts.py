@@ -36,7 +36,7 @@ CAUSES = {}
 
 
 def causes(alert, brokers=1, quiet_minutes=1, **options):
-    """Register a function that causes an alert. It may return a callable to be run before each scrape."""
+    """The function brings the cause about, and may return what has to be repeated before each scrape."""
 
     def note(function):
         CAUSES[function.__name__] = alert, function, brokers, quiet_minutes, options

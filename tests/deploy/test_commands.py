@@ -49,7 +49,7 @@ def parse(arguments: list[str]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("path", [*DEPLOYMENT, *TEXTS], ids=lambda path: path.name)
-def test_every_raftlog_command_is_one(path: Path) -> None:
+def test_every_documented_raftlog_command_is_valid(path: Path) -> None:
     text = path.read_text()
     for arguments in commands(text):
         if arguments == ["--install-completion"]:
@@ -71,7 +71,7 @@ def test_the_instructions_create_a_cluster_once_and_afterwards_only_recover_it(p
     assert all(options["recover_only"] for options in later)
 
 
-def test_the_job_is_the_pipeline_with_options_it_has() -> None:
+def test_the_ray_job_runs_the_pipeline_with_valid_options() -> None:
     job = yaml.safe_load((ROOT / "deploy/kuberay/rayjob.yaml").read_text())
     python, script, *options = shlex.split(job["spec"]["entrypoint"])
     assert python == "python"
@@ -80,7 +80,7 @@ def test_the_job_is_the_pipeline_with_options_it_has() -> None:
     assert all(f'"{option}"' in source for option in options if option.startswith("--"))
 
 
-def test_the_parser_can_refuse() -> None:
+def test_the_parser_rejects_invalid_commands() -> None:
     with pytest.raises(Exception, match="--data-dri"):
         parse(["start", "--data-dri", "x"])
     with pytest.raises(Exception, match="heal"):

@@ -176,7 +176,7 @@ def ray_cluster() -> RayCluster:
     return RayCluster.model_validate(found)
 
 
-def test_each_broker_has_a_claim_that_stays_its_own() -> None:
+def test_each_broker_has_its_own_volume_claim() -> None:
     groups = ray_cluster().spec.worker_group_specs
     assert len(groups) == 3
     assert len({group.group_name for group in groups}) == len(groups)
@@ -219,7 +219,7 @@ def test_brokers_wait_days_for_a_lost_head() -> None:
         assert int(environment["RAY_gcs_rpc_server_reconnect_timeout_s"]) >= 3 * 24 * 3600
 
 
-def test_every_pod_has_time_for_rays_drain() -> None:
+def test_every_pod_has_enough_grace_time_for_rays_drain() -> None:
     """Ray drains a node for 30 seconds after SIGTERM, and needs more time to stop its processes."""
     spec = ray_cluster().spec
     for group in (spec.head_group_spec, *spec.worker_group_specs):
@@ -271,14 +271,14 @@ def test_all_pods_have_the_image_with_raftlog() -> None:
     assert f"ARG RAY_VERSION={spec.ray_version}\nFROM rayproject/ray:${{RAY_VERSION}}-py311" in dockerfile
 
 
-def test_a_secret_gives_all_pods_the_archive() -> None:
+def test_a_secret_gives_all_pods_access_to_the_archive() -> None:
     spec = ray_cluster().spec
     templates = [spec.head_group_spec.template, *(group.template for group in spec.worker_group_specs)]
     for container in [container for template in templates for container in template.spec.containers]:
         assert container.env_from == [{"secretRef": {"name": "raftlog-archive", "optional": True}}]
 
 
-def test_the_budget_allows_one_eviction_among_the_head_and_the_brokers():
+def test_the_disruption_budget_allows_one_eviction_among_the_head_and_the_brokers():
     """According to Kubernetes' documentation, ``minAvailable`` must be an integer for pods that no Deployment
     owns.
     """
@@ -310,7 +310,7 @@ def test_the_build_context_has_exactly_the_files_that_the_image_needs():
     assert set(re.findall(r"(?m)^!(.*)", (root / ".dockerignore").read_text())) == sources
 
 
-def test_the_job_runs_on_that_cluster_and_leaves_it() -> None:
+def test_the_ray_job_uses_the_existing_cluster_and_leaves_it_running() -> None:
     job = RayJob.model_validate(yaml.safe_load((KUBERAY / "rayjob.yaml").read_text()))
     assert job.spec.cluster_selector == {"ray.io/cluster": ray_cluster().metadata.name}
     assert not job.spec.shutdown_after_job_finishes

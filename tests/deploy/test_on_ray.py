@@ -70,7 +70,9 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
             kill_tree(*nodes)
 
 
-def test_the_pipeline_runs_on_a_cluster_started_so(environment: dict[str, str], tmp_path: Path) -> None:
+def test_the_pipeline_runs_on_a_cluster_started_with_the_deployment_commands(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
     def run(*command: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(command, capture_output=True, text=True, env=environment)
 
@@ -94,7 +96,7 @@ def test_the_pipeline_runs_on_a_cluster_started_so(environment: dict[str, str], 
     assert "100 records went through the model" in done.stdout, done.stdout + done.stderr
 
 
-def test_a_node_without_cpus_is_none_for_brokers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_without_cpus_gets_no_broker(monkeypatch: pytest.MonkeyPatch) -> None:
     import ray
 
     from raftlog.actors.broker_processes import alive_nodes

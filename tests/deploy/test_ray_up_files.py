@@ -40,7 +40,7 @@ def schema() -> dict[str, Any]:
 
 
 @each_file
-def test_it_is_of_rays_schema(path: Path) -> None:
+def test_the_file_is_valid_against_rays_schema(path: Path) -> None:
     config = load(path)
     jsonschema.validate(config, schema())
     with pytest.raises(jsonschema.ValidationError, match="max_worker"):
@@ -50,7 +50,7 @@ def test_it_is_of_rays_schema(path: Path) -> None:
 @pytest.mark.ray
 @pytest.mark.filterwarnings("ignore")
 @each_file
-def test_ray_accepts_it_with_its_defaults(path: Path) -> None:
+def test_ray_accepts_the_file_after_filling_in_its_defaults(path: Path) -> None:
     from ray.autoscaler._private.util import prepare_config, validate_config
 
     config = prepare_config(load(path))
@@ -61,7 +61,7 @@ def test_ray_accepts_it_with_its_defaults(path: Path) -> None:
 
 @pytest.mark.ray
 @pytest.mark.filterwarnings("ignore")
-def test_another_machine_needs_only_its_address() -> None:
+def test_adding_a_machine_needs_only_its_address() -> None:
     from ray.autoscaler._private.util import prepare_config, validate_config
 
     config = load(PATHS[0])
@@ -73,7 +73,7 @@ def test_another_machine_needs_only_its_address() -> None:
 
 
 @each_file
-def test_the_plain_ray_stop_of_ray_down_finds_ray(path: Path, tmp_path: Path) -> None:
+def test_ray_down_finds_the_ray_command_in_a_new_shell(path: Path, tmp_path: Path) -> None:
     """The launcher runs every command in a new shell, after ``source ~/.bashrc``."""
     ray = tmp_path / "raftlog-venv/bin/ray"
     ray.parent.mkdir(parents=True)
@@ -91,7 +91,7 @@ def test_the_plain_ray_stop_of_ray_down_finds_ray(path: Path, tmp_path: Path) ->
     assert run("echo $PATH").count("raftlog-venv") == 1
 
 
-def test_on_aws_the_key_does_not_depend_on_the_operators_computer() -> None:
+def test_on_aws_the_ssh_key_does_not_depend_on_the_operators_computer() -> None:
     """Ray reuses an instance only with the same key, and creates a new key where it finds none."""
     config, text = load(PATHS[1]), PATHS[1].read_text()
     (name,) = {each["node_config"]["KeyName"] for each in config["available_node_types"].values()}
@@ -110,7 +110,7 @@ def test_on_aws_the_head_may_pass_the_role_of_the_brokers() -> None:
 
 
 @each_file
-def test_it_installs_what_it_starts(path: Path) -> None:
+def test_the_setup_commands_install_everything_that_is_started(path: Path) -> None:
     config = load(path)
     setup = "\n".join(config["setup_commands"])
     assert config["file_mounts"]["~/raftlog"] == "."
@@ -137,7 +137,7 @@ def test_every_command_gets_an_options_file_that_keeps_the_kafka_port_closed(pat
     assert text.index("--login required") < text.index("# kafka_port:")
 
 
-def test_all_deployments_have_the_same_ray_and_raftlog() -> None:
+def test_all_deployment_files_use_the_same_ray_and_raftlog_versions() -> None:
     texts = [path.read_text() for path in (*PATHS, *KUBERAY.iterdir(), CHART / "values.yaml")]
     pattern = r"(?:ray\[default\]==|RAY_VERSION=|rayVersion: \"|ray_version: \")([\d.]+)"
     tested = re.findall(r"(?m)^ray==(\S+)", (ROOT / "constraints.txt").read_text())
@@ -149,7 +149,7 @@ def test_all_deployments_have_the_same_ray_and_raftlog() -> None:
     assert chart["version"] == chart["appVersion"] == version[1]
 
 
-def test_on_aws_nobody_takes_a_broker_or_its_disk_away() -> None:
+def test_on_aws_broker_instances_and_their_disks_are_never_reclaimed() -> None:
     config = load(PATHS[1])
     assert config["idle_timeout_minutes"] > 24 * 60
     assert config["provider"]["cache_stopped_nodes"]
@@ -163,7 +163,7 @@ def test_on_aws_nobody_takes_a_broker_or_its_disk_away() -> None:
 
 
 @each_file
-def test_an_archive_is_a_line_that_needs_only_be_uncommented(path: Path, tmp_path: Path) -> None:
+def test_uncommenting_one_line_enables_the_archive(path: Path, tmp_path: Path) -> None:
     text = re.sub(
         r"^( *)# (- grep -q RAFTLOG_ARCHIVE|IamInstanceProfile)", r"\1\2", path.read_text(), flags=re.M
     )

@@ -87,7 +87,7 @@ def test_a_new_image_replaces_the_head_and_then_one_broker_at_a_time(new_world):
         assert world.revisions() == dict.fromkeys(GROUPS, "two")
 
 
-def test_going_back_from_an_image_that_cannot_be_pulled_stops_no_broker(world):
+def test_rolling_back_from_an_image_that_cannot_be_pulled_stops_no_broker(world):
     with pytest.raises(AssertionError, match="waits for ever"):
         world.helm(release(), "unpullable")
     world._ticks = 0
@@ -95,7 +95,7 @@ def test_going_back_from_an_image_that_cannot_be_pulled_stops_no_broker(world):
     assert world.deleted == ["headgroup", "headgroup"]
 
 
-def test_the_last_broker_is_drained_before_its_group_and_its_pod_go(new_world):
+def test_the_last_broker_is_drained_before_its_group_and_pod_are_removed(new_world):
     def shrink(world):
         world.setup(release()).prepare()
         assert world.drained == {"broker-3"}
@@ -129,7 +129,7 @@ def test_the_users_workers_are_replaced_last_and_removed_with_their_group(world)
 
 
 @pytest.mark.parametrize("change", [{"ray_version": "2.62.0"}, {"fault_tolerance": "none"}])
-def test_some_changes_get_a_new_raycluster_with_the_same_data(new_world, change):
+def test_some_changes_recreate_the_raycluster_with_the_same_data(new_world, change):
     wanted = release(**change)
     for world in interrupted_everywhere(new_world, install, lambda world: world.helm(wanted, "two")):
         assert (world.running_ray, world.created, world.deleted) == (wanted.ray_version, 1, [])
@@ -163,7 +163,7 @@ def test_a_later_installation_creates_nothing_on_empty_volumes(world, has_hooks)
     assert world.created == 1
 
 
-def test_creating_can_be_turned_off(new_world):
+def test_cluster_creation_can_be_turned_off(new_world):
     world = new_world()
     with pytest.raises(reconcile.Failed, match="running"):
         world.helm(release(may_create=False))
@@ -176,7 +176,7 @@ def test_rejected_options_do_not_reach_the_automatic_start(world):
     assert world.objects[STATE]["data"]["options.yaml"] == release().options
 
 
-def test_a_cluster_from_1_1_is_rolled(new_world):
+def test_a_cluster_from_1_1_gets_a_rolling_upgrade(new_world):
     for world in interrupted_everywhere(new_world, install_1_1, install):
         assert (world.deleted, world.created) == (GROUPS, 0)
 
@@ -198,7 +198,7 @@ def test_the_upgrade_from_1_1_is_not_a_first_installation(new_world):
     assert not world.created
 
 
-def test_helm_is_not_kept_waiting_or_in_conflict_with_kuberay(world):
+def test_the_job_neither_blocks_helm_nor_conflicts_with_kuberay(world):
     helm, kuberay = {"manager": "helm", "operation": "Apply"}, {"manager": "kuberay", "operation": "Update"}
     world.cluster["metadata"]["managedFields"] = [helm, kuberay]
     world.setup(release()).prepare()

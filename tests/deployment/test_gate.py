@@ -80,7 +80,7 @@ def only_loop(gate):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_loop_touches_nothing_until_the_gate_opens_and_ends_when_told(gate, raftlog_log, topic, kind):
+def test_a_loop_does_nothing_until_the_gate_opens_and_stops_on_request(gate, raftlog_log, topic, kind):
     seen = []
     ended = start(kind, raftlog_log, topic, seen.append)
     until("the loop is at the gate", lambda: states(gate) == ["at_gate"])
@@ -110,7 +110,7 @@ def test_a_misspelled_topic_fails_before_the_gate(gate, raftlog_log, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_failed_calls_and_dead_letters_are_no_successes(gate, raftlog_log, topic, kind):
+def test_failed_calls_and_dead_letters_do_not_count_as_successes(gate, raftlog_log, topic, kind):
     gate.obey(RUN)
     ended = start(kind, raftlog_log, topic, lambda _: 1 / 0, retries=0)
     until("all three records have failed", lambda: [each.dead_letters for each in gate.report().loops] == [3])
@@ -175,7 +175,7 @@ def test_a_queue_can_be_stopped_at_the_gate(gate, raftlog_log, topic, how):
 
 
 @pytest.mark.parametrize("kind", ["process", "aio process"])
-def test_the_code_after_an_interrupted_loop_with_an_end_does_not_run(gate, raftlog_log, topic, kind):
+def test_the_code_after_an_interrupted_bounded_loop_does_not_run(gate, raftlog_log, topic, kind):
     gate.obey(RUN)
     ended = start(kind, raftlog_log, topic, lambda _: gate.obey(STOP), until="end")
     assert isinstance(ended.exception(PATIENCE_S), SystemExit)
@@ -207,7 +207,7 @@ def test_a_deployed_program_only_connects(gate, monkeypatch):
         raftlog.shutdown()
 
 
-def test_no_loop_passes_after_a_stop_or_at_exit():
+def test_no_loop_passes_the_gate_after_a_stop_or_at_exit():
     gate = Gate(JOB)
     waiting = gate.join(LoopId("own"), pytest.fail, Progress)
     assert not waiting.try_to_pass()
@@ -218,7 +218,7 @@ def test_no_loop_passes_after_a_stop_or_at_exit():
     assert not gate.join(LoopId("own"), pytest.fail, Progress).try_to_pass()
 
 
-def test_ended_loops_are_summed():
+def test_counts_of_ended_loops_are_summed():
     gate = Gate(JOB)
     for _ in range(100):
         gate.join(LoopId("process", "a"), pytest.fail, lambda: Progress(2, 1, 1, "\ud800")).end()

@@ -128,7 +128,7 @@ class Scenario:
 
 @pytest.mark.parametrize("crashes", [False, True], ids=["steady", "crashing"])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
-def test_random_events(make_deployments, seed, crashes):
+def test_the_supervisor_keeps_its_invariants_under_random_events(make_deployments, seed, crashes):
     scenario = Scenario(make_deployments(seed), seed, crashes)
     scenario.run(20)
     scenario.check_convergence()

@@ -133,7 +133,7 @@ def invent(records: list[Record]) -> None:
         (invent, "12 acknowledged, 13 consumed, 0 lost, 0 duplicated"),
     ],
 )
-def test_one_record_that_is_not_right_exits_1(
+def test_one_wrong_record_exits_1(
     tamper: Callable[[list[Record]], None], counts: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     records = [as_read(row) for row in range(12)]
@@ -150,7 +150,7 @@ def test_a_flight_that_was_not_acknowledged_exits_1(capsys: pytest.CaptureFixtur
     assert line.startswith("11 acknowledged, 12 consumed")
 
 
-def test_another_problem_alone_exits_1() -> None:
+def test_any_other_problem_exits_1() -> None:
     out = io.StringIO()
     assert flights.report(flights_accounts.Accounts(), ["replicas differ"], 1, Console(file=out)) == 1
     assert "replicas differ" in out.getvalue()

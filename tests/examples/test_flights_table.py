@@ -33,7 +33,7 @@ def test_all_sums_are_right_after_twenty_kills() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["lost", "twice", "changed"])
-def test_the_comparison_can_fail(wrong: str) -> None:
+def test_the_comparison_detects_a_difference(wrong: str) -> None:
     flights = read_flights().head(5_000)
     columns = flights[["carrier", "dep_delay", "arr_delay", "distance"]].astype(
         {"dep_delay": "Int64", "arr_delay": "Int64"}

@@ -27,18 +27,18 @@ def run(*arguments: str) -> list[str]:
     return result.stdout.splitlines()
 
 
-def test_the_pipeline() -> None:
+def test_the_pipeline_example_runs() -> None:
     lines = run("examples/pipeline.py", "--flights", "20000")
     assert any(line.startswith("first run: 20,000 records") for line in lines)
     assert any(line.startswith("second run: 0 records") for line in lines)
     assert lines[-1].startswith("20,000 records came out: 0 lost, 0 duplicated, 0 different from pandas")
 
 
-def test_the_rollouts() -> None:
+def test_the_rollouts_example_runs() -> None:
     lines = run("examples/rollouts.py", "--episodes", "20")
     assert lines[-1] == "what it got adds up to what was sent: yes"
 
 
-def test_the_mandelbrot_set() -> None:
+def test_the_mandelbrot_example_runs() -> None:
     lines = run("examples/mandelbrot.py")
     assert lines[-1].endswith("one of them killed: each point is right")

@@ -113,7 +113,7 @@ def command(whole, folder):
 
 
 @pytest.mark.slow
-def test_a_jepsen_that_ends_without_a_verdict_fails_the_run(install, whole, tmp_path):
+def test_a_jepsen_run_without_a_verdict_fails(install, whole, tmp_path):
     install(java="exit 0", git="")
     done = subprocess.run(command(whole, tmp_path / "run"), cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 1, done.stdout + done.stderr

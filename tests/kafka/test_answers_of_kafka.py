@@ -59,7 +59,7 @@ def test_only_the_first_batch_of_a_response_may_exceed_the_limit(client: Client,
             assert counts == [int(index == end) for index in range(3)]
 
 
-def test_batches_that_fit_come_at_once(client: Client, topic: str) -> None:
+def test_batches_that_fit_are_returned_in_one_response(client: Client, topic: str) -> None:
     """A client thus gets a short transaction together with its marker, if both fit within its limit."""
     (row,) = fetched(client, 12, topic, 0)
     size = BatchHeader.parse(row.records).size
@@ -418,7 +418,7 @@ def test_incomplete_first_heartbeat_is_rejected(cluster: LocalCluster, client: C
         assert answer.error_code == ErrorCode.invalid_request, wrong
 
 
-def test_offsets_are_given_to_members_of_the_current_epoch(cluster: LocalCluster, client: Client) -> None:
+def test_offsets_are_returned_to_members_of_the_current_epoch(cluster: LocalCluster, client: Client) -> None:
     member = Member(cluster, f"g-{uuid.uuid4().hex}")
     for member_id, epoch, expected in (
         (member.member_id, member.epoch, ErrorCode.none),

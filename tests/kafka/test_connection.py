@@ -193,7 +193,7 @@ def test_longest_idle_connection_is_closed_at_the_connection_limit(
         assert idle[-1].ask("api_versions", 0).api_keys
 
 
-def test_a_connection_that_comes_while_the_port_closes_is_closed_too() -> None:
+def test_a_connection_that_arrives_while_the_port_closes_is_closed_too() -> None:
     """The operating system had already accepted the connection before the port closed."""
     with LocalCluster(kafka=True) as cluster:
         port = port_of(cluster)

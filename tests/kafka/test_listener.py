@@ -15,7 +15,7 @@ from raftlog.kafka.entities import make_entity
 from raftlog.kafka.listener import load_schemas
 
 
-def test_no_response_imports_another_schema() -> None:
+def test_encoding_a_response_imports_no_further_schema() -> None:
     load_schemas()
     before = set(sys.modules)
     for api in APIS.values():

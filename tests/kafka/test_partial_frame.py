@@ -12,7 +12,7 @@ from raftlog.net.frames import GROWTH_BYTES, INBOX_BYTES
 
 @pytest.mark.parametrize("size", [6, 100, INBOX_BYTES, INBOX_BYTES + 1, 200_000, 2_500_000])
 @pytest.mark.parametrize("piece_max", [1_500, INBOX_BYTES, 10 * INBOX_BYTES])
-def test_a_frame_is_put_together_from_pieces_of_any_size(size: int, piece_max: int) -> None:
+def test_a_frame_is_reassembled_from_pieces_of_any_size(size: int, piece_max: int) -> None:
     rng = random.Random(size + piece_max)
     wanted = rng.randbytes(size)
     partial, position = PartialFrame(), 0

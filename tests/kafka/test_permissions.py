@@ -73,7 +73,7 @@ def is_refused(response: Any, need: Need) -> bool:
     return bool(refused)
 
 
-def test_the_table_has_every_request() -> None:
+def test_the_permission_table_covers_every_request() -> None:
     assert {api.name for api in APIS.values()} == NEEDS.keys()
 
 

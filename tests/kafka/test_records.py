@@ -120,7 +120,7 @@ def test_fetch(cluster: LocalCluster, client: Client, topic: str, version: int) 
     assert two.records == b""
 
 
-def test_a_fetch_waits_until_it_has_the_bytes_that_it_wants(
+def test_a_fetch_waits_until_it_has_its_minimum_bytes(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:
     """Records that arrive during the wait count towards ``min_bytes``, in any of the requested partitions."""

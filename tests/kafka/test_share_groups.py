@@ -354,7 +354,9 @@ def test_a_group_may_forbid_renewals(world: World) -> None:
         ("share.renew.acknowledge.enable", ["false"], ["no"]),
     ],
 )
-def test_values_of_the_settings_of_kafka_4_3(name: str, allowed: list[str], refused: list[str]) -> None:
+def test_group_settings_accept_the_values_of_kafka_4_3(
+    name: str, allowed: list[str], refused: list[str]
+) -> None:
     for value in allowed:
         check_setting(name, value)
     for value in refused:

@@ -342,7 +342,7 @@ def recoverable_codes(of_coordinator: dict[int, str]) -> dict[str, dict[int, str
     ],
     ids=["nameless", "java-2.4", "librdkafka-1.9", "streams", "java", "franz-go"],
 )
-def test_codes_after_a_transaction_has_timed_out(
+def test_error_codes_after_a_transaction_has_timed_out(
     cluster: LocalCluster, producer: Producer, topic: str, software, client_id: str, expected
 ) -> None:
     producer.client.client_id = client_id
@@ -359,7 +359,9 @@ def test_codes_after_a_transaction_has_timed_out(
     assert committed(cluster, topic) == ([], 0)
 
 
-def test_codes_of_a_fenced_producer_are_kafkas(cluster: LocalCluster, producer: Producer, topic: str) -> None:
+def test_a_fenced_producer_gets_kafkas_error_codes(
+    cluster: LocalCluster, producer: Producer, topic: str
+) -> None:
     producer.name_software("apache-kafka-java", "4.2.0")
     assert producer.init() == ErrorCode.none
     with cluster.log.producer(transactional_id=topic) as later, later.transaction() as transaction:
@@ -495,5 +497,5 @@ def test_tools_abort_a_transaction(
         ("librdkafka 1.8.2", False),
     ],
 )
-def test_bindings_are_judged_by_their_version_of_librdkafka(software: str, recovers: bool) -> None:
+def test_client_bindings_are_identified_by_their_librdkafka_version(software: str, recovers: bool) -> None:
     assert can_recover_from_abort(SimpleNamespace(client_id="c", software=software)) == recovers

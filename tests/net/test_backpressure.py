@@ -125,7 +125,9 @@ def test_a_client_that_does_not_read_its_answers_is_not_read_either(world: RpcWo
     assert is_reading(accepted)
 
 
-def test_brokers_are_always_read_because_their_acknowledgements_empty_the_budget(world: RpcWorld) -> None:
+def test_connections_of_brokers_are_always_read_because_their_acknowledgements_free_the_budget(
+    world: RpcWorld,
+) -> None:
     server = world.serve(limits=Limits(connection_bytes=100 * KIB, broker_bytes=100 * KIB))
     world.handler.hold = True
     client, peer = world.dial(node="c"), world.dial(broker(2), node="b")

@@ -116,7 +116,7 @@ def ask_and_hold(world: RpcWorld, connection: RpcConnection) -> tuple[list[tuple
     return told, reply
 
 
-def test_an_answer_may_come_in_parts_each_of_which_frees_its_share(world: RpcWorld) -> None:
+def test_each_part_of_a_partial_response_frees_its_share_of_the_budget(world: RpcWorld) -> None:
     server = world.serve()
     connection = world.dial()
     told, reply = ask_and_hold(world, connection)
@@ -168,7 +168,7 @@ def test_one_way_messages_arrive_in_order_and_are_not_answered(world: RpcWorld) 
     assert not connection._pending
 
 
-def test_frames_of_one_iteration_leave_together_and_a_lone_one_at_once(world: RpcWorld) -> None:
+def test_frames_of_one_iteration_are_sent_together_and_a_single_one_immediately(world: RpcWorld) -> None:
     world.serve()
     connection = world.dial()
     writes: list[int] = []
@@ -190,7 +190,7 @@ def test_frames_of_one_iteration_leave_together_and_a_lone_one_at_once(world: Rp
     assert len(world.run("c", burst())) == 100
 
 
-def test_replies_to_one_chunk_leave_together(world: RpcWorld) -> None:
+def test_replies_to_one_chunk_are_sent_together(world: RpcWorld) -> None:
     server = world.serve()
     connection = world.dial()
     world.loop.run_for(0.1)
@@ -287,7 +287,7 @@ def test_a_handler_can_reject_a_request_later_through_its_reply(world: RpcWorld)
         world.handler.held[0].ok(produced(0))
 
 
-def test_an_answer_that_does_not_encode_leaves_the_reply_open(world: RpcWorld) -> None:
+def test_a_response_that_cannot_be_encoded_leaves_the_reply_open(world: RpcWorld) -> None:
     server = world.serve()
     world.handler.hold = True
     connection = world.dial()
@@ -379,7 +379,7 @@ def test_requests_in_flight_are_indeterminate_when_the_connection_breaks(world: 
 
 
 @pytest.mark.parametrize("how", ["process killed", "server closed"])
-def test_the_server_going_away_is_noticed(world: RpcWorld, how: str) -> None:
+def test_the_loss_of_the_server_is_detected(world: RpcWorld, how: str) -> None:
     server = world.serve()
     world.handler.hold = True
     lost: list[Exception | None] = []

@@ -138,7 +138,7 @@ def test_frames_within_a_chunk_are_views_of_it_and_read_only() -> None:
     assert frame[5].readonly
 
 
-def test_a_frame_over_chunks_owns_a_buffer_that_nothing_writes_to() -> None:
+def test_a_frame_that_spans_chunks_gets_its_own_buffer() -> None:
     first, second = encode(Kind.REQUEST, [], b"a" * 1000), encode(Kind.REQUEST, [], b"b" * 1000)
     stream = first + second
     parser = FrameParser()
@@ -162,21 +162,21 @@ def test_a_frame_over_chunks_owns_a_buffer_that_nothing_writes_to() -> None:
     ids=["too long", "too short", "header beyond end", "kind 0", "kind 200", "flags", "http"],
 )
 @pytest.mark.parametrize("split", [False, True])
-def test_impossible_prefixes_are_refused_as_soon_as_they_are_there(prefix: bytes, split: bool) -> None:
+def test_impossible_length_prefixes_are_rejected_immediately(prefix: bytes, split: bool) -> None:
     parser = FrameParser(1000)
     chunks = [prefix[:3], prefix[3:]] if split else [prefix]
     with pytest.raises(ProtocolError):
         parse(parser, chunks)
 
 
-def test_the_limit_is_exact() -> None:
+def test_the_frame_size_limit_is_exact() -> None:
     frame = encode(Kind.REQUEST, [], bytes(100))
     assert len(parse(FrameParser(len(frame)), [frame])) == 1
     with pytest.raises(ProtocolError, match="above the limit"):
         parse(FrameParser(len(frame) - 1), [frame])
 
 
-def test_memory_follows_what_arrived_not_what_was_announced() -> None:
+def test_memory_use_follows_the_received_bytes_and_not_the_announced_length() -> None:
     parser = FrameParser()
     parse(parser, [PREFIX.pack(60 << 20, Kind.REQUEST, 1, 1, 0, 0, 0) + b"x"])
     assert parser._partial is not None

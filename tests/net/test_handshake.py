@@ -80,7 +80,7 @@ def test_input_before_authentication_is_rejected_or_parses_to_a_valid_message(
         acceptor.agree()
 
 
-def test_both_sides_learn_who_the_other_is(world: RpcWorld) -> None:
+def test_both_sides_learn_the_peers_identity(world: RpcWorld) -> None:
     server = world.serve()
     connection = world.dial(broker(2, incarnation=9), purpose="control")
     assert (connection.peer.role, connection.peer.broker_id) == ("broker", 1)
@@ -101,7 +101,7 @@ def test_wrong_secret_is_refused_and_logged(world: RpcWorld, caplog: pytest.LogC
     next_valid_request_succeeds(world)
 
 
-def test_a_server_that_does_not_know_the_secret_is_found_out(world: RpcWorld) -> None:
+def test_a_server_that_does_not_know_the_secret_is_detected(world: RpcWorld) -> None:
     """The server accepts any proof, but the client must still reject the server."""
     server = world.serve(secret=b"not the secret")
 
@@ -178,7 +178,7 @@ def test_old_incarnation_is_refused(world: RpcWorld, caplog: pytest.LogCaptureFi
     next_valid_request_succeeds(world)
 
 
-def test_newer_incarnation_closes_what_the_older_one_has_open(world: RpcWorld) -> None:
+def test_a_newer_incarnation_closes_the_connections_of_the_older_one(world: RpcWorld) -> None:
     server = world.serve()
     lost: list[object] = []
     old = [
@@ -232,7 +232,7 @@ def test_the_handler_may_refuse_with_a_typed_error(world: RpcWorld) -> None:
     next_valid_request_succeeds(world)
 
 
-def test_half_open_handshake_is_closed_after_its_time(
+def test_half_open_handshake_is_closed_after_a_timeout(
     world: RpcWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = world.serve(limits=Limits(handshake_seconds=2.0))
@@ -246,7 +246,7 @@ def test_half_open_handshake_is_closed_after_its_time(
     next_valid_request_succeeds(world)
 
 
-def test_a_server_that_says_nothing_is_given_up(world: RpcWorld) -> None:
+def test_the_handshake_with_a_silent_server_times_out(world: RpcWorld) -> None:
     async def listen() -> None:
         await world.runtime("s").network.listen(asyncio.Protocol, "hs", PORT)
 

@@ -93,7 +93,7 @@ def write(folder: Path, pem: bytes, *, key: bytes = b"") -> CertificateFiles:
     return CertificateFiles(str(folder / "tls.crt"), str(folder / "tls.key"))
 
 
-def test_one_port_takes_frames_of_all_sizes_with_tls_and_without(run) -> None:
+def test_one_port_accepts_frames_of_all_sizes_with_and_without_tls(run) -> None:
     async def main() -> None:
         async with served(server_tls()) as server:
             for tls in (BY_SECRET, None):

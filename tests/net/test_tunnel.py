@@ -201,7 +201,7 @@ def test_a_call_that_fails_is_a_broken_connection(world: TunnelWorld) -> None:
     assert world.open()
 
 
-def test_a_server_that_answers_no_call_is_lost(world: TunnelWorld) -> None:
+def test_a_server_that_answers_no_call_counts_as_lost(world: TunnelWorld) -> None:
     connection = world.open()
     world.calls.silent = True
     world.sleep(HOLD_S * 3)
@@ -210,7 +210,7 @@ def test_a_server_that_answers_no_call_is_lost(world: TunnelWorld) -> None:
         world.open(timeout=1.0)
 
 
-def test_a_client_that_does_not_call_any_more_is_lost(world: TunnelWorld) -> None:
+def test_a_client_that_stops_calling_counts_as_lost(world: TunnelWorld) -> None:
     world.open()
     world.calls.down = True
     world.sleep(HOLD_S + 3 * SILENT_S)
@@ -330,9 +330,7 @@ def chosen(world: TunnelWorld, wanted: str, *open_ports: int) -> tuple[ChosenNet
     return ChosenNetwork(wanted, "c1", streams, world.calls), streams
 
 
-def test_auto_takes_streams_where_a_port_answers(
-    world: TunnelWorld, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_auto_uses_streams_if_a_port_responds(world: TunnelWorld, caplog: pytest.LogCaptureFixture) -> None:
     network, streams = chosen(world, "auto", 1)
     with caplog.at_level("INFO"):
         world.run("s", world.opening(network))
@@ -344,16 +342,14 @@ def test_auto_takes_streams_where_a_port_answers(
     assert network.transport == "streams", "the death of a broker should not change the transport"
 
 
-def test_auto_stays_with_streams_where_another_port_answers(world: TunnelWorld) -> None:
+def test_auto_keeps_streams_if_another_port_responds(world: TunnelWorld) -> None:
     network, _ = chosen(world, "auto", 2)
     with pytest.raises(ConnectionLost):
         world.run("s", world.opening(network))
     assert network.transport == "streams"
 
 
-def test_auto_takes_actors_where_no_port_answers(
-    world: TunnelWorld, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_auto_uses_actors_if_no_port_responds(world: TunnelWorld, caplog: pytest.LogCaptureFixture) -> None:
     network, streams = chosen(world, "auto")
     with caplog.at_level("INFO"):
         world.run("s", world.opening(network))

@@ -110,7 +110,7 @@ def test_nagle_is_off_on_both_sides() -> None:
     run(main)
 
 
-def test_budget_and_slow_reader_hold_real_sockets_back() -> None:
+def test_budget_and_slow_reader_apply_backpressure_to_real_sockets() -> None:
     async def main() -> None:
         handler = Recorder()
         async with served(handler, Limits(connection_bytes=200_000, write_buffer_bytes=200_000)) as server:
@@ -193,7 +193,7 @@ def test_one_way_messages_before_close_arrive() -> None:
     run(main)
 
 
-def test_silence_is_bounded_by_the_timeout() -> None:
+def test_waiting_for_a_silent_peer_times_out() -> None:
     async def main() -> None:
         listener = await real_runtime(1).network.listen(asyncio.Protocol, "127.0.0.1", 0)
         with pytest.raises(ConnectionLost, match=r"no handshake|cannot connect"):

@@ -87,7 +87,7 @@ def check_cut_off(inside: Writer, outside: Writer) -> None:
     assert len(inside.acknowledged) == before, "a leader without a majority acknowledged a record"
 
 
-def test_a_leader_whose_cable_is_cut(network: Network) -> None:
+def test_the_cluster_survives_a_leader_whose_cable_is_cut(network: Network) -> None:
     leader = network.leader()
     inside, outside = network.writer("inside", leader), network.writer("outside")
     inside.wait_for(20, "it runs inside")

@@ -48,7 +48,7 @@ def test_exited_orphan_processes_do_not_appear_to_be_running() -> None:
     assert subprocess.run(["unshare", *NAMESPACES, sys.executable, "-c", ORPHAN], cwd=ROOT).returncode == 0
 
 
-def test_every_case_says_what_it_does_and_what_must_hold() -> None:
+def test_every_case_has_a_description_and_an_expectation() -> None:
     for name, each in CASES.items():
         assert each.play is not None
         assert each.play.__doc__, name

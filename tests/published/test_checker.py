@@ -44,7 +44,7 @@ class Story:
         return check(self.events, reads).anomalies
 
 
-def test_a_good_history() -> None:
+def test_a_good_history_has_no_anomaly() -> None:
     story = Story().tell("opened", "r").read("r", *RECORDS[:2]).read("r", *RECORDS[2:])
     story.tell("failed", "w", partition=0, value="w:3", error="RequestTimeout", maybe=True)
     story.tell("opened", "m", group="g").read("m", *RECORDS[:2], group="g")
@@ -64,7 +64,7 @@ def test_a_committed_transaction_is_lost() -> None:
     assert Story().anomalies(RECORDS[:3]) == {"lost": 1}
 
 
-def test_a_record_that_failed_may_be_there_or_not() -> None:
+def test_a_failed_record_may_be_present_or_absent() -> None:
     story = Story().tell("failed", "w", partition=0, value="w:3", error="RequestTimeout", maybe=True)
     assert not story.anomalies([*RECORDS, (0, 7, "w:3")])
 
@@ -75,7 +75,7 @@ def test_an_acknowledgement_without_an_offset() -> None:
     assert story.anomalies() == {"lost": 1}
 
 
-def test_a_record_is_doubled() -> None:
+def test_a_duplicated_record_is_flagged() -> None:
     assert Story().anomalies([*RECORDS, (0, 6, "w:1")]) == {"doubled": 1}
 
 
@@ -130,7 +130,7 @@ def test_a_reader_skips_a_record() -> None:
     assert Story().tell("opened", "r").read("r", RECORDS[1]).anomalies() == {"skipped": 1}
 
 
-def test_a_reader_goes_back() -> None:
+def test_a_reader_that_moves_backwards_is_flagged() -> None:
     story = Story().tell("opened", "r").read("r", *RECORDS[:2]).read("r", *RECORDS[1:])
     assert story.anomalies() == {"went back": 1}
 
@@ -140,7 +140,7 @@ def test_reader_that_restarts_may_read_everything_again() -> None:
     assert not story.anomalies()
 
 
-def test_a_groups_position_goes_back() -> None:
+def test_a_group_position_that_moves_backwards_is_flagged() -> None:
     story = Story()
     story.tell("positions", "watcher", group="g", since=10, at={"t/0": 3})
     story.tell("positions", "watcher", group="g", since=11, at={"t/0": 2})
@@ -165,14 +165,14 @@ def test_committed_offset_is_below_an_acknowledged_commit() -> None:
     assert story.anomalies() == {"went back": 1}
 
 
-def test_a_group_passes_a_record_that_no_member_got() -> None:
+def test_a_group_that_skips_a_record_is_flagged() -> None:
     story = Story().read("m", RECORDS[0], RECORDS[2], group="g")
     story.tell("position committed", "m", group="g", at={"t/0": 3})
     assert story.anomalies() == {"not processed": 1}
     assert not story.read("another", RECORDS[1], group="g").anomalies()
 
 
-def test_a_last_read_that_does_not_end() -> None:
+def test_a_final_read_that_does_not_end_is_flagged() -> None:
     assert check(Story().events, {"last": [{"kind": "read", "records": RECORDS}]}).anomalies == {"unread": 1}
 
 

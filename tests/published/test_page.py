@@ -40,7 +40,7 @@ def test_an_outcome_is_written_into_its_row() -> None:
         assert outcomes(update(page, CASES.values(), {"pauses": text})) == outcomes(page) | {"pauses": text}
 
 
-def test_outcomes_in_words() -> None:
+def test_outcomes_are_described_in_words() -> None:
     assert outcome([result("pauses")]) == "nothing wrong: 1,234 records"
     kept = result("pauses", transactions=5, gap_s=7.2)
     kept.remarks.append("9 faults")
@@ -52,7 +52,7 @@ def test_outcomes_in_words() -> None:
     assert lost.verdict == "BROKEN"
 
 
-def test_the_outcome_of_several_runs() -> None:
+def test_the_outcomes_of_several_runs_are_combined() -> None:
     lost = result("pauses", anomalies={"lost": 3}, gap_s=9.0)
     runs = [result("pauses", gap_s=3.0), lost, lost]
     assert outcome(runs) == "**6 lost**: 3,702 records, pauses up to 9 s, 3 runs"

@@ -27,20 +27,20 @@ def anomalies(*events: Event) -> Counter[str]:
 WRITTEN = [written(1, A), written(2, B), written(3, C)]
 
 
-def test_the_newest_of_each_key_is_there() -> None:
+def test_a_table_with_the_newest_value_of_each_key_passes() -> None:
     assert not anomalies(*WRITTEN, table(4, 5, A, B, C))
     assert not anomalies(*WRITTEN, table(4, 5, B, C))
 
 
-def test_the_newest_of_a_key_is_lost() -> None:
+def test_losing_the_newest_value_of_a_key_is_flagged() -> None:
     assert anomalies(*WRITTEN, table(4, 5, C)) == {"lost": 1}
 
 
-def test_an_older_value_returns() -> None:
+def test_an_older_value_that_reappears_is_flagged() -> None:
     assert anomalies(*WRITTEN, table(4, 5, A, B)) == {"returned": 1}
 
 
-def test_a_deleted_value_returns() -> None:
+def test_a_deleted_value_that_reappears_is_flagged() -> None:
     deletion = (0, 3, "b", "")
     assert not anomalies(*WRITTEN, written(4, deletion), table(5, 6, C))
     assert not anomalies(*WRITTEN, written(4, deletion), table(5, 6, C, deletion))
@@ -63,5 +63,5 @@ def test_an_offset_holds_two_values() -> None:
     assert anomalies(*WRITTEN, table(4, 5, B, C, other), table(5, 6, B, C, (0, 7, "c", "w:8")))
 
 
-def test_a_read_goes_back() -> None:
+def test_a_read_that_moves_backwards_is_flagged() -> None:
     assert anomalies(*WRITTEN, table(4, 5, B, A, C)) == {"went back": 1}

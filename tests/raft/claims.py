@@ -33,9 +33,9 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "3.4",
         "a split vote ends with a new election",
-        "test_election.test_a_split_vote_elects_nobody_and_the_next_try_does",
+        "test_election.test_a_split_vote_elects_no_leader_and_the_next_round_does",
     ),
-    ("3.4", "timeouts are random", "test_election.test_timeouts_are_drawn_from_t_to_2t"),
+    ("3.4", "timeouts are random", "test_election.test_election_timeouts_are_drawn_between_t_and_2t"),
     (
         "3.5",
         "entries are sent until all have them",
@@ -45,12 +45,12 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "3.5",
         "followers' logs are made equal to the leader's",
-        "test_replication.test_figure_7_each_follower_is_brought_in_line",
+        "test_replication.test_figure_7_each_follower_is_brought_up_to_date",
     ),
     (
         "3.5",
         "a refusal that names the conflicting term saves round trips",
-        "test_replication.test_hints_find_the_meeting_point_in_few_round_trips",
+        "test_replication.test_hints_find_the_last_matching_entry_in_few_round_trips",
     ),
     (
         "3.5",
@@ -80,7 +80,7 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "3.8",
         "the candidate's own term and vote too",
-        "test_election.test_votes_are_asked_for_only_once_the_own_vote_is_durable",
+        "test_election.test_votes_are_requested_only_once_the_own_vote_is_durable",
     ),
     ("3.8", "so are entries", "test_durability.test_an_acknowledgement_waits_for_the_sync"),
     (
@@ -101,7 +101,7 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "3.10",
         "after an election timeout it gives up",
-        "test_transfer.test_a_transfer_that_takes_too_long_is_given_up",
+        "test_transfer.test_a_transfer_that_takes_too_long_is_abandoned",
     ),
     (
         "4.1",
@@ -112,7 +112,7 @@ ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (
     (
         "4.1",
         "one change at a time, and none before an entry of the term is committed",
-        "test_confchange.test_one_change_at_a_time_and_none_before_the_no_op",
+        "test_confchange.test_only_one_change_runs_at_a_time_and_none_before_the_no_op",
     ),
     (
         "4.2.1",

@@ -228,7 +228,7 @@ def test_an_amnesiac_votes_if_every_quorum_includes_all_voters(voters: int) -> N
     assert leader.last_index >= 3
 
 
-def test_joint_configurations_count_by_their_larger_half() -> None:
+def test_a_joint_configuration_is_sized_by_its_larger_half() -> None:
     cluster = Cluster(3)
     disk = cluster.disks[1]
     for conf, matters in (

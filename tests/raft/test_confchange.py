@@ -129,7 +129,7 @@ def test_a_joint_phase_ends_when_its_own_entry_is_committed_and_not_before() -> 
     assert leader.conf == ConfState((1, 2))
 
 
-def test_one_change_at_a_time_and_none_before_the_no_op() -> None:
+def test_only_one_change_runs_at_a_time_and_none_before_the_no_op() -> None:
     cluster, leader = with_spares(4)
     with pytest.raises(NotLeader):
         cluster.nodes[2].propose_conf([1, 2, 3], [4], 0)

@@ -24,7 +24,7 @@ from raftlog.record.frame import FrameKind
 from tests.raft.raft_cluster import Cluster, MemoryDisk, chain
 
 
-def test_a_campaign_elects_and_the_no_op_commits(cluster: Cluster) -> None:
+def test_a_campaign_elects_a_leader_and_its_no_op_commits(cluster: Cluster) -> None:
     node = cluster.elect(2)
     assert node.term == 1
     assert node.serving
@@ -43,7 +43,7 @@ def test_a_leader_serves_only_once_its_no_op_is_applied(cluster: Cluster) -> Non
     assert node.serving
 
 
-def test_timeouts_are_drawn_from_t_to_2t() -> None:
+def test_election_timeouts_are_drawn_between_t_and_2t() -> None:
     conf = ConfState((1, 2, 3))
     seen = set()
     for seed in range(300):
@@ -70,7 +70,7 @@ def test_tick_before_the_deadline_does_nothing(cluster: Cluster) -> None:
     assert node.role is Role.PRE_CANDIDATE
 
 
-def test_a_split_vote_elects_nobody_and_the_next_try_does(cluster: Cluster) -> None:
+def test_a_split_vote_elects_no_leader_and_the_next_round_does(cluster: Cluster) -> None:
     cluster.isolate(3)
     for replica in (1, 2):
         cluster.nodes[replica].step(TimeoutNow(replica, 3, 0), 0)  # Both replicas vote for themselves.
@@ -105,7 +105,7 @@ def test_check_quorum_a_leader_cut_off_steps_down(cluster: Cluster) -> None:
     assert node.role is not Role.LEADER
 
 
-def test_check_quorum_one_follower_is_enough_of_three(cluster: Cluster) -> None:
+def test_check_quorum_one_follower_is_enough_in_a_group_of_three(cluster: Cluster) -> None:
     node = cluster.elect(1)
     cluster.isolate(3)
     cluster.advance(10_000)
@@ -268,7 +268,7 @@ def test_a_vote_is_not_sent_if_its_term_ends_before_it_is_durable(cluster: Clust
     assert not [message for message in voter.ready().messages if isinstance(message, VoteResponse)]
 
 
-def test_votes_are_asked_for_only_once_the_own_vote_is_durable(cluster: Cluster) -> None:
+def test_votes_are_requested_only_once_the_own_vote_is_durable(cluster: Cluster) -> None:
     node = cluster.nodes[1]
     node.campaign(0)
     cluster.settle(sync=False)
@@ -393,7 +393,7 @@ def test_a_leader_of_an_older_term_is_told_of_the_newer_one(cluster: Cluster) ->
     assert node.term == 7
 
 
-def test_a_vote_request_of_an_older_term_is_answered_with_ours(cluster: Cluster) -> None:
+def test_a_vote_request_of_an_older_term_is_answered_with_the_current_term(cluster: Cluster) -> None:
     node = cluster.restart_with(2, [], term=4)
     for pre in (True, False):
         node.step(VoteRequest(2, 1, 3, 0, 0, pre), 0)
@@ -402,7 +402,7 @@ def test_a_vote_request_of_an_older_term_is_answered_with_ours(cluster: Cluster)
     assert not node.has_ready()
 
 
-def test_a_pre_candidate_behind_learns_the_term(cluster: Cluster) -> None:
+def test_a_pre_candidate_with_an_older_term_learns_the_current_one(cluster: Cluster) -> None:
     cluster.restart_with(2, [], term=4)
     cluster.restart_with(3, [], term=4)
     cluster.nodes[1].campaign(0)
@@ -457,7 +457,7 @@ def test_answers_that_come_too_late_change_nothing(cluster: Cluster) -> None:
     assert not node.has_ready()
 
 
-def test_two_leaders_in_a_term_are_a_broken_invariant(cluster: Cluster) -> None:
+def test_two_leaders_in_a_term_violate_an_invariant(cluster: Cluster) -> None:
     cluster.elect(1)
     with pytest.raises(AssertionError, match="two leaders in a term"):
         cluster.nodes[1].step(Heartbeat(1, 2, 1, 0), cluster.now)
@@ -500,6 +500,6 @@ def test_soft_state_is_reported_once_per_change(cluster: Cluster) -> None:
     assert cluster.nodes[2].ready().soft_state is None
 
 
-def test_messages_for_another_replica_are_a_fault_of_the_host(cluster: Cluster) -> None:
+def test_a_message_for_another_replica_is_a_host_error(cluster: Cluster) -> None:
     with pytest.raises(AssertionError, match="delivered to the wrong replica"):
         cluster.nodes[1].step(Heartbeat(2, 3, 1, 0), 0)

@@ -96,7 +96,7 @@ def stays_loyal(node: Node, message: VoteRequest) -> bool:
         ("_hasten_campaign", lambda *_: None, restarted, 4, 38),
     ],
 )
-def test_without_one_of_these_rules_some_elections_take_longer(
+def test_disabling_any_of_the_election_rules_slows_some_elections(
     rule: str, bug: object, fault: Fault, voters: int, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert without_a_leader_ms(voters, fault, seed) <= ELECTION_MS_MAX
@@ -207,7 +207,7 @@ def test_a_pre_candidate_does_not_ask_non_members() -> None:
 
 
 @pytest.mark.parametrize(("replica", "gives_way"), [(1, False), (3, True)])
-def test_of_two_pre_candidates_one_gives_way(replica: int, gives_way: bool) -> None:
+def test_one_of_two_pre_candidates_yields(replica: int, gives_way: bool) -> None:
     """If both campaigned in the same term, they would split the vote."""
     cluster = Cluster(3)
     cluster.nodes[replica].campaign(0)
@@ -229,7 +229,7 @@ def test_a_replica_with_more_entries_campaigns_when_it_is_asked() -> None:
     assert cluster.leader().id == 3
 
 
-def test_a_follower_whose_leader_campaigns_goes_first() -> None:
+def test_a_follower_whose_leader_campaigns_campaigns_first() -> None:
     """The follower has sent a pre-vote to check whether its leader still leads. The former leader treats that
     as a campaign, and abandons its own.
     """

@@ -91,7 +91,7 @@ def test_a_loaded_entry_waits_for_room_in_the_window() -> None:
     assert progress.window_needed == 0
 
 
-def test_a_failed_load_is_tried_again_at_the_next_answer() -> None:
+def test_a_failed_load_is_retried_at_the_next_response() -> None:
     cluster = behind()
     leader = cluster.nodes[1]
     leader.peer_restored(3, cluster.now)

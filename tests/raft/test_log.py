@@ -31,7 +31,7 @@ def log_of(terms: list[int], *, applied: int = 0, commit: int = 0, keep: int = 9
     return RaftLog(disk.recovered(applied, keep))
 
 
-def test_batch_respects_the_limit_but_gives_at_least_one() -> None:
+def test_a_batch_respects_the_limit_but_has_at_least_one_entry() -> None:
     log = log_of([1] * 5)
     size = chain([1])[0].size
     for limit, count in ((0, 1), (size, 1), (2 * size, 2), (2 * size + 1, 2), (99 * size, 4)):

@@ -29,7 +29,7 @@ def test_sending_entries_a_second_time_breaks_an_invariant() -> None:
         progress.sent(3, 10)
 
 
-def test_progress_refusals() -> None:
+def test_progress_handles_rejected_appends() -> None:
     progress = Progress(2, 11, 0)
     assert not progress.rejected(4, 2), (
         "a rejection that does not match the probe in flight should be ignored"

@@ -384,7 +384,7 @@ def test_waking_an_awake_replica_changes_nothing() -> None:
         assert node.deadline_ms == before
 
 
-def test_a_followers_timeout_counts_from_the_last_sign_of_life() -> None:
+def test_a_followers_timeout_counts_from_the_leaders_last_sign_of_life() -> None:
     seen = set()
     for seed in range(60):
         cluster = quiet_group(seed=seed)

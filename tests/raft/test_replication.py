@@ -52,7 +52,7 @@ def with_logs(leader: list[int], others: dict[int, list[int]], term: int, **sett
 
 
 @pytest.mark.parametrize("name", FIGURE_7)
-def test_figure_7_each_follower_is_brought_in_line(name: str) -> None:
+def test_figure_7_each_follower_is_brought_up_to_date(name: str) -> None:
     cluster = with_logs(FIGURE_7_LEADER, {2: FIGURE_7[name], 3: FIGURE_7_LEADER}, term=7)
     leader = cluster.elect(1)
     assert leader.term == 8
@@ -142,7 +142,7 @@ def test_figure_8_d_the_old_entry_is_overwritten() -> None:
         ([1] * 5 + [2] * 5 + [4] * 5, [1] * 3 + [3] * 20, 2),
     ],
 )
-def test_hints_find_the_meeting_point_in_few_round_trips(
+def test_hints_find_the_last_matching_entry_in_few_round_trips(
     leader: list[int], follower: list[int], refusals: int
 ) -> None:
     cluster = with_logs(leader, {2: follower, 3: leader}, term=max(leader))
@@ -241,7 +241,7 @@ def test_many_proposals_between_two_readies_are_one_append_and_one_message_each(
     assert [(message.to, len(message.entries)) for message in ready.messages] == [(2, 50), (3, 50)]
 
 
-def test_append_bytes_max_splits_and_a_single_big_entry_still_goes() -> None:
+def test_append_bytes_max_splits_messages_and_a_single_large_entry_is_still_sent() -> None:
     frame = FRAME_HEADER_BYTES + 100
     cluster = streaming(append_bytes_max=3 * frame)
     cluster.propose(1, *[bytes(100)] * 7, bytes(5000))
@@ -303,7 +303,7 @@ def test_proposals_above_the_uncommitted_limit_are_busy_but_one_entry_always_fit
     assert leader.commit == leader.last_index == 4
 
 
-def test_a_new_leader_counts_what_it_inherits_as_uncommitted() -> None:
+def test_a_new_leader_counts_inherited_entries_as_uncommitted() -> None:
     cluster = with_logs([1] * 10, {2: [], 3: []}, term=1, uncommitted_bytes_max=400)
     cluster.nodes[1].campaign(0)
     cluster.settle(only=no_answers)
@@ -360,7 +360,7 @@ def test_a_commit_is_piggybacked_on_entries() -> None:
     assert [(message.commit, len(message.entries)) for message in sent] == [(2, 1)]
 
 
-def test_a_heartbeat_never_carries_more_commit_than_the_follower_has() -> None:
+def test_a_heartbeat_never_carries_a_commit_index_beyond_the_followers_log() -> None:
     cluster = streaming()
     cluster.isolate(3)
     cluster.propose(1, b"x")
@@ -453,7 +453,7 @@ def test_a_lost_connection_stops_sending_and_a_restored_one_probes_immediately()
     cluster.nodes[2].peer_restored(1, cluster.now)
 
 
-def test_an_answer_proves_that_the_connection_is_back() -> None:
+def test_a_response_proves_that_the_connection_is_back() -> None:
     cluster = streaming()
     cluster.nodes[1].peer_lost(2, cluster.now)
     cluster.propose(1, b"x")
@@ -479,7 +479,7 @@ def test_a_response_that_arrives_after_its_connection_was_lost_does_not_stall_re
     assert cluster.nodes[2].applied == 2
 
 
-def test_a_follower_that_forgot_what_it_acknowledged_counts_no_longer() -> None:
+def test_a_follower_that_lost_acknowledged_entries_no_longer_counts() -> None:
     cluster = streaming()
     cluster.propose(1, b"x", b"y")
     cluster.settle()

@@ -181,7 +181,7 @@ def test_a_vote_does_not_prevent_supporting_the_next_candidate() -> None:
     assert cluster.of(VoteResponse, sender=2, to=3, pre=True)[-1].granted
 
 
-def test_a_member_that_asks_again_and_again_is_not_waited_for() -> None:
+def test_a_member_that_keeps_requesting_votes_is_not_waited_for() -> None:
     """The member may be able to reach only this node, whereas this node may be able to reach a majority."""
     cluster = Cluster(3)
     node = cluster.nodes[2]
@@ -246,7 +246,7 @@ def test_a_successor_that_does_not_campaign_is_not_waited_for(answered: bool, ti
     node.propose(FrameKind.BATCH, b"x", 1)
 
 
-def test_of_two_candidates_that_may_both_win_the_lower_id_goes_first() -> None:
+def test_of_two_candidates_that_may_both_win_the_lower_id_campaigns_first() -> None:
     cluster = Cluster(3)
     cluster.isolate(3)
     now = cluster.nodes[1].deadline_ms

@@ -185,7 +185,7 @@ def test_a_dropped_prefix_under_a_streaming_follower_leads_to_a_snapshot() -> No
     assert cluster.snapshots_wanted == [(1, 3)]
 
 
-def test_answers_to_chunks_are_signs_of_life() -> None:
+def test_responses_to_snapshot_chunks_count_as_follower_activity() -> None:
     cluster = behind()
     leader = cluster.nodes[1]
     cluster.isolate(1)

@@ -106,7 +106,7 @@ def test_3_3_messages_that_come_twice_do_no_harm(seed: int) -> None:
 @pytest.mark.parametrize(
     "message", [Heartbeat(2, 1, 1, 1), AppendRequest(2, 1, 1, 1, 1, -1, 1)], ids=["heartbeat", "append"]
 )
-def test_3_4_a_follower_stays_one_while_it_hears_the_leader(message: Message) -> None:
+def test_3_4_a_follower_remains_a_follower_while_it_hears_the_leader(message: Message) -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     node = cluster.nodes[2]
@@ -119,7 +119,7 @@ def test_3_4_a_follower_stays_one_while_it_hears_the_leader(message: Message) ->
     assert node.role is Role.PRE_CANDIDATE
 
 
-def test_3_4_a_candidate_refuses_a_leader_of_an_older_term_and_goes_on() -> None:
+def test_3_4_a_candidate_rejects_a_leader_of_an_older_term_and_continues() -> None:
     cluster = Cluster(3)
     node = cluster.restart_with(1, chain([1]), term=4)
     node.campaign(0)

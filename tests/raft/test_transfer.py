@@ -39,7 +39,7 @@ def test_a_transfer_waits_for_the_follower_to_catch_up_and_rejects_proposals_mea
     assert TimeoutNow(2, 1, 1) in leader.ready().messages
 
 
-def test_a_transfer_that_takes_too_long_is_given_up() -> None:
+def test_a_transfer_that_takes_too_long_is_abandoned() -> None:
     cluster = lone_leader()
     cluster.cut_links.add((1, 2))
     cluster.cut_links.add((2, 1))

@@ -13,7 +13,7 @@ SCENARIO = Path(__file__).with_name("elastic_scenario.py")
 ROOT = Path(__file__).parents[2]
 
 
-def test_nodes_come_and_go(tmp_path: Path) -> None:
+def test_the_cluster_follows_nodes_that_join_and_leave(tmp_path: Path) -> None:
     result = tmp_path / "elastic.json"
     done = subprocess.run(
         [sys.executable, str(SCENARIO), "--json", str(result)],

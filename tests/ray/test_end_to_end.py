@@ -101,7 +101,7 @@ def test_tasks_and_actors_find_the_cluster_by_its_name(log: raftlog.Log, cluster
     assert sorted(values) == sorted(b"%d:%d" % (worker, n) for worker in range(2) for n in range(20))
 
 
-def test_short_tasks_take_a_producer_id_for_each_worker_process(log: raftlog.Log) -> None:
+def test_short_tasks_use_one_producer_id_per_worker_process(log: raftlog.Log) -> None:
     log.create_topic("short-tasks", partitions=1)
 
     @ray.remote(num_cpus=0.5)

@@ -108,7 +108,7 @@ def test_ray_data_reads_and_writes_topics(data_dir: str) -> None:
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_the_demo(
+def test_the_demo_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(flights, "start_ray", lambda: None)  # Ray is already running.

@@ -17,7 +17,7 @@ from raftlog.errors import RaftlogError
 
 
 @pytest.mark.parametrize("how", ["ray.kill", "SIGKILL"])
-def test_a_killed_leader_costs_no_record(log: raftlog.Log, cluster_name: str, how: str) -> None:
+def test_a_killed_leader_loses_no_record(log: raftlog.Log, cluster_name: str, how: str) -> None:
     topic = f"killed-{how.lower().replace('.', '-')}"
     log.create_topic(topic, partitions=1)
     with log.producer(linger_ms=1) as producer:

@@ -23,7 +23,7 @@ from raftlog.errors import NotRunning
 NODES = 3
 
 
-def test_the_head_dies_and_all_is_recovered(tmp_path: Path, sessions: str) -> None:
+def test_everything_is_recovered_after_the_head_dies(tmp_path: Path, sessions: str) -> None:
     clusters: list[RayNodes] = []
     driver: subprocess.Popen[str] | None = None
     try:

@@ -60,7 +60,7 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> Seen:
     return Seen(before, after, with_processor, killed, events)
 
 
-def test_every_metric_that_the_dashboard_asks_for_is_there(seen: Seen) -> None:
+def test_every_metric_of_the_dashboard_is_exported(seen: Seen) -> None:
     asked = set(re.findall(r"\bray_raftlog_\w+", DASHBOARD.read_text()))
     assert len(asked) > 30
     assert asked - seen.before.names - seen.with_processor.names == set()
@@ -74,7 +74,7 @@ def test_all_metrics_have_cluster_and_broker_labels(seen: Seen) -> None:
         assert tags.get("broker", "") in (("",) if name in of_cluster else ("0", "1", "2")), name
 
 
-def test_throughput_is_what_was_sent_and_read(seen: Seen) -> None:
+def test_throughput_matches_what_was_sent_and_read(seen: Seen) -> None:
     scrape = seen.before
     records = scrape.sum("produced_records_total", topic="orders")
     assert records in (RECORDS + 1, RECORDS + 2), (
@@ -128,7 +128,7 @@ def test_metrics_of_a_healthy_cluster(seen: Seen) -> None:
     assert scrape.sum("request_errors_total", error="Busy") >= 0
 
 
-def test_a_leader_that_dies_is_seen_in_the_counts(seen: Seen) -> None:
+def test_the_death_of_a_leader_shows_in_the_counts(seen: Seen) -> None:
     assert seen.after.sum("elections_won_total") > seen.before.sum("elections_won_total")
 
 

@@ -104,13 +104,13 @@ def test_the_end_of_the_work_and_closing_the_log_close_the_model(log, topic, tmp
     assert len(list(tmp_path.glob("*.closed"))) == 1
 
 
-def test_a_constructor_that_has_never_worked_is_raised(log, topic, tmp_path):
+def test_the_error_of_a_constructor_that_never_succeeded_is_raised(log, topic, tmp_path):
     (tmp_path / "down").touch()
     with pytest.raises(ConnectionError, match="503 from the model hub"):
         log.process(topic, None, topic, make_model(tmp_path), workers=2).wait(PATIENCE_S)
 
 
-def test_a_function_that_cannot_be_unpickled_is_raised(log, topic):
+def test_the_error_for_a_function_that_cannot_be_unpickled_is_raised(log, topic):
     class Function:
         def __call__(self, record):
             return None

@@ -60,7 +60,7 @@ def test_workers_that_are_killed_come_back_and_every_record_comes_out_once(log: 
     assert came_out(log, "out") == Counter(b"<%d>" % number for number in range(2 * COUNT))
 
 
-def test_in_this_process_and_until_the_end(log: raftlog.Log) -> None:
+def test_a_pipeline_runs_in_the_calling_process_until_the_end(log: raftlog.Log) -> None:
     for name in ("few", "fewer"):
         log.create_topic(name, partitions=4)
     fill(log, "few", 0, 50)
@@ -71,7 +71,7 @@ def test_in_this_process_and_until_the_end(log: raftlog.Log) -> None:
     until("each group has written its results", lambda: came_out(log, "fewer").total() == 100)
 
 
-def test_what_a_worker_ends_with_is_raised(log: raftlog.Log) -> None:
+def test_the_error_that_ends_a_worker_is_raised(log: raftlog.Log) -> None:
     log.create_topic("some", exist_ok=True)
     processing = log.process("some", "nowhere", "i", make_function(), workers=2)
     with pytest.raises(UnknownTopic) as caught:
@@ -158,7 +158,9 @@ def test_stats_and_stop_do_not_wait_for_an_unplaced_actor(log: raftlog.Log) -> N
     assert processing.done()
 
 
-def test_twenty_kills_of_workers_and_brokers(log: raftlog.Log, cluster_name: str, tmp_path: Path) -> None:
+def test_processing_survives_twenty_kills_of_workers_and_brokers(
+    log: raftlog.Log, cluster_name: str, tmp_path: Path
+) -> None:
     names, killed = create_filled(log, "kills", 0), set[int]()
 
     def living() -> set[int]:

@@ -86,7 +86,9 @@ def end_of(queue: TaskQueue, task: TaskResult) -> TaskResult:
 
 
 @pytest.mark.slow
-def test_replicas_and_a_broker_are_killed(serving: None, log: raftlog.Log, cluster_name: str) -> None:
+def test_tasks_survive_killed_replicas_and_a_killed_broker(
+    serving: None, log: raftlog.Log, cluster_name: str
+) -> None:
     config = TaskProcessorConfig(
         queue_name="squares", adapter="raftlog.serve.TaskQueue", adapter_config={"cluster": cluster_name}
     )

@@ -89,7 +89,7 @@ def test_encoding_is_correct_where_deltas_grow_by_a_byte(count: int) -> None:
     assert packed(pa.array(various, pa.binary())) == [(None, value) for value in various]
 
 
-def test_an_array_is_a_record_for_each_row() -> None:
+def test_an_array_gives_one_record_per_row() -> None:
     for array in (
         np.arange(12, dtype=np.float32).reshape(3, 4),
         np.arange(24, dtype=np.int64).reshape(2, 3, 4),
@@ -130,7 +130,7 @@ def test_contiguous_data_is_not_copied() -> None:
     assert as_column(column, "value").buffers()[2].address == column.buffers()[2].address
 
 
-def test_keys_choose_partitions_as_those_of_lists_do() -> None:
+def test_array_keys_choose_the_same_partitions_as_list_keys() -> None:
     keys = [None if number % 5 == 0 else b"%d" % (number % 70) for number in range(300)]
     values = [b"%d" % number for number in range(300)]
     partitioner = DefaultPartitioner(random.Random(1))
@@ -180,7 +180,7 @@ def test_a_column_that_is_not_bytes_is_rejected() -> None:
         ArrowRows(pa.array([b"a"]), None, 2**63)
 
 
-def test_longest_covers_both_keys_and_values() -> None:
+def test_the_longest_length_covers_both_keys_and_values() -> None:
     assert ArrowRows(pa.array([b"abc", None]), None, 17).longest == 3
     assert ArrowRows(pa.array([b"abc", None]), pa.array([b"abcde", None]), 17).longest == 5
     assert ArrowRows(pa.array([], pa.binary()), None, 17).longest == 0

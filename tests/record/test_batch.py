@@ -40,7 +40,7 @@ def forged(batch: bytes, position: int, layout: str, value: int) -> bytes:
     return bytes(changed)
 
 
-def test_the_header_reads_as_kafka_python_reads_it() -> None:
+def test_the_header_is_parsed_as_kafka_python_parses_it() -> None:
     batch = stamped(good(producer_id=2**40, producer_epoch=7, base_sequence=12), 99, 5)
     ours, theirs = BatchHeader.parse(batch), TheirBatch(batch)
     assert ours.base_offset == theirs.base_offset == 99
@@ -101,7 +101,7 @@ def test_a_batch_must_fill_its_buffer_exactly() -> None:
             check_batch(wrong)
 
 
-def test_the_size_limit_is_inclusive_and_comes_before_everything_else() -> None:
+def test_the_size_limit_is_inclusive_and_is_checked_first() -> None:
     batch = good()
     assert check_batch(batch, len(batch)).record_count == 3
     with pytest.raises(RecordTooLarge, match=str(len(batch))) as caught:
@@ -140,20 +140,20 @@ def test_every_compression_of_kafka_is_accepted(compression: Compression) -> Non
     assert check_batch(forged(good(), ATTRIBUTES_AT, ">h", compression)).compression == compression
 
 
-def test_epoch_and_sequence_mean_nothing_without_a_producer_id() -> None:
+def test_epoch_and_sequence_are_ignored_without_a_producer_id() -> None:
     """KafkaJS and Sarama set both fields to 0 in such batches."""
     header = check_batch(forged(forged(good(), 51, ">h", 0), 53, ">i", 0))
     assert (header.producer_id, header.producer_epoch, header.base_sequence) == (-1, 0, 0)
 
 
-def test_no_batch_is_empty() -> None:
+def test_an_empty_batch_is_rejected() -> None:
     empty = forged(forged(good(), 57, ">i", 0), 23, ">i", -1)
     with pytest.raises(CorruptBatch, match="0 records"):
         check_batch(empty)
 
 
 @pytest.mark.parametrize("missing", ["producer_epoch", "base_sequence"])
-def test_producer_id_epoch_and_sequence_come_together(missing: str) -> None:
+def test_producer_id_epoch_and_sequence_must_be_set_together(missing: str) -> None:
     fields = {"producer_id": 3, "producer_epoch": 0, "base_sequence": 0}
     check_batch(good(**fields))
     with pytest.raises(CorruptBatch, match="producer id 3"):

@@ -123,7 +123,7 @@ def test_we_read_what_kafka_python_writes(records: list[Row], compression: Compr
 
 @settings(deadline=None)
 @given(values=st.lists(payloads, min_size=1, max_size=50), split=st.integers(0, 50), with_keys=st.booleans())
-def test_extend_is_append_many_times(values: list[bytes | None], split: int, with_keys: bool) -> None:
+def test_extend_equals_repeated_append(values: list[bytes | None], split: int, with_keys: bool) -> None:
     keys = [None if value is None else value[:3] for value in values] if with_keys else None
     one_by_one = BatchBuilder(1 << 20)
     for index, value in enumerate(values):
@@ -139,7 +139,7 @@ def test_extend_is_append_many_times(values: list[bytes | None], split: int, wit
 # -- the builder ---------------------------------------------------------------------------------------------
 
 
-def test_a_full_builder_takes_nothing_and_stays_within_its_limit() -> None:
+def test_a_full_builder_accepts_nothing_and_stays_within_its_limit() -> None:
     builder = BatchBuilder(1000)
     while builder.append(1, b"key", b"v" * 100) is not None:
         pass
@@ -152,7 +152,7 @@ def test_a_full_builder_takes_nothing_and_stays_within_its_limit() -> None:
     assert len(decode_batch(batch, "t", 0)) == count
 
 
-def test_a_first_record_is_taken_whatever_its_size() -> None:
+def test_the_first_record_is_accepted_whatever_its_size() -> None:
     builder = BatchBuilder(100)
     assert builder.append(1, None, b"v" * 10_000) == 0
     assert builder.append(1, None, b"") is None
@@ -334,7 +334,7 @@ def test_log_append_time_gives_every_record_the_largest_timestamp(compression: C
     assert [row[0] for row in their_rows(bytes(batch))] == [9, 9]
 
 
-def test_buffers_that_are_not_one_batch() -> None:
+def test_buffers_that_are_not_exactly_one_batch_are_rejected() -> None:
     batch = build([(0, None, b"v", ())])
     for wrong in (b"", batch[:30], batch[:-1], batch + b"x", batch + batch):
         with pytest.raises(CorruptBatch):

@@ -124,7 +124,7 @@ def test_decoding_is_correct_where_deltas_grow_by_a_byte(count: int) -> None:
     assert found.column("offset").to_pylist() == list(range(2**40, 2**40 + count))
 
 
-def test_a_record_that_only_looks_alike_is_told_apart() -> None:
+def test_a_record_that_only_looks_uniform_is_detected() -> None:
     builder = BatchBuilder(1 << 20)
     for _ in range(20):
         builder.append(0, b"k" * 20, b"v" * 6)
@@ -143,7 +143,7 @@ def test_unused_attribute_bits_are_ignored() -> None:
     assert found.column("value").to_pylist() == [b"value"] * 20
 
 
-def test_columns_are_what_the_names_say() -> None:
+def test_columns_hold_the_fields_that_they_are_named_after() -> None:
     found = same(encode_batch([b"v", None], [None, b"k"], 1_700_000_000_123)).to_pylist()
     when = datetime.fromtimestamp(1_700_000_000, UTC).replace(microsecond=123_000)
     row = {"topic": "topic", "partition": 7, "timestamp": when, "headers": []}

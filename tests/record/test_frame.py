@@ -35,7 +35,7 @@ def chain(payloads: list[bytes], term: int = 3) -> list[bytes]:
     return frames
 
 
-def test_the_bytes_of_a_frame_are_what_the_format_says() -> None:
+def test_the_bytes_of_a_frame_match_the_documented_format() -> None:
     made = encode_frame(0xAABBCCDD, FrameKind.COMMAND, 5, 7, 1_700_000_000_000, b"payload")
     after = bytes.fromhex("aabbccdd0201") + struct.pack(">QQQ", 5, 7, 1_700_000_000_000) + b"payload"
     assert made == struct.pack(">II", 38 + 7, crc32c(after)) + after
@@ -83,7 +83,7 @@ def test_equal_crcs_mean_equal_histories() -> None:
     )
 
 
-def test_every_flipped_bit_is_seen() -> None:
+def test_every_flipped_bit_is_detected() -> None:
     good = encode_frame(7, FrameKind.BATCH, 1, 2, 3, b"some payload")
     for position in range(len(good)):
         for bit in range(8):
@@ -116,7 +116,7 @@ def test_an_impossible_length_allocates_no_memory(length: int) -> None:
             parse_frame(wrong, check=check)
 
 
-def test_a_frame_of_another_version_is_not_guessed_at() -> None:
+def test_a_frame_of_another_version_is_rejected() -> None:
     wrong = bytearray(encode_frame(7, FrameKind.BATCH, 1, 2, 3, b""))
     wrong[13] = 2
     wrong[4:8] = crc32c(bytes(wrong[8:])).to_bytes(4, "big")
@@ -133,7 +133,7 @@ def test_skipping_the_check_skips_only_the_crc() -> None:
         list(iter_frames(wrong))
 
 
-def test_a_frame_above_the_limit_is_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_frame_above_the_size_limit_cannot_be_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frame, "FRAME_BYTES_MAX", 100)
     assert len(encode_frame(0, FrameKind.BATCH, 1, 1, 0, bytes(62))) == 100
     with pytest.raises(ValueError, match="101 bytes is above the limit of 100"):

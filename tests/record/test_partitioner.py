@@ -64,7 +64,7 @@ def test_the_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [mine.partition(key, 12) for key in keys] == first
 
 
-def test_without_a_key_it_sticks_until_the_batch_is_complete() -> None:
+def test_records_without_a_key_stay_on_one_partition_until_the_batch_is_complete() -> None:
     mine = make()
     sticky = mine.partition(None, 6)
     assert {mine.partition(None, 6) for _ in range(100)} == {sticky}

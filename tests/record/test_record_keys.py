@@ -46,7 +46,7 @@ def test_the_records_without_a_key_are_found(
 
 
 @pytest.mark.parametrize("count", [1, 40, 9000])
-def test_the_last_record_counts_too(count: int) -> None:
+def test_a_missing_key_in_the_last_record_is_found(count: int) -> None:
     values = [b"v"] * count
     assert found(encode_batch(values, [b"k"] * count, 5)) == []
     assert found(encode_batch(values, [b"k"] * (count - 1) + [None], 5)) == [count - 1]

@@ -99,7 +99,7 @@ def test_arbitrary_records_encode_like_the_codec(
     assert packed(values, keys if with_keys else None, bytes_max)
 
 
-def test_a_batch_stays_within_its_limit_and_takes_one_record_whatever_it_is() -> None:
+def test_a_batch_stays_within_its_limit_but_accepts_one_record_of_any_size() -> None:
     (size,) = {len(each) for each in packed([b"v" * 100] * 2, None, BATCH_HEADER_BYTES)}
     assert size == BATCH_HEADER_BYTES + 109
     assert [len(each) for each in packed([b"v" * 100] * 4, None, BATCH_HEADER_BYTES + 2 * 109)] == [279, 279]

@@ -33,12 +33,12 @@ def test_text_is_found_in_smart_case(pattern: str, text: str, found: bool) -> No
     assert Pattern(pattern).is_in(text.encode()) is found
 
 
-def test_bytes_are_found_as_they_are() -> None:
+def test_byte_patterns_match_exactly() -> None:
     assert Pattern(b"\xff\x00a").is_in(b"..\xff\x00a..")
     assert not Pattern(b"\xff\x00a").is_in(b"..\xff\x00A..")
 
 
-def test_a_pattern_is_text_unless_it_says_that_it_is_bytes() -> None:
+def test_a_pattern_is_text_unless_it_is_marked_as_bytes() -> None:
     assert parse_pattern("00ff") == "00ff"
     assert parse_pattern("hex:00 ff") == b"\x00\xff"
     assert parse_pattern("text:hex:00ff") == "hex:00ff"

@@ -33,7 +33,7 @@ def some_batch(rng: random.Random, compression: Compression) -> bytes:
 
 @pytest.mark.parametrize("compression", Compression)
 @pytest.mark.parametrize("has_append_time", [False, True])
-def test_the_records_that_stay_are_as_before(compression: Compression, has_append_time: bool) -> None:
+def test_the_remaining_records_are_unchanged(compression: Compression, has_append_time: bool) -> None:
     rng = random.Random(compression)
     for _ in range(20):
         batch = some_batch(rng, compression)

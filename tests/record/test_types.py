@@ -31,6 +31,6 @@ def test_records_are_immutable() -> None:
         RECORD.offset = 18  # type: ignore[misc]
 
 
-def test_a_topic_partition_is_its_tuple() -> None:
+def test_a_topic_partition_equals_its_tuple() -> None:
     assert TopicPartition("t", 1) == ("t", 1)
     assert {("t", 1): "x"}[TopicPartition("t", 1)] == "x"

@@ -71,7 +71,7 @@ def test_uniform_records_can_be_decoded(
 
 
 @pytest.mark.parametrize("compression", [Compression.NONE, Compression.LZ4, Compression.ZSTD])
-def test_checked_records_are_as_many_as_the_header_says(compression: Compression) -> None:
+def test_the_checked_record_count_matches_the_header(compression: Compression) -> None:
     for values in ([b"v" * 50] * 100, [b"v" * (50 + number % 3) for number in range(100)]):
         batch = bytearray(encode_batch(values, None, 5, compression=compression))
         assert check_records_decode(bytes(batch)) == 5

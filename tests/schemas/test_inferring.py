@@ -138,7 +138,7 @@ def test_existing_table_determines_the_types() -> None:
         (pa.struct({"a": pa.string()}), "no", "x__text", "no"),
     ],
 )
-def test_value_that_does_not_fit_goes_to_a_sibling(present, value, sibling, stored) -> None:
+def test_value_that_does_not_fit_goes_to_a_sibling_column(present, value, sibling, stored) -> None:
     assert column([None, value], present)[1:] == ([None, None], {1: (sibling, stored)})
 
 

@@ -158,14 +158,14 @@ def test_the_reason_names_the_field(value: bytes, reason: str) -> None:
     assert [row and row["id"] for row in rows] == [1, None if reason else 1, 1]
 
 
-def test_serializers_for_json_schema_write_an_id_in_front() -> None:
+def test_serializers_for_json_schema_prefix_the_schema_id() -> None:
     assert decode(SCHEMA, GOOD, b"\0\0\0\0\7" + GOOD, b"\0") == (
         [*decode(SCHEMA, GOOD, GOOD)[0], None],
         {2: "the value is empty"},
     )
 
 
-def test_times_of_any_zone_and_precision_are_one_moment() -> None:
+def test_times_of_any_zone_and_precision_give_the_same_instant() -> None:
     moment = datetime(2026, 1, 1, 10, 0, 0, 123456, UTC)
     forms = [
         "2026-01-01T10:00:00.123456Z",
@@ -238,7 +238,7 @@ def test_unencodable_values_are_rejected() -> None:
 
 
 @pytest.mark.parametrize("text", ["NaN", "Infinity", "-Infinity"])
-def test_doubles_that_json_lacks_are_strings(text: str) -> None:
+def test_doubles_that_json_cannot_represent_become_strings(text: str) -> None:
     columns, _ = SCHEMA.decode(pa.array([json.dumps({"id": 1, "size": text}).encode()]))
     assert str(columns[0]["size"].as_py()) == str(float(text))
     assert json.loads(SCHEMA.encode(columns)[0].as_py())["size"] == text

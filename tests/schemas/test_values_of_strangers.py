@@ -181,7 +181,7 @@ def test_damaged_values_affect_only_their_own_rows(name, before, after, twice) -
 @pytest.mark.parser
 @settings(max_examples=inputs(30))
 @given(name=st.none() | st.binary(max_size=20), changes=damages)
-def test_any_header_names_a_schema_or_none(name, changes) -> None:
+def test_any_header_is_parsed_to_a_schema_or_to_none(name, changes) -> None:
     schema, (one, two) = kind_of("avro")
     pairs = [[{"key": "__value_schema_id", "value": each}] for each in (name, damaged(one[:5], changes))]
     headers = pa.array([*pairs, []], pa.list_(pa.struct({"key": pa.string(), "value": pa.binary()})))

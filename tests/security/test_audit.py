@@ -79,7 +79,7 @@ def test_denial_logs_the_user_address_and_operation(watched: Watched) -> None:
     assert watched.audit.refusals == {"write": 2, "alter": 1}
 
 
-def test_a_flood_is_one_line_with_a_count(watched: Watched) -> None:
+def test_a_flood_of_denials_is_logged_as_one_line_with_a_count(watched: Watched) -> None:
     assert len(watched.do(lambda audit: [refuse(audit) for _ in range(1000)])) == 1
     assert watched.wait() == ["User:ann from 10.0.0.7 may not write topic orders (999 more times)"]
     assert watched.fields["times"] == 999

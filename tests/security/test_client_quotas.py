@@ -127,7 +127,7 @@ def test_clients_that_are_gone_are_forgotten() -> None:
     )
 
 
-def test_without_quotas_there_is_nothing_to_do() -> None:
+def test_without_quotas_nothing_is_throttled() -> None:
     quotas = quotas_of(Clock(), ("ann", None))
     assert quotas.is_set
     quotas.change({})

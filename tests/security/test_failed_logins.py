@@ -43,7 +43,7 @@ def test_other_addresses_are_not_delayed() -> None:
     assert failures.delay_s("b", "ann") == 0
 
 
-def test_an_address_that_tries_many_users_waits_too() -> None:
+def test_an_address_that_tries_many_users_is_delayed_too() -> None:
     failures = FailedLogins(Clock())
     for number in range(ADDRESS_FREE_FAILURES + 1):
         assert failures.delay_s("a", f"user-{number}") == 0

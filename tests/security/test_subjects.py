@@ -50,7 +50,7 @@ def test_subjects_are_written_as_java_does(
     assert subject_of(certificate(subject)) == written
 
 
-def test_several_attributes_in_one_part() -> None:
+def test_several_attributes_in_one_name_component_are_parsed() -> None:
     both = [x509.NameAttribute(NameOID.COMMON_NAME, "ann"), x509.NameAttribute(NameOID.USER_ID, "7")]
     assert subject_of(certificate(x509.Name([x509.RelativeDistinguishedName(both)]))) == "CN=ann+UID=7"
 

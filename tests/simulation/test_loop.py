@@ -330,7 +330,7 @@ def test_an_error_in_a_callback_ends_the_simulation(loop: SimLoop) -> None:
     assert isinstance(caught.value.__cause__, ValueError)
 
 
-def test_an_error_in_a_task_that_nobody_awaits_ends_the_simulation(loop: SimLoop) -> None:
+def test_an_error_in_an_unawaited_task_ends_the_simulation(loop: SimLoop) -> None:
     async def bad() -> None:
         raise ValueError("bad task")
 

@@ -103,7 +103,7 @@ def _collect() -> Iterator[None]:
     gc.collect()
 
 
-def test_bytes_arrive_in_order_in_odd_chunks_after_a_delay(world: World) -> None:
+def test_bytes_arrive_in_order_in_uneven_chunks_after_a_delay(world: World) -> None:
     here, there = world.pair()
     data = random.Random(1).randbytes(300_000)
     start = world.loop.time()
@@ -169,7 +169,7 @@ def test_nothing_is_received_while_paused_even_when_it_has_arrived(world: World)
     world.until(lambda: there.received == b"x")
 
 
-def test_connecting_where_nobody_listens_is_refused_at_once(world: World) -> None:
+def test_connecting_to_a_closed_port_is_refused_immediately(world: World) -> None:
     world.listen("b", 80)
     start = world.loop.time()
     with pytest.raises(ConnectionLost, match="refused"):
@@ -177,7 +177,7 @@ def test_connecting_where_nobody_listens_is_refused_at_once(world: World) -> Non
     assert world.loop.time() - start < 0.1
 
 
-def test_connecting_to_no_host_or_through_a_cut_takes_the_whole_timeout(world: World) -> None:
+def test_connecting_to_a_missing_host_or_through_a_cut_times_out(world: World) -> None:
     world.listen("b")
     for to in ("nowhere", "b"):
         world.network.cut("b", "a", both=False)
@@ -287,7 +287,7 @@ def test_broken_connections_reset_both_ends_and_new_ones_work(world: World) -> N
     world.pair()
 
 
-def test_kill_of_a_process_tells_its_peers_and_frees_its_port(world: World) -> None:
+def test_killing_a_process_notifies_its_peers_and_frees_its_port(world: World) -> None:
     here, there = world.pair()
     there.transport.write(b"last words")
     world.loop.kill("b")
@@ -320,7 +320,7 @@ def test_power_cut_is_silent_until_the_host_is_back(world: World) -> None:
     assert isinstance(here.lost[0], ConnectionResetError)
 
 
-def test_a_writer_whose_whole_window_was_lost_still_learns_of_it(world: World) -> None:
+def test_a_writer_learns_of_a_reset_even_if_its_whole_window_was_lost(world: World) -> None:
     here, _ = world.pair()
     world.network.power_cut("b")
     here.transport.write(bytes(1_000_000))

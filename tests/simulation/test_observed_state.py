@@ -83,7 +83,7 @@ def test_retention_may_drop_only_what_the_settings_allow(policy: dict[str, int],
         group.log_start_moved(7)  # the log has no SetLogStart(7)
 
 
-def test_equal_index_and_term_is_the_same_entry() -> None:
+def test_equal_index_and_term_imply_the_same_entry() -> None:
     group, entries = partition()
     with pytest.raises(Violation, match="log matching"):
         group.record_entry(Entry.create(1, FrameKind.NOOP, 1, entries[3].index, 0, b""), 0.0)

@@ -43,7 +43,7 @@ def test_single_slow_worker_reaches_the_end() -> None:
     assert run_once(Profile(3, fault_count=0, values=5, pipeline=pipeline)).verdict is Verdict.GOOD
 
 
-def test_a_lost_broker_that_had_replicas_of_a_deleted_topic_is_forgotten() -> None:
+def test_a_lost_broker_that_had_replicas_of_a_deleted_topic_is_removed() -> None:
     profile = Profile(3, weights={"wipe": 1.0}, fault_count=1, values=5, partitions=1, work_seconds=0.001)
     result = run_once(profile)
     assert result.verdict is Verdict.GOOD, result.text

@@ -47,7 +47,7 @@ def fake(monkeypatch: pytest.MonkeyPatch, answer: Callable[[Profile], Result]) -
     ("verdict", "code"),
     [(Verdict.GOOD, 0), (Verdict.CRASH, 3), (Verdict.LIVENESS, 4), (Verdict.CORRECTNESS, 5)],
 )
-def test_exit_codes_tell_verdicts_apart(
+def test_each_verdict_has_its_own_exit_code(
     verdict: Verdict, code: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fake(monkeypatch, lambda profile: rich(profile, verdict if profile.seed == 7 else Verdict.GOOD, "why"))
@@ -175,7 +175,7 @@ def test_different_failure_is_not_mistaken_for_the_same_one(monkeypatch: pytest.
     assert best.profile.skip == frozenset()
 
 
-def test_a_seed_means_one_profile_and_seeds_differ() -> None:
+def test_a_seed_determines_one_profile_and_seeds_differ() -> None:
     assert draw(3) == draw(3)
     profiles = [draw(seed) for seed in range(60)]
     assert {profile.brokers for profile in profiles} == {1, 3, 4, 5, 12, 30}
@@ -303,7 +303,7 @@ def test_after_a_planted_bug_that_is_not_found_the_others_are_tried(
 
 
 @pytest.mark.parametrize(("part", "bug"), [("1/2", "a"), ("2/2", "b")])
-def test_a_part_plants_only_its_own_bugs(planted: Planted, part: str, bug: str) -> None:
+def test_a_part_of_the_catalogue_plants_only_its_own_bugs(planted: Planted, part: str, bug: str) -> None:
     assert simulate.main(["--mutations", "--seeds", "6", "--part", part]) == 0
     assert [name for name, seeds in planted.tried.items() if seeds] == [bug]
 

@@ -207,7 +207,7 @@ BROKEN: dict[str, Callable[[], tuple[Member, ...]]] = {
 
 
 @pytest.mark.parametrize("members", BROKEN.values(), ids=BROKEN.keys())
-def test_check_invariants_can_fail(members: Callable[[], tuple[Member, ...]]) -> None:
+def test_check_invariants_detects_a_violation(members: Callable[[], tuple[Member, ...]]) -> None:
     groups = Groups()
     groups.append(FrameKind.COMMAND, CODEC.encode(change(1, *members())))
     with pytest.raises(AssertionError):

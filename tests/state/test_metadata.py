@@ -171,7 +171,7 @@ def test_a_wiped_disk_cannot_register_as_its_former_broker(metadata: Metadata) -
     assert other[0].broker_id == 5
 
 
-def test_a_removed_broker_does_not_come_back_and_its_id_is_not_given_again(metadata: Metadata) -> None:
+def test_a_removed_broker_cannot_register_and_its_id_is_not_reused(metadata: Metadata) -> None:
     metadata.do(TakeControl())
     for broker_id in (3, 2):
         assert metadata.do(RemoveBroker(1, broker_id)) is None
@@ -335,7 +335,7 @@ def test_blocks_of_producer_ids_never_overlap(metadata: Metadata) -> None:
     assert metadata.do(AllocateProducerIds(PRODUCER_ID_BLOCK_MAX)) == 2001
 
 
-def test_of_two_controllers_only_the_later_one_acts(metadata: Metadata) -> None:
+def test_only_the_later_of_two_controllers_may_act(metadata: Metadata) -> None:
     first, second = metadata.do(TakeControl()), metadata.do(TakeControl())
     assert (first, second) == (1, 2)
     refusal = metadata.do(RemoveBroker(1, 3))
@@ -364,7 +364,7 @@ def test_the_feature_level_never_goes_down(metadata: Metadata) -> None:
     assert isinstance(metadata.do(SetFeatureLevel(1, 0)), ConfigError)
 
 
-def test_a_level_above_this_release_is_not_proposed_and_halts_if_it_comes(metadata: Metadata) -> None:
+def test_a_feature_level_above_this_release_is_not_proposed_and_halts_the_replica(metadata: Metadata) -> None:
     metadata.do(TakeControl())
     command = SetFeatureLevel(1, FEATURE_LEVEL_MAX + 1)
     refusal = metadata.do(command)
@@ -379,7 +379,9 @@ def test_a_level_above_this_release_is_not_proposed_and_halts_if_it_comes(metada
 # -- entries, encoding, copies -------------------------------------------------------------------------------
 
 
-def test_entries_that_are_not_commands_count_and_unknown_ones_halt(metadata: Metadata) -> None:
+def test_entries_that_are_not_commands_are_counted_and_unknown_ones_halt_the_replica(
+    metadata: Metadata,
+) -> None:
     before = metadata.state.applied_index
     assert metadata.append(FrameKind.NOOP, b"") is None
     assert metadata.append(FrameKind.CONF, b"x") is None
@@ -485,7 +487,7 @@ def test_partitions_cannot_be_added_to_an_internal_topic(metadata: Metadata) -> 
     assert isinstance(metadata.do(AddPartitions(ID_A, 1, [[1]])), ConfigError)
 
 
-def test_the_wanted_replication_is_kept(metadata: Metadata) -> None:
+def test_the_wanted_replication_factor_is_stored(metadata: Metadata) -> None:
     assert metadata.do(create()).replication == 0
     assert metadata.do(SetReplication(ID_A, 2)).replication == 2
     assert isinstance(metadata.do(SetReplication(ID_A, 99)), InvalidReplicationFactor)
@@ -518,7 +520,7 @@ def test_users_and_their_settings_are_added_and_removed(metadata: Metadata) -> N
     )
 
 
-def test_a_topic_gets_other_settings_once_the_cluster_is_upgraded(metadata: Metadata) -> None:
+def test_topic_settings_can_change_once_the_cluster_is_upgraded(metadata: Metadata) -> None:
     assert metadata.do(create()).config == {"retention_ms": 5}
     command = SetTopicConfig(ID_A, {"max_message_bytes": 9000})
     refusal = metadata.do(command)

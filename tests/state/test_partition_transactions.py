@@ -76,7 +76,7 @@ def test_the_last_stable_offset_is_where_the_first_open_transaction_begins(group
     assert state.open_transactions() == []
 
 
-def test_mistake_7_the_last_stable_offset_ahead_of_applied_state(group: Group) -> None:
+def test_mistake_7_the_last_stable_offset_is_never_ahead_of_applied_state(group: Group) -> None:
     """The leader's staged state includes uncommitted entries. Readers must be limited by the applied state,
     in which the transaction may not have begun or ended yet.
     """
@@ -128,7 +128,7 @@ def test_an_aborted_range_hides_a_producer_from_its_first_offset_to_its_marker(g
     assert PartitionState.restore(group.state.snapshot()).aborted_in(0, 8) == everything
 
 
-def test_mistake_13_aborts_filtered_by_producer_without_epoch(group: Group) -> None:
+def test_mistake_13_aborted_batches_are_filtered_by_producer_and_epoch(group: Group) -> None:
     """One producer alternates between aborts and commits. Only the records in its aborted ranges are
     hidden.
     """
@@ -222,7 +222,7 @@ def test_a_stale_coordinators_marker_is_refused(group: Group) -> None:
     assert group.mark(A, 1, commit=True, coordinator=5) is not None
 
 
-def test_mistake_14_a_delayed_marker_hits_the_next_transaction(group: Group) -> None:
+def test_mistake_14_a_delayed_marker_does_not_end_the_next_transaction(group: Group) -> None:
     group.produce(1, A, 0, 0, txn=True)
     group.mark(A, 0, commit=False)
     group.produce(1, A, 1, 0, txn=True)
@@ -242,7 +242,7 @@ def test_an_earlier_hanging_transaction_is_aborted_with_the_next_one_and_never_c
     refused(group, ProducerFenced, A, 0, 1)
 
 
-def test_a_zombie_is_refused_before_and_after_the_first_write_of_the_new_one(group: Group) -> None:
+def test_a_zombie_is_rejected_before_and_after_its_successors_first_write(group: Group) -> None:
     """Initializing the new producer has aborted the zombie's transaction, including in this partition."""
     group.produce(1, A, 0, 0, txn=True)
     group.mark(A, 0, commit=False)
@@ -299,7 +299,9 @@ def test_mistake_8_a_batch_in_doubt_is_unknown_after_its_producer_was_forgotten(
     refused(group, UnknownProducer, A, 0, 1, txn=False)
 
 
-def test_mistake_11_a_snapshot_keeps_what_is_open_and_what_ended_without_data(group: Group) -> None:
+def test_mistake_11_a_snapshot_keeps_open_transactions_and_those_that_ended_without_data(
+    group: Group,
+) -> None:
     group.produce(1, A, 0, 0, txn=True)
     group.mark(B, 4, commit=False, coordinator=3)
     restored = PartitionState.restore(group.state.snapshot())
@@ -312,7 +314,7 @@ def test_mistake_11_a_snapshot_keeps_what_is_open_and_what_ended_without_data(gr
     assert group.mark(B, 4, commit=False, coordinator=3) is None
 
 
-def test_a_copy_has_transactions_of_its_own(group: Group) -> None:
+def test_a_copy_has_independent_transactions(group: Group) -> None:
     group.produce(1, A, 0, 0, txn=True)
     group.produce(1, B, 0, 0, txn=True)
     group.mark(A, 0, commit=False)

@@ -47,7 +47,7 @@ def test_each_of_the_last_five_batches_resent_succeeds_with_its_original_offset_
     assert group.produce(2, PID, 0, 14) == 14, "the duplicates should not affect the producer's next batch"
 
 
-def test_the_sixth_oldest_resent_is_a_duplicate_without_an_offset(group: Group) -> None:
+def test_resending_a_batch_older_than_the_last_five_gives_a_duplicate_without_an_offset(group: Group) -> None:
     write_seven(group)
     assert len(group.state.producers[PID].batches) == WINDOW_BATCHES
     for number in (0, 1):
@@ -151,7 +151,7 @@ def test_without_a_producer_id_nothing_is_remembered(group: Group) -> None:
     assert group.state.producers == {}
 
 
-def test_producers_are_told_apart(group: Group) -> None:
+def test_producers_are_tracked_separately(group: Group) -> None:
     assert group.produce(1, 1, 0, 0) == 0
     assert group.produce(1, 2, 0, 0) == 1
     assert group.produce(1, 1, 0, 0) == Duplicate(0, group.now_ms)
@@ -205,7 +205,7 @@ def test_a_forgotten_producer_resumes_at_the_given_sequence(group: Group) -> Non
     assert group.replay() == group.replay(snapshot_at=9) == group.state
 
 
-def test_a_resumed_producer_takes_the_place_of_another(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_resumed_producer_evicts_another(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 2)
     for pid in (1, 2):
         group.produce(1, pid, 0, 0)

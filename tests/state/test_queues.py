@@ -103,7 +103,7 @@ def test_failed_tasks_count_their_attempts_until_they_are_finished(queue: Group)
     assert of(queue).returned == {}, "a late failure should not reopen a finished task"
 
 
-def test_a_queue_stays_as_it_is_when_it_is_opened_again(queue: Group) -> None:
+def test_reopening_a_queue_leaves_it_unchanged(queue: Group) -> None:
     accepted(queue, done(0, 1, 4))
     accepted(queue, SettleTasks(WORKERS, (), ((2, 1, 0),)))
     accepted(queue, OpenQueue(WORKERS, 9, keeps=False, moves=False))

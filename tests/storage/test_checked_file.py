@@ -51,7 +51,7 @@ def test_a_later_version_is_refused_by_name() -> None:
         decode_checked(b"RLOGTEST", 1, encode_checked(b"RLOGTEST", 2, b""), "f")
 
 
-def test_identity() -> None:
+def test_the_identity_file_is_stored_and_validated() -> None:
     async def main() -> None:
         disk = SimDisk()
         assert await find_identity(disk) is None
@@ -83,7 +83,7 @@ def test_a_foreign_directory_is_never_taken_over(field: str) -> None:
     run(main())
 
 
-def test_manifest() -> None:
+def test_the_manifest_is_stored_and_validated() -> None:
     async def main() -> None:
         disk = SimDisk()
         assert await load_manifest(disk) is None
@@ -97,7 +97,7 @@ def test_manifest() -> None:
     run(main())
 
 
-def test_snapshot_under_a_wrong_name_is_damage() -> None:
+def test_snapshot_under_a_wrong_name_counts_as_damage() -> None:
     async def main() -> None:
         disk = SimDisk()
         snapshot = LogSnapshot(10, 2, 0xABCD, ConfState((1, 2, 3)), b"state", 77, 1234)

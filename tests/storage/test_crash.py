@@ -364,7 +364,7 @@ def test_the_simulated_disk_tears_writes_only_at_sector_boundaries(mode: CrashMo
     assert len(seen) == (16 if mode is CrashMode.RANDOM else 5)
 
 
-def test_the_only_whole_journal_file_stays_until_there_is_another() -> None:
+def test_the_only_intact_journal_file_is_kept_until_there_is_another() -> None:
     """The power fails during the first write to a new journal file, which gets a valid header but incomplete
     checkpoints. The next start has no room for another file, and then the power fails again.
     """

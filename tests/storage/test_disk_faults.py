@@ -355,7 +355,7 @@ async def _filled() -> tuple[SimDisk, dict[int, list[bytes]]]:
 
 
 @pytest.mark.slow
-def test_flips_everywhere_are_noticed_or_harmless() -> None:
+def test_any_flipped_bit_is_detected_or_harmless() -> None:
     """Flip one bit at a time, in every file. The store must fail to open, report the replica as damaged, fail
     the read, or return all data correctly.
     """
@@ -406,7 +406,7 @@ async def _try(disk: SimDisk, expected: dict[int, list[bytes]]) -> str:
     return outcome
 
 
-def test_flip_in_the_last_write_may_be_a_torn_tail_until_a_mark_covers_it() -> None:
+def test_a_flip_in_the_last_write_may_count_as_a_torn_tail_until_a_mark_covers_it() -> None:
     async def main() -> None:
         for marked in (False, True):
             disk = SimDisk()

@@ -221,7 +221,7 @@ def test_a_power_cut_loses_the_last_interval_at_most(seed: int, mode: CrashMode,
 
 @pytest.mark.parametrize("mode", [CrashMode.NONE, CrashMode.RANDOM])
 @pytest.mark.parametrize("seed", range(20))
-def test_a_truncation_that_is_lost_brings_the_old_log_back_whole(seed: int, mode: CrashMode) -> None:
+def test_a_lost_truncation_restores_the_old_log_completely(seed: int, mode: CrashMode) -> None:
     """Until a truncation is synced, it must not overwrite, flush or release any old entry, because recovery
     needs the old entries if the truncation is lost.
     """
@@ -270,7 +270,7 @@ def test_journal_files_roll_and_are_removed_with_few_syncs() -> None:
 
 @pytest.mark.quick_cases(*range(2))
 @pytest.mark.parametrize("seed", range(10))
-def test_a_file_begins_only_when_the_one_before_is_synced(seed: int) -> None:
+def test_a_journal_file_begins_only_after_the_previous_one_is_synced(seed: int) -> None:
     """A new file's header declares that the previous file is synced. If that were false, recovery would
     mistake a torn write for damage.
     """
@@ -295,7 +295,7 @@ def test_a_file_begins_only_when_the_one_before_is_synced(seed: int) -> None:
     run(scenario())
 
 
-def test_a_segment_that_a_truncation_took_away_needs_no_sync(tmp_path: Path) -> None:
+def test_a_segment_removed_by_a_truncation_needs_no_sync(tmp_path: Path) -> None:
     async def scenario() -> None:
         disk = RealDisk(tmp_path)
         store = await BrokerStore.open(disk, CALM, disk_id=DISK_ID)
@@ -384,7 +384,7 @@ def test_a_removed_replica_is_remembered_no_longer() -> None:
 
 
 @SIZES
-def test_a_sync_without_room_fails_the_store_and_leaves_what_can_be_read(size: int) -> None:
+def test_a_sync_on_a_full_disk_fails_the_store_and_leaves_it_readable(size: int) -> None:
     """The next start also rewrites the unsynced entries that were written before the failed sync."""
 
     async def scenario() -> None:

@@ -54,7 +54,7 @@ async def check_reads(log: ReplicaLog, frames: list[bytes]) -> int:
     ("start", "end"),
     [(0, 512), (0, 4096), (SEGMENT_HEADER_BYTES, 512), (512, 1024), (512, 4096), (1024, 1536)],
 )
-def test_frames_of_another_log_are_not_handed_out(start: int, end: int) -> None:
+def test_frames_of_another_log_are_never_returned(start: int, end: int) -> None:
     async def scenario() -> None:
         disk = SimDisk()
         store, one, other = await two_alike(disk)

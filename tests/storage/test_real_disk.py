@@ -124,7 +124,7 @@ def test_commits_are_served_in_order_and_short_writes_are_finished(
     assert len(written) > 10
 
 
-def test_files_and_names(tmp_path: Path) -> None:
+def test_file_and_directory_operations_work(tmp_path: Path) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path / "new" / "dir")
         with pytest.raises(FileNotFoundError):
@@ -372,7 +372,7 @@ async def lanes(disk: RealDisk, file: DiskFile, sizes: list[int], *, sync: bool 
     return found
 
 
-def test_a_small_commit_is_done_at_once_and_a_large_one_in_a_thread(
+def test_a_small_commit_runs_inline_and_a_large_one_in_a_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(real_disk.time, "perf_counter", Clock())

@@ -29,7 +29,7 @@ def test_the_space_of_a_large_file_is_freed_in_steps(tmp_path: Path, freed: list
     assert freed == [size * STEP_BYTES + 7 for size in (4, 3, 2, 1, 0)]
 
 
-def test_the_rest_is_freed_at_once_if_it_is_urgent(tmp_path: Path, freed: list[int]) -> None:
+def test_the_remaining_space_is_freed_at_once_if_it_is_urgent(tmp_path: Path, freed: list[int]) -> None:
     path = tmp_path / "segment"
     path.write_bytes(CONTENT)
     remove_file(path, lambda: len(freed) == 2)
@@ -38,7 +38,7 @@ def test_the_rest_is_freed_at_once_if_it_is_urgent(tmp_path: Path, freed: list[i
 
 
 @pytest.mark.parametrize("size", [0, 1, STEP_BYTES])
-def test_a_small_file_is_just_removed(tmp_path: Path, freed: list[int], size: int) -> None:
+def test_a_small_file_is_removed_in_one_step(tmp_path: Path, freed: list[int], size: int) -> None:
     path = tmp_path / "index"
     path.write_bytes(CONTENT[:size])
     remove_file(path, lambda: False)
@@ -73,7 +73,7 @@ def test_the_target_of_a_removed_symlink_stays_intact(tmp_path: Path) -> None:
     assert target.read_bytes() == CONTENT
 
 
-def test_the_real_disk_removes_files_and_folders_this_way(tmp_path: Path, freed: list[int]) -> None:
+def test_the_real_disk_frees_files_and_folders_in_steps(tmp_path: Path, freed: list[int]) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         for name in ("single", "topic/1/segment", "topic/2/segment"):

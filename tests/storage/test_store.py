@@ -152,7 +152,7 @@ def test_a_waiter_for_the_next_write_is_not_completed_by_the_current_one() -> No
     run(main())
 
 
-def test_a_callback_that_raises_stops_nothing() -> None:
+def test_a_callback_that_raises_does_not_stop_the_store() -> None:
     async def main() -> None:
         raised: list[object] = []
         asyncio.get_running_loop().set_exception_handler(
@@ -432,7 +432,7 @@ def test_terms_are_recovered() -> None:
 # -- replicas and the directory ------------------------------------------------------------------------------
 
 
-def test_remove() -> None:
+def test_a_replica_can_be_removed() -> None:
     async def main() -> None:
         disk = SimDisk()
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
@@ -457,7 +457,7 @@ def test_remove() -> None:
     run(main())
 
 
-def test_a_replica_without_data_is_lost_and_never_empty() -> None:
+def test_a_replica_without_data_counts_as_lost_and_not_as_empty() -> None:
     async def main() -> None:
         disk = SimDisk()
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
@@ -527,7 +527,7 @@ def test_append_after_close_is_refused() -> None:
     run(main())
 
 
-def test_recovery_after_a_clean_stop_reads_little_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovery_after_a_clean_stop_rereads_little_data(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(least: int, most: int) -> None:
         disk = SimDisk()
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)

@@ -78,11 +78,11 @@ def refuse(found: Iterable[str]) -> None:
     assert not lines, "\n" + "\n".join(lines)
 
 
-def test_nothing_is_left_unfinished() -> None:
+def test_the_source_has_no_unfinished_work() -> None:
     refuse(breaches(SOURCES, LEFT_OVER))
 
 
-def test_what_guards_data_is_checked_in_optimised_programs() -> None:
+def test_checks_that_guard_data_also_run_in_optimised_programs() -> None:
     """``python -O`` removes asserts, so they are allowed only for narrowing types and in
     ``check_invariants``.
     """
@@ -94,7 +94,7 @@ def test_what_guards_data_is_checked_in_optimised_programs() -> None:
     )
 
 
-def test_guards_are_told_from_narrowing() -> None:
+def test_guarding_assertions_are_distinguished_from_type_narrowing() -> None:
     assert list(guards(ast.parse("assert a is not None and isinstance(b, str), 'reason'"))) == []
     assert list(guards(ast.parse("def check_invariants():\n    assert a == b"))) == []
     for guard in (
@@ -105,7 +105,7 @@ def test_guards_are_told_from_narrowing() -> None:
         assert len(list(guards(ast.parse(guard)))) == 1, guard
 
 
-def test_no_path_of_a_developers_machine() -> None:
+def test_no_file_has_a_path_of_a_developers_machine() -> None:
     refuse(breaches(TEXTS, MACHINE_PATH))
 
 
@@ -115,12 +115,12 @@ def test_tests_wait_for_conditions_and_not_for_time() -> None:
 
 
 @pytest.mark.parametrize("package", PACKAGES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_a_package_says_what_it_is_for(package: Path) -> None:
+def test_every_package_has_a_docstring(package: Path) -> None:
     docstring = ast.get_docstring(ast.parse((package / "__init__.py").read_text()))
     assert docstring, f"{package} needs a docstring that says what it is for and where to start reading"
 
 
-def test_what_users_import_is_documented() -> None:
+def test_public_names_are_documented() -> None:
     missing = []
     for path in (path for name in PUBLIC for path in (ROOT / "raftlog").glob(name)):
         module = ast.parse(path.read_text())
@@ -133,13 +133,13 @@ def test_what_users_import_is_documented() -> None:
     refuse(missing)
 
 
-def test_the_patterns_can_fail() -> None:
+def test_the_patterns_detect_violations() -> None:
     assert LEFT_OVER.search("x = 1  # TODO: later")
     assert MACHINE_PATH.search("path = '/home/somebody'")
     assert not MACHINE_PATH.search("https://example.org/home/page and ~/work/x")
 
 
-def test_a_ray_of_tests_or_benchmarks_keeps_to_itself() -> None:
+def test_ray_in_tests_and_benchmarks_is_isolated_from_the_network() -> None:
     """Without ``keep_to_itself``, Ray queries cloud metadata addresses and sends usage reports."""
     starts = re.compile(r"ray\.cluster_utils|ray\.init\(\s*(address=)?\"local\"")
     own = [path for path in SOURCES if path.relative_to(ROOT).parts[0] in ("tests", "bench", "tools")]

@@ -29,7 +29,7 @@ def circles(graph: ImportGraph) -> list[str]:
     )
 
 
-def test_circles_are_found() -> None:
+def test_import_cycles_are_detected() -> None:
     graph = ImportGraph()
     for importer, imported in (("a", "b"), ("b", "c"), ("c", "b"), ("c", "d")):
         graph.add_import(importer=importer, imported=imported)
@@ -37,7 +37,7 @@ def test_circles_are_found() -> None:
 
 
 @pytest.mark.parametrize("package", ["raftlog", "simulator"])
-def test_there_are_none(package: str) -> None:
+def test_there_are_no_import_cycles(package: str) -> None:
     graph = grimp.build_graph(package, exclude_type_checking_imports=True, cache_dir=None)
     assert circles(graph) == []
 

@@ -23,7 +23,7 @@ def test_named_files_exist(page: Path) -> None:
         assert any(path.endswith(f"/{name}") for path in FILES), name
 
 
-def test_the_pattern_finds_names() -> None:
+def test_the_pattern_finds_file_names() -> None:
     assert sum(len(NAMED.findall(manual.read(page))) for page in PAGES) > 50
 
 

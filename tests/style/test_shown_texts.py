@@ -94,7 +94,7 @@ expression are parsed, because parsing all of them is slow.
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_python(rule) -> None:
+def test_python_code_escapes_the_texts_that_it_shows(rule) -> None:
     sign, allowed = RULES[rule]
     found = []
     for path in PACKAGE.rglob("*.py"):
@@ -104,7 +104,7 @@ def test_python(rule) -> None:
     assert found == []
 
 
-def test_the_console_makes_commands_in_one_place() -> None:
+def test_the_console_builds_commands_in_one_place() -> None:
     for path in (PACKAGE / "console" / "static").rglob("*.js"):
         text = path.read_text()
         assert not JS_COMMAND.search(text), (
@@ -127,7 +127,7 @@ def test_the_console_makes_commands_in_one_place() -> None:
         (open_secrets, "class Login:\n    password: str"),
     ],
 )
-def test_the_rules_can_fail(rule, source) -> None:
+def test_the_rules_detect_violations(rule, source) -> None:
     assert re.search(RULES[rule][0], source)
     assert list(rule(ast.parse(source)))
     assert JS_COMMAND.search("command(`raftlog consume ${topic}`)")

@@ -20,7 +20,7 @@ LIMITS = {
 
 
 @pytest.mark.parametrize("name", structure.MEASURES)
-def test_no_change_asks_one_to_know_more(name: str) -> None:
+def test_each_measure_of_structural_complexity_stays_within_its_limit(name: str) -> None:
     found = structure.MEASURES[name]()
     assert len(found) <= LIMITS[name], "\n" + "\n".join(found)
 
@@ -28,13 +28,13 @@ def test_no_change_asks_one_to_know_more(name: str) -> None:
 @pytest.mark.parametrize(
     "call", ["router.send_to_broker", "connection.call", "self._request_cuts", "self._query_state"]
 )
-def test_a_choice_between_brokers_is_found(call: str) -> None:
+def test_code_that_chooses_between_brokers_is_detected(call: str) -> None:
     choice = "def f(host):\n    if leader == host.broker_id:\n        return here()\n    return "
     assert structure.choices_in(ast.parse(f"{choice}{call}(leader)")) == ["f"]
     assert structure.choices_in(ast.parse(f"{choice}leader")) == []
 
 
-def test_a_notion_of_who_leads_is_found() -> None:
+def test_code_that_tracks_leaders_is_detected() -> None:
     table = "def __init__(self):\n    self._leaders: dict[int, int] = {}\n"
     text = table + "def leader_of(self) -> int: ..."
     assert structure.notions_in(ast.parse(text)) == ["leader_of()", "self._leaders"]

@@ -68,7 +68,7 @@ def test_deleted_topics_count_only_in_the_totals() -> None:
     assert counters.totals()["records_in"] == 100
 
 
-def test_few_series_stay_as_they_are() -> None:
+def test_series_below_the_limit_are_not_aggregated() -> None:
     samples = [Sample(LAG, (each,), ("g", "t", str(each))) for each in range(5)]
     assert limit_series(samples, 5) == samples
 

@@ -126,7 +126,7 @@ def test_alerts_use_existing_metrics_and_say_what_to_do() -> None:
         "ray_raftlog_produce_seconds",
     ],
 )
-def test_the_check_can_fail(wrong: str) -> None:
+def test_the_check_detects_an_unknown_metric(wrong: str) -> None:
     with pytest.raises((AssertionError, KeyError)):
         check(wrong)
 

@@ -44,7 +44,7 @@ def line_in(log_format: str, logger: logging.Logger, event: str | None, **fields
     return stream.getvalue()
 
 
-def test_json_has_the_fields(logger: logging.Logger) -> None:
+def test_json_format_has_the_events_fields(logger: logging.Logger) -> None:
     line = line_in("json", logger, "leader_won", broker=2, topic="orders", partition=0, term=7, at=Path("/x"))
     assert line.count("\n") == 1
     found = json.loads(line)
@@ -64,7 +64,7 @@ def test_json_has_the_fields(logger: logging.Logger) -> None:
     }
 
 
-def test_logfmt_can_be_split(logger: logging.Logger) -> None:
+def test_logfmt_output_can_be_parsed(logger: logging.Logger) -> None:
     line = line_in("logfmt", logger, "leader_won", broker=2, topic="or ders", none=None, empty="")
     assert line.count("\n") == 1
     words = dict(word.split("=", 1) for word in shlex.split(line))
@@ -97,7 +97,7 @@ def test_lines_without_an_event_are_formatted_too(log_format: str, logger: loggi
         assert json.loads(line)["message"] == 'it is so\n"so"'
 
 
-def test_a_traceback_is_in_the_line(logger: logging.Logger) -> None:
+def test_a_traceback_is_included_in_the_log_line(logger: logging.Logger) -> None:
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
     handler.setFormatter(formatter("json"))
@@ -122,7 +122,7 @@ def test_disabled_event_is_not_formatted(logger: logging.Logger) -> None:
     logger.setLevel(logging.NOTSET)
 
 
-def test_all_goes_to_the_file_and_warnings_to_stderr(
+def test_all_lines_go_to_the_file_and_warnings_also_to_stderr(
     logger: logging.Logger, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "raftlog-default-broker-0.log"
@@ -136,7 +136,7 @@ def test_all_goes_to_the_file_and_warnings_to_stderr(
     assert [json.loads(line)["message"] for line in said] == ["loud"]
 
 
-def test_without_a_file_all_goes_to_stderr(
+def test_without_a_file_all_lines_go_to_stderr(
     logger: logging.Logger, capsys: pytest.CaptureFixture[str]
 ) -> None:
     configure("text", "DEBUG", None)

@@ -24,7 +24,7 @@ def test_the_fixture_gives_a_log(raftlog_cluster: LocalCluster, raftlog_log: raf
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_tested_code_connects_by_itself(
+def test_code_under_test_can_connect_by_itself(
     raftlog_connected: raftlog.Log, raftlog_topic: str, number: int
 ) -> None:
     raftlog.connect("any").create_topic(raftlog_topic)
@@ -94,7 +94,7 @@ def test_cluster_recovers_the_data_of_an_earlier_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_wiped_directory_is_a_new_broker_in_the_place_of_the_old_one(tmp_path: Path) -> None:
+def test_a_wiped_directory_becomes_a_new_broker_that_replaces_the_old_one(tmp_path: Path) -> None:
     with LocalCluster(brokers=3, data_dir=tmp_path) as cluster:
         cluster.log.create_topic("kept", partitions=2)
         with cluster.log.producer() as producer:
@@ -128,7 +128,7 @@ def test_added_brokers_are_registered_on_their_own_nodes_when_start_returns(tmp_
     assert [(each.node_id, each.state) for each in brokers] == [(f"local-{n}", "alive") for n in range(3)]
 
 
-def test_a_temporary_cluster_leaves_nothing() -> None:
+def test_a_temporary_cluster_leaves_no_files() -> None:
     with LocalCluster() as cluster:
         folder = cluster.data_dir
         assert (folder / "broker-0").is_dir()

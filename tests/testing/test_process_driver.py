@@ -96,13 +96,13 @@ def test_windows_close_by_records_by_idleness_and_by_a_drain():
         driver.send(b"", b"k")
 
 
-def test_the_test_plays_the_earlier_stage():
+def test_the_test_can_act_as_the_earlier_stage():
     driver = ProcessDriver(COUNT, event_time=EventTime("upstream"))
     assert driver.send(b"", b"k", timestamp_ms=0) == driver.send(b"", b"k", timestamp_ms=5000) == []
     assert [each.timestamp_ms for each in driver.advance_watermark(1000)] == [999]
 
 
-def test_mistakes():
+def test_invalid_uses_of_the_driver_are_rejected():
     with pytest.raises(ConfigError, match="needs state or event_time"):
         ProcessDriver(lambda record: None)
     driver = ProcessDriver(keep(1), ["a", "b"], state=State())

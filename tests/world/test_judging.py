@@ -78,7 +78,7 @@ def test_a_committed_transaction_may_be_lost_whole() -> None:
     assert anomalies(steps, {"t": read("x:1:0:2")}, [loss]) == {"torn": 1}
 
 
-def test_a_topic_that_is_gone_has_lost_its_records() -> None:
+def test_records_of_a_missing_topic_count_as_lost() -> None:
     record = written(0, "w.1:0", "history-1")
     assert not anomalies([record], {"history-1": read("w.1:0")})
     assert anomalies([record], {}) == {"lost": 1, "unread": 1}
@@ -148,7 +148,7 @@ def test_offset_regression_is_reported_only_for_its_own_topic() -> None:
     assert anomalies(seen, {"t": read(), "quick": read()}) == {"went back": 1}
 
 
-def test_a_record_is_in_another_topic() -> None:
+def test_a_record_in_the_wrong_topic_is_flagged() -> None:
     sent = [written(0, "w.1:0"), event("failed", topic="quick", partition=0, value="w.1:1", maybe=True)]
     assert not anomalies(sent, {"t": read("w.1:0"), "quick": read("w.1:1")})
     assert anomalies(sent, {"t": read("w.1:0", "w.1:1")}) == {"strayed": 1}

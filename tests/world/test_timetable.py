@@ -34,7 +34,7 @@ def test_there_are_always_as_many_machines_as_replicas(minutes: float) -> None:
             assert REPLICAS <= there <= MACHINES_MAX, (seed, str(epoch))
 
 
-def test_an_upgrade_comes_first_or_never() -> None:
+def test_an_upgrade_is_the_first_event_or_does_not_occur() -> None:
     for seed in SEEDS:
         timetable = draw(seed, 15)
         kinds = [epoch.change for epoch in timetable.epochs]
@@ -42,7 +42,7 @@ def test_an_upgrade_comes_first_or_never() -> None:
         assert FIRST not in kinds[1:]
 
 
-def test_a_quarter_of_an_hour_has_most_changes() -> None:
+def test_a_fifteen_minute_timetable_includes_most_changes() -> None:
     for seed in SEEDS:
         timetable = draw(seed, 15)
         kinds = {epoch.change for epoch in timetable.epochs} | {FIRST}

@@ -18,7 +18,7 @@ SMALL = [sys.executable, "-m", "tests.world", "--loopback", "--minutes", "1", "-
 
 
 @pytest.mark.slow
-def test_a_minute_of_everything(tmp_path: Path) -> None:
+def test_a_one_minute_world_with_all_workloads_passes(tmp_path: Path) -> None:
     done = subprocess.run(
         [*SMALL, "--keep", str(tmp_path / "world")], cwd=ROOT, capture_output=True, text=True
     )

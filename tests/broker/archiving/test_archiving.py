@@ -197,7 +197,7 @@ def test_a_deleted_topic_is_removed_from_the_archive(hurry: None) -> None:
     host.close()
 
 
-def test_a_topic_that_becomes_compacted_gets_its_volumes_back() -> None:
+def test_a_topic_that_becomes_compacted_downloads_its_archived_volumes() -> None:
     host = Archived(8)
     host.produce(100)
     host.wait(lambda: host.are_small(50))
@@ -442,7 +442,7 @@ def test_archiving_keeps_up_with_a_fast_producer(monkeypatch: pytest.MonkeyPatch
     host.close()
 
 
-def test_a_full_disk_is_emptied_into_the_archive() -> None:
+def test_a_full_disk_is_freed_by_archiving() -> None:
     host = Archived(35, brokers=1)
     host.store.is_away = True
     host.produce(100)

@@ -304,7 +304,7 @@ def test_a_cluster_that_is_taken_over_refuses_writes_and_can_be_read() -> None:
     host.close()
 
 
-def test_a_hold_for_a_cut_ends_by_itself_after_a_timeout() -> None:
+def test_a_hold_for_a_cut_expires_after_a_timeout() -> None:
     host = Cutting(8)
     host.wait_for_cut()
     slow = next(each for each in host.cluster.brokers if each != host.metadata_leader())

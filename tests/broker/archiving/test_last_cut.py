@@ -37,7 +37,7 @@ def test_partitions_are_saved_concurrently() -> None:
 @pytest.mark.usefixtures("close_clusters")
 @pytest.mark.parametrize("policy", ["delete", "compact"])
 @pytest.mark.parametrize("delay_s", [0.0, 0.02, 0.03])
-def test_leader_that_moves_leaves_its_partition_to_the_next_attempt(policy: str, delay_s: float) -> None:
+def test_the_partition_of_a_moving_leader_is_saved_in_the_next_attempt(policy: str, delay_s: float) -> None:
     site = Site(7, brokers=3)
     cluster, brokers = site.cluster, site.cluster.brokers
     site.create("hops", cleanup_policy=policy)

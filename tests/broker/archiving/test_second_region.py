@@ -9,7 +9,7 @@ from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F40
 
 @pytest.mark.usefixtures("close_clusters")
 @pytest.mark.parametrize("chooses_older_cut", [False, True])
-def test_cut_that_arrives_before_its_files(chooses_older_cut: bool) -> None:
+def test_a_cut_may_be_replicated_before_its_files(chooses_older_cut: bool) -> None:
     site = Site(3)
 
     def copy(folder: str) -> None:

@@ -71,7 +71,7 @@ def test_a_cluster_is_bootstrapped_if_no_data_is_found() -> None:
 
 
 @pytest.mark.parametrize("present", [(0,), (2,), (1, 2), (0, 1, 2)])
-def test_one_identity_is_enough_to_recover(present: tuple[int, ...]) -> None:
+def test_one_identity_file_is_enough_to_recover(present: tuple[int, ...]) -> None:
     """The cluster is not bootstrapped again, even if the other directories are empty."""
     directories = {broker: identity(broker) if broker in present else None for broker in range(3)}
     assert choose_plan("shop", directories) == PLAN

@@ -269,7 +269,7 @@ def test_a_broker_joins_while_the_metadata_leader_fails(host: Moving) -> None:
 
 
 @pytest.mark.slow
-def test_a_wiped_disk_is_a_new_broker_that_takes_the_place_of_the_old_one(host: Moving) -> None:
+def test_a_wiped_disk_joins_as_a_new_broker_that_replaces_the_old_one(host: Moving) -> None:
     writer = Writer(host)
     host.wait(lambda: writer.sent > 20)
     victim = host.followers()[0]

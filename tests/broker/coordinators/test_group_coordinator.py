@@ -32,7 +32,7 @@ def parts(*partitions: int, topic: bytes = T) -> Assignment:
 # -- the life cycle of a member ------------------------------------------------------------------------------
 
 
-def test_the_first_member_gets_everything_at_once() -> None:
+def test_the_first_member_is_assigned_all_partitions_immediately() -> None:
     world = World(t=3, u=1)
     a = world.join("a", "t", "u")
     assert (a.epoch, a.revision) == (1, 1)
@@ -177,7 +177,7 @@ def test_a_recreated_topic_is_treated_as_a_different_topic() -> None:
     world.check_reading(a)
 
 
-def test_the_newest_member_decides_about_the_assignor() -> None:
+def test_the_newest_member_chooses_the_assignor() -> None:
     world = World(t=6)
     a, b = world.join("a", "t"), world.join("b", "t")
     world.settle(a, b)

@@ -272,7 +272,7 @@ def test_an_empty_commit_is_not_logged() -> None:
 # -- transactions --------------------------------------------------------------------------------------------
 
 
-def test_a_fetch_waits_out_a_pending_commit() -> None:
+def test_an_offset_fetch_waits_for_a_pending_commit() -> None:
     """A rebalance happens between a transaction's decision and its marker. The new owner must not start from
     the offset before the transaction.
     """
@@ -314,7 +314,7 @@ def test_the_retry_of_a_marker_logs_nothing() -> None:
         end(world, commit=True, epoch=1, coordinator_epoch=0)
 
 
-def test_late_offsets_of_an_ended_transaction_do_not_hang() -> None:
+def test_late_offsets_of_an_ended_transaction_do_not_stay_pending() -> None:
     world = World(t=1)
     a = world.join("a", "t")
     end(world, commit=False, epoch=1)
@@ -434,7 +434,7 @@ def test_a_group_that_only_has_staged_offsets_does_not_expire() -> None:
     assert fetched(world) == {(T, 0): 10}
 
 
-def test_ends_of_transactions_are_forgotten_in_time() -> None:
+def test_ended_transactions_are_eventually_forgotten() -> None:
     world = World()
     end(world, commit=True)
     world.now_ms += RETENTION_MS

@@ -134,7 +134,7 @@ def test_a_new_assignment_wakes_a_parked_heartbeat() -> None:
         )
 
 
-def test_a_parked_heartbeat_is_answered_when_its_time_is_up_or_the_next_one_comes() -> None:
+def test_a_parked_heartbeat_is_answered_on_timeout_or_when_the_next_one_arrives() -> None:
     with CoordinatedWorld() as world:
         one = Member(world, "one")
         settle(one)
@@ -347,7 +347,7 @@ def test_a_full_disk_removes_no_members() -> None:
 
 
 @pytest.mark.slow
-def test_fifty_members_over_five_hundred_partitions() -> None:
+def test_fifty_members_share_five_hundred_partitions() -> None:
     with CoordinatedWorld(partitions=500, config=BrokerConfig(internal_partitions=1)) as world:
         members = [Member(world, f"member-{number:02}") for number in range(50)]
 

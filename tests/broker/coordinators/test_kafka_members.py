@@ -187,7 +187,7 @@ def test_an_absent_static_member_does_not_block_a_rebalance() -> None:
     assert len(one.reads | two.reads | three.reads) == 4
 
 
-def test_an_instance_id_has_one_member() -> None:
+def test_an_instance_id_belongs_to_one_member_at_a_time() -> None:
     _world, one, two = static_group()
     late = KafkaConsumer(one.world, "late", ("t",), one.instance_id)
     with pytest.raises(GroupRefusal) as refused:

@@ -59,7 +59,7 @@ def test_members_of_large_topics_get_subsets_that_cover_all_partitions() -> None
     assert all(sum(map(len, assigned.values())) <= 2 * PARTITIONS_MAX for assigned in found)
 
 
-def test_epochs_and_sessions() -> None:
+def test_share_group_epochs_and_sessions_are_tracked() -> None:
     made = Coordinator()
     assert made.refusal("ann", 1) == made.refusal("ann", -1) == "unknown_member_id"
     made.hear("ann", 0, "few")

@@ -47,7 +47,7 @@ def at() -> Coordinated:
 # -- the life cycle of a transaction -------------------------------------------------------------------------
 
 
-def test_a_transaction_from_init_to_the_next_one(at: Coordinated) -> None:
+def test_a_transaction_runs_from_init_to_the_next_transaction(at: Coordinated) -> None:
     first = at.init()
     assert first == Identity(7, 0)
     at.enlist(first, P0, P1)
@@ -88,7 +88,7 @@ def test_the_next_coordinator_knows_what_was_enlisted(at: Coordinated) -> None:
     assert at.coordinator.marker(ending) == Marker(7, 0, 4, True)
 
 
-def test_mistake_14_a_delayed_end_hits_the_next_transaction(at: Coordinated) -> None:
+def test_mistake_14_a_delayed_end_does_not_affect_the_next_transaction(at: Coordinated) -> None:
     first = at.init()
     at.enlist(first, P0)
     second = at.end(first, commit=True)
@@ -116,7 +116,7 @@ def test_mistake_14_a_delayed_end_hits_the_next_transaction(at: Coordinated) -> 
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_mistake_15_finished_transactions_forgotten_so_that_the_retry_of_an_end_fails(
+def test_mistake_15_a_retried_end_succeeds_after_the_transaction_has_finished(
     at: Coordinated, commit: bool
 ) -> None:
     identity = at.init()
@@ -370,7 +370,7 @@ def test_an_operator_aborts_an_open_transaction_and_its_producer_continues(at: C
     at.enlist(at.end(following, commit=False), P0)
 
 
-def test_a_hanging_transaction_is_aborted_by_an_operator_and_one_in_use_is_not(at: Coordinated) -> None:
+def test_an_operator_can_abort_a_hanging_transaction_but_not_one_in_use(at: Coordinated) -> None:
     first = at.init()
     hanging = at.coordinator.abort_hanging
     with pytest.raises(InvalidTransaction):
@@ -395,7 +395,7 @@ def test_a_hanging_transaction_is_aborted_by_an_operator_and_one_in_use_is_not(a
     assert hanging(at.state, "", Identity(99, 3), P0) == Marker(99, 3, 1, False, ANY_TRANSACTION_NUMBER)
 
 
-def test_which_responses_complete_a_marker() -> None:
+def test_only_some_responses_complete_a_marker() -> None:
     assert is_marker_done(None)
     for error in (ProducerFenced("later"), InvalidTransaction("the other way")):
         assert is_marker_done(error)

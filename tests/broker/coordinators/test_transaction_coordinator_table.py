@@ -132,7 +132,7 @@ def check_end(at: Coordinated, identity: Identity, commit: bool, expected: Expec
 @pytest.mark.parametrize("restored", [False, True], ids=["", "after a change of leader"])
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_the_end_is_idempotent_and_the_opposite_refused_in_every_state(
+def test_ending_is_idempotent_and_the_opposite_outcome_is_rejected_in_every_state(
     scenario: str, commit: bool, restored: bool
 ) -> None:
     present, retry = ENDS[scenario]
@@ -163,7 +163,7 @@ def test_an_expired_transactional_id_is_unknown(scenario: str, commit: bool) -> 
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_enlist_in_every_state(scenario: str) -> None:
+def test_enlisting_behaves_as_specified_in_every_state(scenario: str) -> None:
     at, ended = play(scenario)
     phase, present = at.transaction.phase, at.transaction.identity
     if "fenced" in scenario:
@@ -192,7 +192,7 @@ def test_enlist_in_every_state(scenario: str) -> None:
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_init_in_every_state_never_hands_out_an_identity_twice(scenario: str) -> None:
+def test_init_never_reuses_a_producer_identity_in_any_state(scenario: str) -> None:
     at, _ = play(scenario)
     present, phase = at.transaction.identity, at.transaction.phase
     if phase is Phase.ONGOING or phase.is_ending:

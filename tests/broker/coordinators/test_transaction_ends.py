@@ -101,7 +101,7 @@ def test_an_operator_aborts_a_transaction() -> None:
         assert world.read() == []
 
 
-def test_a_hanging_transaction_is_seen_and_aborted() -> None:
+def test_a_hanging_transaction_is_detected_and_aborted() -> None:
     """The producer writes without enlisting the partition, so no coordinator will ever send a marker
     there.
     """
@@ -188,7 +188,7 @@ def test_a_deleted_topic_does_not_block_a_transaction() -> None:
         check_committed(world, b"a")
 
 
-def test_a_transaction_is_begun_only_when_the_one_before_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_transaction_begins_only_after_the_previous_one_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
         with monkeypatch.context() as patched:
@@ -217,7 +217,7 @@ def test_transactions_of_many_producers_end_together() -> None:
         assert sorted(world.read(0)) == sorted(world.read(1)) == sorted(kept)
 
 
-def test_the_next_transaction_waits_for_the_end_of_the_one_before() -> None:
+def test_the_next_transaction_waits_for_the_previous_one_to_end() -> None:
     """The coordinator holds each request until the markers are written, so the client does not have to
     retry.
     """

@@ -144,7 +144,7 @@ def test_an_unconfirmed_coordinator_is_retried_for_a_few_seconds(
     me = begun(world)
 
     async def unsure(_: object) -> None:
-        raise NotLeader("nobody confirms it")
+        raise NotLeader("the leadership is not confirmed")
 
     with monkeypatch.context() as patched:
         patched.setattr(TransactionReplica, "confirm_leadership", unsure)

@@ -48,7 +48,7 @@ from tests.broker.coordinators.coordination_kit import (
 )
 
 
-def test_a_transaction_from_begin_to_end() -> None:
+def test_a_transaction_runs_from_begin_to_end() -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
         assert world.read(isolation=READ_UNCOMMITTED) == [b"a"]
@@ -79,7 +79,7 @@ durable or applied, and with no, some or all markers written.
 @pytest.mark.quick_cases("kill-2.0", "power-4.0")
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 @pytest.mark.parametrize("how", ["kill", "power"])
-def test_the_coordinator_dies_around_the_end(delay_ms: float, how: str) -> None:
+def test_a_transaction_survives_a_coordinator_crash_around_its_end(delay_ms: float, how: str) -> None:
     with CoordinatedWorld(partitions=2, seed=int(delay_ms) + 7) as world:
         me = begun(world)
         victim = world.leader_at(world.transaction_place)
@@ -99,7 +99,7 @@ def test_the_coordinator_dies_around_the_end(delay_ms: float, how: str) -> None:
 
 
 @pytest.mark.parametrize("step", ["init", "enlist", "write", "stage"])
-def test_the_coordinator_dies_between_the_steps(step: str) -> None:
+def test_a_transaction_survives_a_coordinator_crash_between_steps(step: str) -> None:
     with CoordinatedWorld(partitions=2) as world:
 
         def crash(after: str) -> None:
@@ -124,7 +124,7 @@ def test_the_coordinator_dies_between_the_steps(step: str) -> None:
 
 @pytest.mark.quick_cases("1")
 @pytest.mark.parametrize("reached", [0, 1, 2])
-def test_some_markers_are_written_when_the_coordinator_dies(
+def test_partly_written_markers_are_completed_after_a_coordinator_crash(
     reached: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next coordinator resends all markers, and partitions that already have one ignore the duplicate."""
@@ -154,7 +154,7 @@ def test_some_markers_are_written_when_the_coordinator_dies(
         )
 
 
-def test_leaders_of_partitions_die_while_markers_are_due() -> None:
+def test_pending_markers_are_written_although_partition_leaders_die() -> None:
     with CoordinatedWorld(brokers=5, partitions=2, replication=3) as world:
         me = begun(world)
         coordinator = world.leader_at(world.transaction_place)
@@ -169,7 +169,7 @@ def test_leaders_of_partitions_die_while_markers_are_due() -> None:
         check_committed(world, b"a")
 
 
-def test_all_brokers_lose_power_while_a_decision_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_decision_in_flight_survives_a_power_loss_of_all_brokers(monkeypatch: pytest.MonkeyPatch) -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
         with monkeypatch.context() as patched:
@@ -224,7 +224,7 @@ def test_an_isolated_coordinator_decides_nothing() -> None:
         check_committed(world, b"a")
 
 
-def test_mistake_12_enlistment_only_in_memory() -> None:
+def test_mistake_12_enlistment_is_not_kept_only_in_memory() -> None:
     """A producer writes to a partition as soon as its enlistment is confirmed, so the enlistment must be
     durable by then (see Redpanda issue 6019).
     """
@@ -331,7 +331,7 @@ def test_a_delayed_end_does_not_touch_the_next_transaction() -> None:
 
 
 @pytest.mark.slow
-def test_no_producer_id_is_given_twice() -> None:
+def test_no_producer_id_is_assigned_twice() -> None:
     """Clients concurrently request more than 10,000 ids, while a broker restarts in the middle of its block
     of ids.
     """

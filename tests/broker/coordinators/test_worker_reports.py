@@ -28,7 +28,7 @@ def add(reports, at, worker, state, group="g", **fields):
         ([(0, "a", "failed"), (1, "b", "working"), (2, "b", "finished")], 9, "finished"),
     ],
 )
-def test_the_state_of_a_processor(history, now, expected):
+def test_the_state_of_a_processor_is_derived_from_its_workers(history, now, expected):
     reports = WorkerReports()
     for each in history:
         add(reports, *each)
@@ -43,7 +43,7 @@ def test_the_latest_error_outlives_its_worker():
     assert (summary.error, summary.error_age_s) == ("new", 11)
 
 
-def test_only_ended_processors_and_silent_workers_make_room(monkeypatch):
+def test_only_ended_processors_and_silent_workers_are_evicted(monkeypatch):
     monkeypatch.setattr(worker_reports, "GROUPS_MAX", 2)
     monkeypatch.setattr(worker_reports, "ALL_WORKERS_MAX", 3)
     reports = WorkerReports()

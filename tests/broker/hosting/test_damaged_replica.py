@@ -32,7 +32,9 @@ async def lend_nothing(repairs: ReplicaRepair, request: LogFramesRequest) -> tup
     return LogFramesResponse(), b""
 
 
-def test_a_damaged_replica_is_out_of_service_and_its_broker_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_damaged_replica_goes_out_of_service_while_its_broker_keeps_running(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(ReplicaRepair, "serve_log_frames", lend_nothing)
     with World(topic_config={"segment_bytes": 64 << 10}) as world:
         victim, paths = stop_with_segments(world)

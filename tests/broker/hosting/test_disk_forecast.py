@@ -20,11 +20,11 @@ def forecasts(free_at, seconds):
     return found
 
 
-def test_a_steady_loss_is_extrapolated():
+def test_a_steady_loss_of_free_space_is_extrapolated():
     assert forecasts(lambda now: 500 * GB - now * 50e6, 3600)[-1] == pytest.approx(6400)
 
 
-def test_the_steps_of_retention_do_not_count():
+def test_jumps_in_free_space_from_retention_are_ignored():
     assert set(forecasts(lambda now: 50 * GB - now % 60 * 50e6, 3600)) == {None}
 
 

@@ -77,7 +77,7 @@ def check(host: Host, *, least: int) -> None:
 
 
 @pytest.mark.parametrize("is_running", [True, False], ids=["found by a reader", "found at the start"])
-def test_the_partition_is_read_and_written_around_the_damage(is_running: bool) -> None:
+def test_a_damaged_sole_replica_can_still_be_read_and_written(is_running: bool) -> None:
     host = filled(21, brokers=1)
     evict(host, 0)
     damage(host, 0, 0.3, 0.8)
@@ -175,7 +175,7 @@ def drop_entries(host: Host, replica_id: int, indexes: set[int]) -> None:
     disk.put(file.path, b"".join(parts))
 
 
-def test_entries_that_an_earlier_release_has_dropped_from_the_journal() -> None:
+def test_a_sole_replica_handles_entries_that_an_earlier_release_dropped_from_the_journal() -> None:
     host = Host(24, 1)
     host.produce(12, size=500)
     replica_id = host.replica(0).replica_id

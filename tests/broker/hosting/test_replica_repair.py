@@ -136,7 +136,7 @@ async def _transfer(host: Host, broker_id: int) -> None:
     leader.host.mark(leader)
 
 
-def test_two_of_three_are_damaged_at_different_places_and_the_third_is_down() -> None:
+def test_two_damaged_replicas_repair_each_other_while_the_third_is_down() -> None:
     host = filled(2)
     first, second, third = host.cluster.brokers
     damage(host, first, 0.3)
@@ -191,7 +191,7 @@ def test_corruption_found_by_a_consumer_is_repaired_and_never_served() -> None:
     check_all(host)
 
 
-def test_a_leader_that_cannot_be_repaired_gives_up() -> None:
+def test_a_leader_that_cannot_be_repaired_steps_down() -> None:
     host = filled(5)
     old = host.leader_id
     assert old is not None
@@ -424,7 +424,7 @@ def test_a_failed_snapshot_request_is_retried(monkeypatch: pytest.MonkeyPatch) -
     host.close()
 
 
-def test_a_crash_in_the_middle_of_a_repair_is_only_a_delay() -> None:
+def test_a_crash_during_a_repair_only_delays_it() -> None:
     host = filled(14)
     victim = host.followers()[0]
     damage(host, victim, 0.2, 0.5, 0.8)

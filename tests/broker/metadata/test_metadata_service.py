@@ -94,7 +94,7 @@ def test_only_the_leader_creates_and_deletes(world: World) -> None:
     world.call(world.dial(leader), create_request("new"))
 
 
-def test_a_topic_that_exists_is_refused_or_accepted_as_it_is(world: World) -> None:
+def test_creating_an_existing_topic_fails_or_leaves_it_unchanged(world: World) -> None:
     connection = world.dial(world.metadata_leader())
     with pytest.raises(TopicExists):
         world.call(connection, create_request(TOPIC, 9))
@@ -110,7 +110,7 @@ def test_one_of_two_concurrent_creations_of_a_topic_succeeds(world: World) -> No
     assert {type(outcome(task)) for task in tasks} == {CreateTopicResponse, TopicExists}
 
 
-def test_a_topic_is_not_said_to_be_gone_before_its_deletion_is_committed(world: World) -> None:
+def test_a_topic_is_not_reported_as_deleted_before_its_deletion_is_committed(world: World) -> None:
     """A client that gets UnknownTopic after an unanswered attempt assumes that the topic was deleted."""
     leader = world.metadata_leader()
     connection = world.dial(leader)
@@ -121,7 +121,7 @@ def test_a_topic_is_not_said_to_be_gone_before_its_deletion_is_committed(world: 
     assert TOPIC in world.broker(leader).image.topics
 
 
-def test_a_topic_is_not_said_to_exist_before_its_creation_is_committed(world: World) -> None:
+def test_a_topic_is_not_reported_as_existing_before_its_creation_is_committed(world: World) -> None:
     """A client that is told that the topic exists does not retry, so the topic might never be created."""
     leader = world.metadata_leader()
     connection = world.dial(leader)
@@ -351,7 +351,7 @@ def test_producer_id_requests_are_independent_and_raise_a_typed_error_without_a_
     assert world.call(connection, InitProducerRequest())[0].epoch == 0
 
 
-def test_a_transactional_id_is_refused_as_long_as_there_are_no_transactions(world: World) -> None:
+def test_a_transactional_id_is_rejected_if_transactions_are_not_available(world: World) -> None:
     connection = world.dial(0)
     with pytest.raises(ConfigError, match="transaction"):
         world.call(connection, InitProducerRequest("copy-1"))

@@ -60,7 +60,7 @@ def test_every_placement_is_valid_and_depends_on_its_arguments_alone(
 
 @settings(max_examples=examples(200), deadline=None)
 @given(brokers=brokers_strategy, partitions=st.integers(1, 10), factor=st.integers(1, 9))
-def test_replicas_are_on_as_many_nodes_as_there_are(
+def test_replicas_are_spread_over_all_available_nodes(
     brokers: list[BrokerInfo], partitions: int, factor: int
 ) -> None:
     factor = min(factor, len(brokers))
@@ -76,7 +76,7 @@ def test_replicas_are_on_as_many_nodes_as_there_are(
     partitions=st.integers(1, 10),
     factor=st.integers(1, 6),
 )
-def test_replicas_are_in_as_many_zones_as_there_are(
+def test_replicas_are_spread_over_all_available_zones(
     zone_sizes: list[int], partitions: int, factor: int
 ) -> None:
     zones = [zone for zone, size in enumerate(zone_sizes) for _ in range(size)]
@@ -143,7 +143,7 @@ def test_partitions_share_pairs_of_brokers_evenly_so_that_a_failure_spreads() ->
     assert set(pairs.values()) == {2}
 
 
-def test_several_brokers_on_one_node() -> None:
+def test_placement_handles_several_brokers_on_one_node() -> None:
     brokers = [BrokerInfo(1, "a"), BrokerInfo(2, "a"), BrokerInfo(3, "a"), BrokerInfo(4, "b")]
     for holders in place_replicas(6, 2, brokers):
         assert 4 in holders

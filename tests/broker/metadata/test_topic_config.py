@@ -73,7 +73,7 @@ def test_immutable_settings_are_rejected_with_the_reason(config: dict[str, Any],
         changed_config(topic(), config)
 
 
-def test_storage_settings_may_be_repeated_as_they_are() -> None:
+def test_immutable_storage_settings_may_be_repeated_unchanged() -> None:
     assert changed_config(topic(segment_bytes=1 << 20), {"segment_bytes": 1 << 20}) == {
         "segment_bytes": 1 << 20
     }

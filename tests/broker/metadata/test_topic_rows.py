@@ -64,7 +64,7 @@ def test_only_changed_partitions_are_recomputed() -> None:
     assert broker.asked == 3 * COUNT
 
 
-def test_each_change_since_the_last_answer_counts_once() -> None:
+def test_each_change_since_the_last_response_counts_once() -> None:
     broker = asyncio.run(told())
     broker.rows()
     broker.elect(7, 1, 1)

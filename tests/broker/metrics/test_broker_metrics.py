@@ -175,7 +175,7 @@ def test_replicas_leaders_and_leader_changes_are_counted() -> None:
         assert sum(each.value(c.ELECTIONS) for each in watched) == 5 + lost
 
 
-def test_a_drained_broker_has_a_replica_as_long_as_it_votes_on_the_metadata() -> None:
+def test_a_drained_broker_counts_a_replica_while_it_is_a_metadata_voter() -> None:
     with World(3, replication=1) as world:
         drained = [each for each in range(3) if each != world.leader()]
         watched = Watched(world, drained[0])

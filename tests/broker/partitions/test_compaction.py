@@ -98,7 +98,7 @@ def test_the_newest_record_of_each_key_stays_on_every_replica() -> None:
 
 
 @pytest.mark.slow
-def test_removed_records_do_not_count_again_until_the_log_is_dropped() -> None:
+def test_removed_records_are_not_counted_again_before_the_log_is_dropped() -> None:
     host = Compacted(1)
     host.put(30)
     host.wait(lambda: host.are_compacted(200))
@@ -153,7 +153,7 @@ def test_a_lagging_follower_gets_volumes_before_its_log_start_moves_past_them() 
 
 
 @pytest.mark.slow
-def test_the_only_replica_with_the_named_volumes_is_lost() -> None:
+def test_compaction_survives_the_loss_of_the_only_replica_with_the_named_volumes() -> None:
     """The next leader still has the data that those volumes replaced, and compacts it into identical
     volumes.
     """
@@ -180,7 +180,7 @@ def test_the_only_replica_with_the_named_volumes_is_lost() -> None:
 
 
 @pytest.mark.slow
-def test_the_only_replica_with_the_named_volumes_is_damaged() -> None:
+def test_compaction_survives_damage_to_the_only_replica_with_the_named_volumes() -> None:
     """The damaged replica keeps requesting the volumes from its peers, which must not keep them from
     compacting their own data.
     """
@@ -255,7 +255,7 @@ def _volume_files(host: Compacted, replica: PartitionReplica) -> set[str]:
 
 
 @pytest.mark.slow
-def test_a_slow_read_of_what_compaction_replaces_gives_no_aborted_records() -> None:
+def test_a_slow_read_during_compaction_returns_no_aborted_records() -> None:
     host = Compacted(8)
     host.cluster.run(_abort(host), node="aborts")
     host.count = 2  # The aborted record and its marker take two offsets.

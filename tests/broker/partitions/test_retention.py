@@ -213,7 +213,7 @@ def test_nothing_is_dropped_by_default() -> None:
 
 
 @pytest.mark.slow
-def test_metadata_drops_what_lies_below_its_newest_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_metadata_log_is_dropped_below_its_newest_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """A broker that missed the dropped entries receives the metadata as a snapshot, and applies it."""
 
     def small(*arguments: object) -> ReplicaSpec:

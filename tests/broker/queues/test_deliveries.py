@@ -243,7 +243,7 @@ def test_worker_that_leaves_releases_its_tasks_unchanged(world: World) -> None:
     assert (again.taken, again.failed) == ([0, 1, 2], {})
 
 
-def test_a_task_that_takes_too_long_goes_to_others(world: World) -> None:
+def test_a_task_that_exceeds_its_time_limit_is_redelivered(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
     ann, bob = Worker(world, leader, "ann", limit_ms=500), Worker(world, leader, "bob")
@@ -256,7 +256,7 @@ def test_a_task_that_takes_too_long_goes_to_others(world: World) -> None:
     assert ann.settle(0) == [0]
 
 
-def test_a_cancelled_task_is_taken_away(world: World) -> None:
+def test_a_cancelled_task_is_revoked_from_its_worker(world: World) -> None:
     leader = world.leader()
     put(world, leader, 3)
     ann = Worker(world, leader, "ann")

@@ -70,7 +70,7 @@ def test_catch_up_returns_the_newest_occurrences_of_the_normal_sequence(cron, zo
 
 
 @pytest.mark.parametrize("timing", [{"every_ms": HOUR}, {"cron": "0 * * * *"}])
-def test_missed_occurrences(timing):
+def test_missed_occurrences_are_caught_up_to_the_limit(timing):
     def hours(missed_max, now_ms):
         return [each // HOUR for each in due(schedule(**timing, missed_max=missed_max), HOUR, now_ms)]
 

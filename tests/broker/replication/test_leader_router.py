@@ -146,7 +146,7 @@ def test_indeterminate_or_rejected_requests_are_not_retried(brokers, error):
     assert brokers.asked == [1]
 
 
-def test_a_caller_may_allow_that_its_request_is_carried_out_twice(brokers):
+def test_a_caller_may_allow_its_request_to_be_executed_twice(brokers):
     brokers.errors[1] = LeadershipLost("perhaps done")
     assert brokers.send_to_leader(should_retry=is_retriable) == [1, 2]
 

@@ -261,7 +261,7 @@ def world() -> Iterator[World]:
 
 
 @pytest.mark.parametrize("case", ["unknown tag", "a text for a term", "a cut entry"])
-def test_a_broker_that_sends_rubbish_loses_its_connection_and_nothing_else(
+def test_a_broker_that_sends_garbage_loses_only_its_connection(
     world: World, case: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = world.leader()
@@ -282,7 +282,7 @@ def test_a_broker_that_sends_rubbish_loses_its_connection_and_nothing_else(
     [RaftMessages([[9, 1, 2, 3]], []), Addresses({0: (99, "elsewhere", 1)})],
     ids=["raft", "addresses"],
 )
-def test_a_client_that_poses_as_a_broker_is_closed(
+def test_a_client_that_poses_as_a_broker_is_disconnected(
     world: World, message: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = world.leader()
@@ -297,7 +297,7 @@ def test_a_client_that_poses_as_a_broker_is_closed(
     assert {broker.metadata.replica.node.term for broker in world.cluster.brokers.values()} == terms
 
 
-def test_a_message_for_a_replica_that_is_not_here_is_dropped(world: World) -> None:
+def test_a_message_for_an_unknown_replica_is_dropped(world: World) -> None:
     leader = world.leader()
     peer = world.dial(leader, "broker", as_broker=9, incarnation=1, purpose="bulk")
     world.tell(peer, RaftMessages([[5, 987654, 2, 3, 4, 0]], []))

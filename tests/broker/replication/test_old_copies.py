@@ -52,7 +52,7 @@ def test_an_old_copy_forms_no_majority_with_a_replica_that_is_behind(copied: str
 
 
 @pytest.mark.parametrize("flush", ["commit", "interval"])
-def test_a_broker_that_keeps_its_disk_is_never_taken_for_a_copy(flush: str) -> None:
+def test_a_broker_that_keeps_its_disk_is_never_mistaken_for_a_copy(flush: str) -> None:
     host = Host(2, topic={"flush": flush})
     cluster = host.cluster
     for end in (cluster.stop_broker, cluster.kill_broker, cluster.cut_power):

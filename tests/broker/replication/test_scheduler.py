@@ -99,7 +99,7 @@ def test_a_follower_acknowledges_before_it_applies() -> None:
     assert did.index("flush", did.index("sync")) < did.index("follower applies")
 
 
-def test_a_leaders_entries_and_answers_leave_before_its_own_sync() -> None:
+def test_a_leader_sends_entries_and_responses_before_its_own_sync() -> None:
     did = carried_out(True)
     assert did[:5] == ["leader sends", "flush", "leader stores", "leader applies", "leader may rest"]
     assert did[5] == "sync"

@@ -90,7 +90,7 @@ def test_a_fetch_ends_where_the_committed_log_ends(world: World) -> None:
     assert all(isinstance(each.exception(), LeadershipLost) for each in doubtful)
 
 
-def test_a_long_poll_ends_with_nothing_after_its_time(world: World) -> None:
+def test_a_long_poll_returns_nothing_on_timeout(world: World) -> None:
     leader = world.leader()
     reader = world.dial(leader)
     before = world.loop.time()
@@ -179,7 +179,7 @@ def test_one_bad_partition_does_not_spoil_the_others(world: World) -> None:
 
 
 @pytest.mark.parametrize("limit", [1, 0, -5])
-def test_at_least_one_batch_comes_whatever_the_limit(world: World, limit: int) -> None:
+def test_at_least_one_batch_is_returned_regardless_of_the_limit(world: World, limit: int) -> None:
     connection = world.dial(world.leader())
     for value in (b"a" * 3_000, b"b" * 3_000):
         world.written(connection, batch(value))
@@ -309,7 +309,7 @@ def test_damage_in_a_segment_is_an_error_of_that_partition_only() -> None:
 # -- offsets -------------------------------------------------------------------------------------------------
 
 
-def test_offsets_by_position_and_by_time() -> None:
+def test_offsets_are_listed_by_position_and_by_time() -> None:
     with cold_world() as world:
         connection = world.dial(0)
         asked = [OFFSET_EARLIEST, OFFSET_LATEST, 0, 1_000, 1_037, 1_000 + COUNT - 1, 1_000 + COUNT]

@@ -158,7 +158,7 @@ def test_two_consumers_share_a_connection(world: World) -> None:
     assert world.answer(two.ask())[0].numbers == [0]
 
 
-def test_past_the_limit_partitions_are_answered_at_once(
+def test_partitions_beyond_the_session_limit_are_answered_immediately(
     world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(fetch_sessions, "CONNECTION_MAX", 2)

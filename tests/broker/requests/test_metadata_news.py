@@ -59,7 +59,7 @@ def test_a_leader_whose_broker_is_learned_late_counts_as_a_change() -> None:
         assert after.topics[0].partitions[0].leader == leader
 
 
-def test_a_client_learns_of_a_new_leader_and_asks_for_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_learns_of_a_new_leader_without_further_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     merged: list[int] = []
     merge = MetadataCache.merge
 

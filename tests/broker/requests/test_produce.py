@@ -56,7 +56,7 @@ def test_a_batch_is_answered_with_its_offset_once_it_is_committed(world: World) 
     assert world.fetched(connection) == [b"a", b"b", b"c"]
 
 
-def test_a_follower_says_who_leads_and_writes_nothing(world: World) -> None:
+def test_a_follower_returns_a_leader_hint_and_writes_nothing(world: World) -> None:
     leader = world.leader()
     with pytest.raises(NotLeader) as caught:
         world.written(world.dial((leader + 1) % 3), batch(b"a"))
@@ -78,7 +78,7 @@ def test_a_follower_says_who_leads_and_writes_nothing(world: World) -> None:
     ],
     ids=["gap", "half written", "too old", "fenced", "new epoch not at 0", "unknown"],
 )
-def test_out_of_order_duplicate_or_fenced_producer(
+def test_out_of_order_duplicate_and_fenced_batches_are_detected(
     world: World, bad: bytes, error: type[RaftlogError]
 ) -> None:
     """Each case raises its own error type and leaves the log unchanged. The producer's next batch is
@@ -301,7 +301,7 @@ def test_too_many_bytes_in_flight_raise_busy_until_they_are_committed() -> None:
         assert world.written(world.dial(world.leader()), batch(b"room again")) == 3
 
 
-def test_a_batch_without_acknowledgement_is_written_or_dropped_in_silence(world: World) -> None:
+def test_a_batch_without_acks_is_written_or_dropped_without_a_response(world: World) -> None:
     leader = world.leader()
     connection = world.dial(leader)
     request = ProduceRequest([ProducePartition(world.topic_id, 0)], acks=0)
@@ -327,7 +327,7 @@ def test_a_killed_leader_breaks_the_connection_and_the_outcome_is_indeterminate(
     assert not world.loop.is_alive(broker_name(leader))
 
 
-def test_a_clock_that_is_set_back_does_not_stop_time(world: World) -> None:
+def test_log_time_does_not_stop_when_the_clock_is_set_back(world: World) -> None:
     """Timeouts use the leader's log time. With simulator seed 600376, a transaction used to stay open for an
     hour.
     """
@@ -348,7 +348,7 @@ def test_a_clock_that_is_set_back_does_not_stop_time(world: World) -> None:
 
 
 @pytest.mark.parametrize("compression", [Compression.NONE, Compression.LZ4])
-def test_records_get_the_time_of_their_append_if_the_topic_says_so(compression: Compression) -> None:
+def test_records_get_their_append_time_if_the_topic_is_configured_so(compression: Compression) -> None:
     with World(topic_config={"message.timestamp.type": "LogAppendTime"}) as world:
         connection = world.dial(world.leader())
         times = []

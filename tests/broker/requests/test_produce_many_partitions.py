@@ -77,7 +77,7 @@ class Asked:
         return found
 
 
-def test_batches_of_many_partitions_come_back_in_one_answer(world: World) -> None:
+def test_batches_of_many_partitions_are_acknowledged_in_one_response(world: World) -> None:
     connection = world.dial(0)
     world.written(connection, batch(b"before"), 2)
     asked = Asked(world, connection, [(n, batch(b"%d" % n)) for n in range(PARTITIONS)])
@@ -150,7 +150,7 @@ def test_a_partition_without_a_quorum_does_not_delay_the_results_of_others() -> 
     [([], 2), ([10, 10], 2), ([10], 1), ([-1], 2), ([10_000], 2), ([10], 0), ([], 0)],
     ids=["too few", "too many", "for one", "negative", "more than came", "of nothing", "nothing"],
 )
-def test_lengths_that_do_not_fit_are_refused_and_nothing_is_written(
+def test_inconsistent_lengths_are_rejected_and_nothing_is_written(
     world: World, lengths: list[int], partitions: int
 ) -> None:
     connection = world.dial(0)
@@ -164,7 +164,7 @@ def test_lengths_that_do_not_fit_are_refused_and_nothing_is_written(
     )
 
 
-def test_unacknowledged_batches_are_written_each_by_itself(world: World) -> None:
+def test_unacknowledged_batches_are_written_independently(world: World) -> None:
     connection = world.dial(0)
     sent = [batch(b"a"), b"rubbish", batch(b"c"), batch(b"?")]
     to = [ProducePartition(world.topic_id, n) for n in (0, 1, 2, 9)]

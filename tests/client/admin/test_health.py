@@ -66,7 +66,7 @@ def test_healthy_cluster_has_no_problems() -> None:
     assert judge(old, []).state == "well"
 
 
-def test_several_problems_with_one_cause_are_one_sentence() -> None:
+def test_several_problems_with_one_cause_are_reported_in_one_sentence() -> None:
     away = {"state": "lost"}
     partitions = [partition(index, None, (1, 2)) for index in range(5)]
     health = judge(cluster(partition(leader=None), b1=away, b2=away), [topic(*partitions)], [group(200_000)])
@@ -96,7 +96,7 @@ def test_certificates_that_expire_are_named_with_their_brokers() -> None:
     assert judge(cluster(b0={"certificate_expires_ms": soon + 20 * 86_400_000}), []).state == "well"
 
 
-def test_one_full_device_under_several_brokers_is_one_sentence() -> None:
+def test_one_full_device_under_several_brokers_is_reported_in_one_sentence() -> None:
     full = {"storage_fault": "StorageFull: no room on the device of journal", "free_bytes": 12_000_000}
     health = judge(cluster(b0=full, b1=full, b2=full), [topic(partition(0), partition(1, 1))])
     assert str(health).startswith("the disks of brokers 0, 1, 2 are full, and 2 partitions cannot be written")
@@ -104,13 +104,13 @@ def test_one_full_device_under_several_brokers_is_one_sentence() -> None:
     assert str(judge(cluster(b0=low, b1=low), [])).startswith("the disks of brokers 0, 1 are nearly full")
 
 
-def test_replicas_of_a_lost_broker() -> None:
+def test_replicas_of_a_lost_broker_are_reported() -> None:
     health = judge(cluster(b1={"state": "lost"}), [topic(partition(0, 0, (1,)), partition(1, 0, (1,)))])
     assert kinds(health) == ["lost", "behind"]
     assert str(health).startswith("broker 1 does not answer, so 2 partitions are under-replicated: ")
 
 
-def test_a_drained_broker_that_was_stopped_is_not_missed() -> None:
+def test_a_drained_broker_that_was_stopped_is_not_reported_as_missing() -> None:
     assert judge(cluster(b2={"state": "lost", "replicas": 0}), []).state == "well"
 
 
@@ -123,7 +123,7 @@ def test_lost_majority_suggests_restoring_from_the_archive() -> None:
     assert "archive" not in str(judge(without, []))
 
 
-def test_internal_partitions_are_counted_apart() -> None:
+def test_internal_partitions_are_counted_separately() -> None:
     behind = topic(partition(lagging=(2,)), partition(1, lagging=(2,)))
     described = msgspec.structs.replace(
         cluster(b2={"state": "lost"}), internal=[topic(partition(lagging=(2,)))]
@@ -163,14 +163,14 @@ def test_partitions_that_lost_power_need_unclean_election_to_be_allowed() -> Non
     )
 
 
-def test_the_metadata_without_a_leader() -> None:
+def test_metadata_without_a_leader_is_reported() -> None:
     health = judge(cluster(partition(leader=None), b1={"state": "lost"}), [topic(partition(lagging=(1,)))])
     assert kinds(health) == ["metadata", "lost", "behind"]
     assert "the metadata has no leader" in str(health.problems[0])
     assert "bring back broker 1" in str(health.problems[0])
 
 
-def test_a_full_disk_says_what_is_free() -> None:
+def test_a_full_disk_is_reported_with_its_free_space() -> None:
     full = {"storage_fault": "StorageFull: no room on the device of journal", "free_bytes": 12_000_000}
     health = judge(cluster(b0=full), [topic()])
     assert health.state == "failing", "a full disk on a partition's leader should count as failing"

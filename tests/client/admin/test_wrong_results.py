@@ -36,7 +36,7 @@ def test_a_finding_is_reported_for_a_day(world, kind, monkeypatch):
         assert world.metric(catalogue.TABLE_FINDING) == {(kind, "lake"): at}
 
 
-def test_tombstones_that_are_about_to_expire(world):
+def test_tombstones_that_are_about_to_expire_are_reported(world):
     config = {"cleanup_policy": "compact", "delete_retention_ms": 100_000}
     world.run(world.admin.create_topic("users", config=config))
     world.run(world.admin.commit_offsets("lake", {("users", 0): (0, TABLES)}))
@@ -56,7 +56,7 @@ def test_tombstones_that_are_about_to_expire(world):
     assert world.kinds() == []
 
 
-def test_a_queue_that_forgets_ids_early(world, monkeypatch):
+def test_a_queue_that_forgets_ids_early_is_reported(world, monkeypatch):
     monkeypatch.setattr(PartitionState, "PRODUCERS_MAX", 4)
 
     async def work():

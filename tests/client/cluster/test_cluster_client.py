@@ -137,7 +137,7 @@ def run(world: SimWorld, work: Any) -> Any:
     return world.run(whole())
 
 
-def test_retry_keeps_to_its_deadline_on_the_loops_clock(world: SimWorld) -> None:
+def test_retry_observes_its_deadline_by_the_loops_clock(world: SimWorld) -> None:
     attempts: list[float] = []
 
     async def fails() -> None:
@@ -303,7 +303,7 @@ def test_producers_are_notified_of_new_leaders_in_creation_order(
     run(world, work)
 
 
-def test_a_broker_that_hosts_the_partition_no_more_is_not_asked_again(
+def test_a_broker_that_no_longer_hosts_the_partition_is_not_asked_again(
     world: SimWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (partition,) = world.cluster.create(TOPIC)

@@ -16,7 +16,7 @@ from raftlog.errors import UnknownTopic
 
 
 @pytest.mark.slow
-def test_no_callback_of_asyncio_runs_on_a_users_thread() -> None:
+def test_no_asyncio_callback_runs_on_a_users_thread() -> None:
     """Python swallows exceptions raised in weakref callbacks, so a Ctrl-C at such a moment is lost.
 
     Three of seventy interrupts were lost this way while a program sent one transaction after another.

@@ -44,7 +44,7 @@ def consume(world: GroupWorld, work: Any, node: str = "one") -> Any:
     return world.run(run(), node=node)
 
 
-def test_what_was_processed_is_committed_in_time(world: GroupWorld) -> None:
+def test_processed_records_are_committed_periodically(world: GroupWorld) -> None:
     async def work(consumer: aio.Consumer) -> list[int | None]:
         found = []
         for _ in range(4):

@@ -44,7 +44,7 @@ def read(world, **settings):
     return world.run(read())
 
 
-def test_a_consumer_reads_on_to_the_newer_record(world):
+def test_a_consumer_continues_to_the_newer_record(world):
     assert KEYS[0] not in read(world, group="g"), (
         "a group should stop at the original end, and read this key in its next run"
     )
@@ -57,7 +57,7 @@ def test_a_consumer_that_cannot_catch_up_fails(world, monkeypatch):
         read(world)
 
 
-def test_a_table_is_not_visible_without_the_key(world, monkeypatch):
+def test_a_table_is_not_exposed_while_a_key_is_missing(world, monkeypatch):
     monkeypatch.setattr(table_follower, "RECORDS_PER_STEP", 1)
     visible = []
 

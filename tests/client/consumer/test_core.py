@@ -345,7 +345,7 @@ def test_unreadable_topics_and_partitions_raise_immediately(
     assert world.loop.time() - began < 2
 
 
-def test_records_until_the_end_stop_there(world: SimWorld) -> None:
+def test_reading_until_the_end_stops_at_the_end_offset(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 3)
     for partition in partitions[:2]:
         fill(partition, 0, 25)
@@ -599,7 +599,7 @@ def test_position_and_lag_time_out_without_a_leader(world: SimWorld) -> None:
     consume(world, work)
 
 
-def test_a_topic_that_is_deleted_ends_in_an_error(world: SimWorld) -> None:
+def test_reading_a_deleted_topic_raises_an_error(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 
     async def work(consumer: aio.Consumer) -> None:

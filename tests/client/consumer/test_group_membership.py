@@ -219,7 +219,7 @@ def test_commit_after_seeking_back_rewinds_the_committed_offset(
 
 
 @pytest.mark.parametrize("reset", ["earliest", "latest", "none"])
-def test_without_a_committed_offset_the_reset_decides(reset: str) -> None:
+def test_without_a_committed_offset_the_reset_policy_applies(reset: str) -> None:
     with GroupWorld(2) as world:
         world.produce(0, 10)
         world.run(world.admin.commit_offsets(GROUP, {(TOPIC, 1): 3}))
@@ -422,7 +422,7 @@ def test_at_most_once_members_that_come_and_go_read_everything_exactly_once(seed
         assert not any(each.errors for each in everybody)
 
 
-def test_at_most_once_a_crash_loses_and_never_repeats() -> None:
+def test_at_most_once_a_crash_may_lose_records_but_never_repeats_them() -> None:
     with GroupWorld(1) as world:
         world.produce(0, 100)
         one = world.reader("one", semantics="at-most-once", commit=False, max_poll_records=10)

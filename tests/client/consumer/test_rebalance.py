@@ -116,7 +116,7 @@ def spy(world: GroupWorld, reader: Reader, seen: dict[tuple[str, int], list[floa
     reader.consumer.poll = timed  # type: ignore[method-assign]
 
 
-def test_positions_of_a_partition_that_others_have_had_since_are_not_committed() -> None:
+def test_positions_are_not_committed_for_a_partition_that_was_reassigned_meanwhile() -> None:
     """Regression test: while the consumer sat unused, another member processed more records and left.
 
     The partition returned to the first member, whose stale position was accepted, so records were processed

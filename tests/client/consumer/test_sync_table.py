@@ -58,7 +58,7 @@ def test_unpickled_copies_share_the_rows_loaded_by_the_process(
 
 
 @pytest.mark.slow
-def test_rows_may_change_while_other_threads_look_at_them(log: raftlog.Log, topic: str) -> None:
+def test_rows_may_change_while_other_threads_read_them(log: raftlog.Log, topic: str) -> None:
     stop = threading.Event()
     failures: list[BaseException] = []
 

@@ -391,7 +391,7 @@ def test_the_last_progress_is_found_behind_aborted_records(world):
     ],
     ids=lambda each: getattr(each, "identity", "function"),
 )
-def test_another_window_is_a_mismatch(world, other):
+def test_a_changed_window_definition_is_rejected(world, other):
     world.add("a")
     world.process(COUNT, event_time=ON_TIME)
     with pytest.raises(StateMismatch, match=r"belongs to tumbling\(size=1000ms\), but"):

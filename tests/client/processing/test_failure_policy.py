@@ -54,7 +54,7 @@ timings = pytest.mark.parametrize(
 
 
 @timings
-def test_no_outage_makes_a_good_record_bad(threads, call_s):
+def test_an_outage_never_turns_a_good_record_into_a_dead_letter(threads, call_s):
     for seed in range(20):
         random = Random(seed)
         begins_at = random.uniform(0, 100 * call_s / threads)
@@ -85,14 +85,14 @@ def test_a_rate_limit_lets_nearly_all_records_through(threads, call_s, per_secon
 
 @timings
 @pytest.mark.parametrize("share", [0.01, 0.1, 0.3])
-def test_random_failures_make_no_good_record_bad(threads, call_s, share):
+def test_random_failures_never_turn_a_good_record_into_a_dead_letter(threads, call_s, share):
     random = Random(1)
     bad, _ = run(1000, threads, call_s, lambda *_: random.random() < share)
     assert len(bad) <= 1
 
 
 @timings
-def test_bad_records_cost_no_more_time_than_three_retries(threads, call_s):
+def test_bad_records_delay_the_pipeline_by_at_most_three_retries(threads, call_s):
     bad, seconds = run(10_000, threads, call_s, lambda number, _: number % 100 == 50)
     assert bad == set(range(50, 10_000, 100))
     each_s = 3 * call_s + 0.08

@@ -199,7 +199,7 @@ def test_a_lone_bad_record_becomes_a_dead_letter_within_ten_seconds(mode, kind):
 
 @pytest.mark.slow
 @cases()
-def test_a_bad_record_in_an_outage_does_not_hide_its_end(mode, kind):
+def test_a_bad_record_does_not_hide_the_end_of_an_outage(mode, kind):
     with Pipeline(mode, kind) as pipeline:
         pipeline.bad = {0, 17}
         pipeline.is_down = lambda: True
@@ -246,7 +246,7 @@ def test_a_few_bad_records_at_the_end_delay_it_by_seconds(mode, kind):
 
 @pytest.mark.slow
 @cases(("raises", "returns an exception", "rejected output"))
-def test_a_call_with_an_end_waits_for_a_minute(mode, kind):
+def test_a_run_with_an_end_waits_a_minute_for_a_failing_function(mode, kind):
     with Pipeline(mode, kind) as pipeline:
         pipeline.is_down = lambda: True
         pipeline.feed(30)

@@ -89,7 +89,7 @@ def test_the_late_result_of_an_abandoned_thread_is_ignored(log, name, caplog):
 
 
 @pytest.mark.slow
-def test_a_constructor_runs_where_it_can(log):
+def test_a_constructor_runs_on_a_suitable_thread(log):
     local = threading.local()
 
     class ThreadLocal:
@@ -158,7 +158,7 @@ print(work.wait().records_in)
 
 
 @pytest.mark.slow
-def test_a_call_that_holds_the_interpreters_lock_is_not_repeated_for_ever(log):
+def test_a_call_that_holds_the_gil_is_not_repeated_forever(log):
     command = [sys.executable, "-c", HOLDS_THE_LOCK]
     ran = subprocess.run(command, input=pickle.dumps(log), capture_output=True, check=True)
     assert ran.stdout == b"6\n"

@@ -86,7 +86,7 @@ def test_a_record_is_late_only_if_both_watermarks_have_passed_it() -> None:
 
 
 @pytest.mark.parametrize("how", ["inner", "left"])
-def test_a_record_gets_the_version_of_its_own_time(how: Any) -> None:
+def test_a_record_joins_the_table_version_that_was_valid_at_its_time(how: Any) -> None:
     driver = Driver(joins.as_of(pair, how=how), lateness="1s")
     for at in (45, 5, 10, 25, 30):
         driver.left(at)

@@ -94,7 +94,7 @@ def test_offsets_stay_in_a_topic_to_which_no_member_subscribes(world):
     assert world.process_all() == 0
 
 
-def test_the_group_goes_with_its_topic(world):
+def test_the_group_is_deleted_with_its_topic(world):
     world.process_all()
     assert GroupsState.restore(world.machine.snapshot()).kept == world.machine.copy().kept != {}
     assert group_offsets.expire(world.machine, 2**62, 0, MetadataState()) == (), (

@@ -115,7 +115,7 @@ def test_an_incomplete_batch_waits_for_batch_ms(world: ProcessWorld) -> None:
 
 
 @pytest.mark.parametrize("order", ["partition", "none"])
-def test_halving_finds_exactly_the_bad_records(world: ProcessWorld, order: str) -> None:
+def test_bisecting_a_batch_finds_exactly_the_bad_records(world: ProcessWorld, order: str) -> None:
     def model(records: list[Record]) -> list[Any]:
         if any(each.value in (b"7", b"31") for each in records):
             raise ValueError("bad")
@@ -127,7 +127,7 @@ def test_halving_finds_exactly_the_bad_records(world: ProcessWorld, order: str) 
     assert stats.records_out == 57
 
 
-def test_at_most_once_does_not_halve_a_batch(world: ProcessWorld) -> None:
+def test_at_most_once_does_not_bisect_a_batch(world: ProcessWorld) -> None:
     calls: Counter[bytes] = Counter()
 
     def mail(records: list[Record]) -> None:
@@ -153,7 +153,7 @@ def test_a_broken_function_stops_the_worker(world: ProcessWorld, settings: dict[
 
 
 @pytest.mark.slow
-def test_bad_records_that_finish_last_are_not_taken_for_a_broken_function(world: ProcessWorld) -> None:
+def test_bad_records_that_finish_last_are_not_mistaken_for_a_broken_function(world: ProcessWorld) -> None:
     async def ask(record: Record) -> bytes:
         await asyncio.sleep(0.001)
         return upper(record) if int(record.value) % 5 else b"%d" % (1 // 0)

@@ -45,7 +45,7 @@ def test_the_group_continues_where_it_was(world, old, new):
 
 @DIRECTIONS
 @pytest.mark.parametrize("repeats", [False, True])
-def test_changing_back_asks_which_position_is_meant(world, old, new, repeats):
+def test_changing_the_order_back_requires_choosing_a_position(world, old, new, repeats):
     world.run_with(old)
     world.run_with(new)
     with pytest.raises(ConfigError, match="two positions") as caught:
@@ -58,7 +58,7 @@ def test_changing_back_asks_which_position_is_meant(world, old, new, repeats):
 
 
 @DIRECTIONS
-def test_both_kinds_cannot_run_at_once(world, old, new):
+def test_ordered_and_unordered_workers_cannot_run_at_once(world, old, new):
     world.start(echo, order=old)
     world.loop.run_for(5)
     with pytest.raises(ConfigError, match="stop those workers first"):

@@ -31,7 +31,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
-def test_batches_crash_counts_and_the_lag(cluster: LocalCluster) -> None:
+def test_permissions_for_batches_crash_counts_and_the_lag(cluster: LocalCluster) -> None:
     def bill(records: list[raftlog.Record]) -> list[bytes]:
         return [b"%d EUR" % int(each.value) for each in records]
 
@@ -42,7 +42,7 @@ def test_batches_crash_counts_and_the_lag(cluster: LocalCluster) -> None:
     assert (stats.records_out, stats.dead_letters, stats.lag) == (2, 1, 0)
 
 
-def test_state_and_late_records(cluster: LocalCluster) -> None:
+def test_permissions_for_state_and_late_records(cluster: LocalCluster) -> None:
     cluster.log.create_topic("billing.state", config={"cleanup_policy": "compact"})
     cluster.log.create_topic("billing.late")
     cluster.log.allow("pipeline", ["read", "write"], "topic", "billing.state")
@@ -54,7 +54,7 @@ def test_state_and_late_records(cluster: LocalCluster) -> None:
     assert (stats.records_out, stats.dead_letters, stats.late) == (1, 1, 1)
 
 
-def test_retrying_dead_letters(caplog: pytest.LogCaptureFixture) -> None:
+def test_permissions_for_retrying_dead_letters(caplog: pytest.LogCaptureFixture) -> None:
     users = {"pipeline": PASSWORD, "operator": PASSWORD}
     with LocalCluster(users=users) as cluster:
         log = cluster.log

@@ -447,7 +447,7 @@ def test_workers_with_the_same_transactional_id_fence_each_other() -> None:
         assert sorted(world.read(OTHER)) == expected(30)
 
 
-def test_stopping_ends_after_the_batch() -> None:
+def test_a_stop_takes_effect_after_the_current_batch() -> None:
     with ProcessWorld() as world:
         world.fill(50)
 

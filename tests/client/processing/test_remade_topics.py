@@ -29,7 +29,7 @@ async def until_processed(processing: aio.Processing, count: int) -> None:
 
 
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
-def test_each_record_of_a_new_source_is_processed(order: str, semantics: str) -> None:
+def test_each_record_of_a_recreated_source_is_processed(order: str, semantics: str) -> None:
     """The source is replaced while the function works on records with the same offsets."""
     with TransactionWorld() as world:
 

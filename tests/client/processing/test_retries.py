@@ -240,7 +240,7 @@ def test_waiting_retries_count_as_lag(world):
     assert world.process(echo).lag == 0
 
 
-def test_every_group_has_a_prefix_of_its_own():
+def test_every_group_has_its_own_retry_prefix():
     pairs = [("a", "b.c"), ("a.b", "c"), ("a_b", "c"), ("a b", "c"), ("x" * 300, "y" * 249)]
     names = [retry_topic_for(*each) for each in pairs]
     assert len({name.split(".")[2] for name in names}) == len(pairs)

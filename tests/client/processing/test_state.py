@@ -377,7 +377,9 @@ def mismatch(world: StateWorld, pattern: str) -> str:
 
 
 @pytest.mark.parametrize(("choice", "values"), [(0, ["a3"]), (1, ["a1", "a2", "a3"])])
-def test_offsets_behind_the_state(world: StateWorld, choice: int, values: list[str]) -> None:
+def test_offsets_that_are_behind_the_state_are_handled(
+    world: StateWorld, choice: int, values: list[str]
+) -> None:
     world.add("aa")
     world.count()
     world.add("a")
@@ -388,7 +390,7 @@ def test_offsets_behind_the_state(world: StateWorld, choice: int, values: list[s
 
 
 @pytest.mark.parametrize("cause", ["recreated", "foreign key", "invalid progress"])
-def test_state_that_must_be_rebuilt(world: StateWorld, cause: str) -> None:
+def test_state_that_must_be_rebuilt_is_detected(world: StateWorld, cause: str) -> None:
     world.add("a")
     world.count()
     if cause == "recreated":
@@ -522,7 +524,7 @@ def test_one_worker_to_four_and_back_and_a_restart_of_all_brokers() -> None:
 
 
 @pytest.mark.slow
-def test_a_standstill_that_outlasts_the_offsets() -> None:
+def test_a_pipeline_resumes_after_a_pause_that_outlasts_its_offsets() -> None:
     """The pipeline is stopped for so long that its transactional id expires. The test also deletes its
     offsets, which would have expired below feature level 9.
     """
@@ -555,7 +557,7 @@ def test_records_that_are_gone_or_skipped_cause_a_warning(world: StateWorld, cap
 
 
 @pytest.mark.slow
-def test_a_restore_from_the_archive() -> None:
+def test_state_survives_a_restore_from_the_archive() -> None:
     def add_and_count(site: Site) -> None:
         site.ask(lambda log: write(log, "in", [(b"a", b"", 0)] * 2))
         site.ask(lambda log: log.process("in", "out", "g", count, until="end", state=State()).wait())

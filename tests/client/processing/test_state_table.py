@@ -96,12 +96,14 @@ def test_sessions_with_a_serde(world: StateWorld) -> None:
         ),
     ],
 )
-def test_the_format_of_release_1_1(world: StateWorld, entry: bytes, options: Any, expected: Any) -> None:
+def test_state_in_the_format_of_release_1_1_can_be_read(
+    world: StateWorld, entry: bytes, options: Any, expected: Any
+) -> None:
     store(world, (b"ka", entry), (b"kb", entry), (b"p", OLD_PROGRESS), (b"kb", None), (b"p", OLD_PROGRESS))
     assert look_up(world, **options) == {b"a": expected}
 
 
-def test_windows_that_this_release_stores_before_the_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_windows_stored_before_the_upgrade_can_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MetadataState, "level_max", 8)
     with StateWorld() as world:
         world.add("aab", at=1500)

@@ -59,7 +59,7 @@ class Level(enum.IntEnum):
 
 @pytest.mark.slow
 @given(VALUES)
-def test_values_come_back_equal(value):
+def test_state_values_round_trip(value):
     assert decode(encode(value, NEW_FORMAT)) == value
 
 
@@ -105,7 +105,7 @@ def test_counters_and_ordered_dicts_are_plain_dicts_only_in_the_old_format(value
     ],
     ids=repr,
 )
-def test_the_usual_conversions_stay(value, version):
+def test_the_usual_type_conversions_still_apply(value, version):
     assert encode(value, version) == serde.json.serialize(value)
     assert decode(encode(value, version)) == serde.json.deserialize(serde.json.serialize(value))
 

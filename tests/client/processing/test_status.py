@@ -243,7 +243,7 @@ def test_a_nightly_group_is_reported_only_after_it_has_missed_a_night(world, mon
     assert "unread for 10m, although it is running" in str(world.health())
 
 
-def test_a_killed_consumer_is_told_from_one_that_has_left(world):
+def test_a_killed_consumer_is_distinguished_from_one_that_has_left(world):
     world.produce(0, 4)
     reader = world.reader("first")
     world.loop.run_for(5)

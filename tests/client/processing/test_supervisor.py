@@ -140,7 +140,7 @@ def pool() -> Iterator[Pool]:
     pool.cluster.close()
 
 
-def test_a_burst_grows_the_pool_and_silence_shrinks_it_without_flapping(pool: Pool, caplog: Any) -> None:
+def test_a_burst_grows_the_pool_and_idleness_shrinks_it_without_flapping(pool: Pool, caplog: Any) -> None:
     caplog.set_level(logging.INFO, "raftlog.client")
     pool.lag = 10_000
     pool.start((1, 8))
@@ -271,7 +271,7 @@ def test_an_added_worker_that_cannot_load_does_not_stop_the_others(pool, until):
     assert pool.run.result().records_in == 3000 if until else pool.alive == pool.workers[:1]
 
 
-def test_work_with_an_end_gives_up_after_a_minute_without_a_worker(pool):
+def test_a_bounded_run_gives_up_after_a_minute_without_a_worker(pool):
     pool.lag = 10_000
     pool.start((2, 2), "end")
     pool.sizes(5)
@@ -287,7 +287,7 @@ def test_work_with_an_end_gives_up_after_a_minute_without_a_worker(pool):
     assert (error.__cause__, pool.alive) == (HUB_IS_DOWN.original, [])
 
 
-def test_work_with_an_end_succeeds_if_the_others_do_the_share_of_a_worker_that_cannot_load(pool):
+def test_a_bounded_run_succeeds_if_others_take_over_from_a_worker_that_cannot_load(pool):
     pool.lag = 3000
     pool.start((2, 2), "end")
     pool.sizes(5)
@@ -310,7 +310,7 @@ def test_workers_that_are_killed_now_and_then_during_an_outage_are_replaced_with
     assert (len(pool.workers), pool.run.done()) == (41, False)
 
 
-def test_work_with_an_end_counts_workers_however_long_they_ran(pool):
+def test_a_bounded_run_counts_failed_workers_however_long_they_ran(pool):
     pool.lag, pool.records_per_s = 100, 0
     pool.start((1, 1), "end")
     for _ in range(15):
@@ -329,7 +329,7 @@ def test_failures_max_none_turns_the_limit_off(pool):
 
 @pytest.mark.parametrize("settings", [{}, {"failures_max": None}])
 @pytest.mark.parametrize("until", [None, "end"])
-def test_workers_with_hung_calls_are_replaced_without_limit_unless_the_work_has_an_end(pool, until, settings):
+def test_workers_with_hung_calls_are_replaced_without_limit_unless_the_run_is_bounded(pool, until, settings):
     pool.lag, pool.failure = 100, ProcessingFailed("calls hang", abandoned_threads=8)
     pool.start((1, 1), until, **settings)
     pool.sizes(100)

@@ -96,7 +96,7 @@ def test_lingering_records_are_batched_and_an_awaited_record_is_sent_immediately
     assert 0.9 < lingered < 1.1
 
 
-def test_a_full_batch_goes_without_lingering(world: SimWorld) -> None:
+def test_a_full_batch_is_sent_without_lingering(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
     async def work() -> None:
@@ -128,7 +128,7 @@ def test_keyless_records_rotate_through_partitions_batch_by_batch(world: SimWorl
 
 
 @pytest.mark.parametrize("with_keys", [False, True])
-def test_send_batch_says_where_each_value_is(world: SimWorld, with_keys: bool) -> None:
+def test_send_batch_reports_the_position_of_each_value(world: SimWorld, with_keys: bool) -> None:
     partitions = world.cluster.create(TOPIC, 3)
     values = numbered(2000)
     keys = [b"k%d" % (n % 50) for n in range(2000)] if with_keys else None
@@ -326,7 +326,7 @@ def test_invalid_settings_are_rejected(world: SimWorld) -> None:
 # -- identities ----------------------------------------------------------------------------------------------
 
 
-def test_a_thousand_producers_one_after_another_take_one_producer_id(world: SimWorld) -> None:
+def test_a_thousand_consecutive_producers_use_one_producer_id(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 2)
 
     async def work() -> None:

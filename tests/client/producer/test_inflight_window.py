@@ -185,7 +185,7 @@ class Leader:
 
 
 @given(st.lists(st.sampled_from(["ok", "ok", "ok", "lost", "unsent", "busy", "late"]), max_size=60))
-def test_whatever_fails_the_log_holds_each_batch_once_and_in_order(fates: list[str]) -> None:
+def test_the_log_holds_each_batch_once_and_in_order_after_any_failure(fates: list[str]) -> None:
     window, leader, sent = begun(), Leader(), []
     plan = iter(fates)
     pending: list[tuple[Batch, RaftlogError | None]] = []

@@ -117,7 +117,7 @@ def test_invalid_uses_of_transactions_are_rejected() -> None:
         assert world.read() == [b"inside"]
 
 
-def test_every_state_can_be_reached_and_left() -> None:
+def test_every_transaction_state_can_be_reached_and_left() -> None:
     reached = {State.NEW} | {to for targets in TRANSITIONS.values() for to in targets}
     assert reached == set(State) == set(TRANSITIONS)
     assert [state for state, targets in TRANSITIONS.items() if not targets] == [State.DEAD]
@@ -289,7 +289,7 @@ def test_new_producer_with_the_same_transactional_id_fences_the_previous_one(tou
         assert world.read() == [b"1", b"2"] * PARTITIONS
 
 
-def test_a_transaction_that_was_open_for_too_long_was_aborted() -> None:
+def test_a_transaction_that_is_open_for_too_long_is_aborted() -> None:
     with TransactionWorld() as world:
 
         async def work() -> None:
@@ -374,7 +374,7 @@ DELAYS_MS = (0, 2, 4, 6, 8, 11, 15, 20, 30)
 
 @pytest.mark.quick_cases("4", "11")
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
-def test_the_client_dies_at_any_step_and_its_successor_goes_on(delay_ms: int) -> None:
+def test_a_successor_continues_after_the_client_dies_at_any_step(delay_ms: int) -> None:
     with TransactionWorld(seed=delay_ms + 1) as world:
         world.run(world.commit_once())
 
@@ -469,7 +469,7 @@ def test_commit_without_a_response_is_in_doubt_until_it_is_retried(heard: bool) 
         assert world.read() == [b"0", b"a", b"1"] * PARTITIONS
 
 
-def test_mistake_14_an_end_that_comes_late_does_not_touch_the_next_transaction(
+def test_mistake_14_a_late_end_does_not_affect_the_next_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Jepsen found this bug in Bufstream 0.1."""
@@ -567,7 +567,7 @@ def test_mistake_18_an_expired_batch_does_not_have_its_buffer_reused(monkeypatch
         assert not [each for each in world.read(TOPIC, "read_uncommitted") if each.startswith(b"other")]
 
 
-def test_a_cancelled_commit_is_cleared_up_by_the_next_transaction() -> None:
+def test_a_cancelled_commit_is_resolved_by_the_next_transaction() -> None:
     with TransactionWorld() as world:
         world.run(world.commit_once())
         brokers = [f"broker-{each}" for each in world.cluster.brokers]
@@ -589,7 +589,7 @@ def test_a_cancelled_commit_is_cleared_up_by_the_next_transaction() -> None:
         assert world.read() == [b"0", b"1", b"2"] * PARTITIONS
 
 
-def test_a_producer_that_is_closed_aborts_what_is_open() -> None:
+def test_closing_a_producer_aborts_its_open_transaction() -> None:
     with TransactionWorld() as world:
 
         async def work() -> None:

@@ -79,7 +79,7 @@ def test_a_time_without_a_zone_is_still_local_time_but_is_deprecated(world):
     on_queue(world, use)
 
 
-def test_an_id_is_one_task_for_a_client_that_has_not_seen_new_partitions(world):
+def test_a_custom_id_is_deduplicated_by_a_client_that_has_not_seen_new_partitions(world):
     ids = [f"invoice-{number}" for number in range(8)]
 
     async def use(log):
@@ -97,7 +97,7 @@ def test_an_id_is_one_task_for_a_client_that_has_not_seen_new_partitions(world):
     assert len(world.read(TOPIC)) == len(ids)
 
 
-def test_an_id_that_is_put_with_two_keys_at_once_is_one_task(wide):
+def test_a_custom_id_that_is_put_with_two_keys_at_once_creates_one_task(wide):
     async def use(queue):
         await asyncio.gather(
             *(
@@ -137,7 +137,7 @@ def test_a_dropped_queue_is_freed_but_its_tasks_can_still_be_settled(world):
     world.use(use)
 
 
-def test_small_edges(world):
+def test_edge_cases_of_queue_arguments(world):
     async def use(queue):
         task_id = await queue.put(b"x")
         (task,) = await queue.take()
@@ -160,7 +160,7 @@ def test_small_edges(world):
 # -- attempts and delays -------------------------------------------------------------------------------------
 
 
-def test_a_key_is_not_charged_for_a_task_that_never_started(wide):
+def test_a_task_that_never_started_does_not_count_against_its_keys_rate(wide):
     async def use(queue):
         done = []
 
@@ -179,7 +179,7 @@ def test_a_key_is_not_charged_for_a_task_that_never_started(wide):
     assert on_queue(wide, use, key_rate_limit=1 / 60) == 30
 
 
-def test_a_key_is_charged_for_a_task_that_started_and_was_released(world):
+def test_a_task_that_started_and_was_released_counts_against_its_keys_rate(world):
     async def use(queue):
         await queue.put(b"x", b"ann")
         (await queue.take())[0].release()
@@ -188,7 +188,7 @@ def test_a_key_is_charged_for_a_task_that_started_and_was_released(world):
     assert on_queue(world, use, key_rate_limit=1 / 60) == []
 
 
-def test_a_new_leader_tells_lost_workers_from_other_failures(world):
+def test_a_new_leader_distinguishes_lost_workers_from_other_failures(world):
     world.put(b"raises", b"slow", b"kills")
     held = []
 
@@ -252,7 +252,7 @@ def test_a_retry_delay_of_more_than_an_hour_is_kept(world):
     assert on_queue(world, use, retry_delay="6h") == pytest.approx(6 * 3600, abs=5)
 
 
-def test_after_retries_are_lowered_the_reason_blames_no_worker(world):
+def test_after_retries_are_lowered_the_failure_reason_names_no_worker(world):
     (task_id,) = world.put(b"x")
 
     async def fail_twice(queue):

@@ -320,7 +320,7 @@ def test_a_function_that_exits_ends_neither_the_worker_nor_other_handles(log: Lo
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_forked_process_cannot_do_the_tasks_of_its_parent(log: Log) -> None:
+def test_a_forked_process_cannot_process_its_parents_tasks(log: Log) -> None:
     log.create_topic("forked")
     with log.queue("forked") as queue:
         queue.put_many([b"%d" % each for each in range(20)])

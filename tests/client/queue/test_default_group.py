@@ -56,7 +56,7 @@ def test_a_queue_that_was_named_or_used_stays_beside_another(world):
     assert world.use(use) == {"later": 2, "scan": 2, "workers": 2}
 
 
-def test_a_caller_means_the_default_group_once_that_was_created(world):
+def test_a_caller_uses_the_default_group_once_it_exists(world):
     async def use(log):
         caller, audit = log.queue(TOPIC), log.queue(TOPIC, group="audit")
         await caller.create()

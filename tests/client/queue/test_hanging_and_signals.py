@@ -74,7 +74,7 @@ def test_work_raises_once_too_many_threads_hang(log, topic, hang, monkeypatch):
             queue.work(hang, 1, 0)
 
 
-def test_running_alone_ends_when_the_task_is_lost(log, topic, hang, monkeypatch):
+def test_a_task_stops_running_alone_when_it_is_lost(log, topic, hang, monkeypatch):
     monkeypatch.setattr(running, "RUN_ALONE_AFTER_LOST_WORKERS", 0)
     with log.queue(topic) as queue, ThreadPoolExecutor(1) as pool:
         started = threading.Event()

@@ -46,7 +46,7 @@ def attempts(world):
 
 
 @pytest.mark.parametrize("seconds", [0.006, 0.001])
-def test_a_paused_worker_keeps_only_what_it_has_begun(world, seconds):
+def test_a_paused_worker_keeps_only_its_started_tasks(world, seconds):
     fill(world, 300)
     done = []
     start(world, "ann", done, seconds=seconds)
@@ -165,7 +165,7 @@ def test_a_pool_with_short_tasks_is_not_slowed_down(world):
 
 
 @pytest.mark.parametrize("enters", [0, 1, 5_000])
-def test_a_program_that_collects_thousands_of_tasks_gets_them(world, enters):
+def test_a_program_can_take_thousands_of_tasks_before_settling_them(world, enters):
     fill(world, 3_000)
 
     async def collect():
@@ -182,7 +182,7 @@ def test_a_program_that_collects_thousands_of_tasks_gets_them(world, enters):
     assert world.is_over()
 
 
-def test_a_program_collects_tasks_beside_one_that_runs_elsewhere(world):
+def test_a_program_can_collect_tasks_while_another_task_runs_elsewhere(world):
     fill(world, 300)
     got = []
 

@@ -148,7 +148,7 @@ def held(world):
     return list(leases["w"].offsets()) if "w" in leases else []
 
 
-def test_a_silent_worker_keeps_what_it_has_marked_as_begun(world):
+def test_a_silent_worker_keeps_the_tasks_that_it_has_marked_as_started(world):
     take_and_mark(world, (0, []), (1, [0]), (2, [1]), (3, []))
     wait(world, 2)
     assert (held(world), world.finished()) == (list(range(10)), 0)

@@ -237,7 +237,7 @@ def test_a_result_that_has_expired_is_an_error(world):
     assert on_queue(world, lambda queue: queue.inspect(old)).state == "finished"
 
 
-def test_without_results_there_is_no_topic_for_them(world):
+def test_no_results_topic_is_created_if_results_are_not_kept(world):
     async def use(queue):
         await queue.create()
         ids = [await queue.put(b"x") for _ in range(3)]

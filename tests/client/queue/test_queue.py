@@ -206,7 +206,7 @@ def test_a_task_that_kills_its_workers_ends_as_a_dead_letter(world: QueueWorld) 
     assert (letter.value, dict(letter.headers)["dead.attempts"]) == (b"deadly", b"3")
 
 
-def test_a_task_that_may_have_killed_its_worker_is_a_suspect(world: QueueWorld) -> None:
+def test_a_task_that_may_have_killed_its_worker_is_marked_as_a_suspect(world: QueueWorld) -> None:
     world.put(b"risky")
     seen: list[tuple[int, bool]] = []
 
@@ -394,7 +394,7 @@ def test_a_delayed_task_begins_later(world: QueueWorld) -> None:
     assert 59.5 < done[1][1] - begin < 61
 
 
-def test_a_cancelled_task_is_not_begun(world: QueueWorld) -> None:
+def test_a_cancelled_task_is_not_started(world: QueueWorld) -> None:
     first, second = world.put(b"a", b"b")
     held: list[Task] = []
 
@@ -513,7 +513,7 @@ def test_tasks_of_a_key_are_done_in_their_order(world: QueueWorld) -> None:
         assert [int(each) for each in values] == list(range(int(key[1:]), 120, 5))
 
 
-def test_work_goes_on_when_leaders_change(world: QueueWorld) -> None:
+def test_work_continues_when_leaders_change(world: QueueWorld) -> None:
     done: list[bytes] = []
     for name in ("ann", "bob"):
         world.start(name, work(world.log(name), done, seconds=0.05))
@@ -644,7 +644,7 @@ def test_task_redelivered_to_the_same_worker_stays_with_that_worker(world: Queue
 
 
 @pytest.mark.slow
-def test_without_retries_a_killed_worker_costs_only_the_task_that_it_had_begun(world: QueueWorld) -> None:
+def test_without_retries_a_killed_worker_loses_only_its_started_task(world: QueueWorld) -> None:
     done: list[bytes] = []
 
     async def serve(name: str, last: int) -> None:
@@ -762,7 +762,7 @@ def test_deleted_topics_of_results_and_dead_letters_are_created_again(world: Que
     assert sorted(record.value for record in world.read(f"{TOPIC}.results")) == [b"", b"b"]
 
 
-def test_take_without_a_timeout_finds_what_is_there(world: QueueWorld) -> None:
+def test_take_without_a_timeout_returns_the_available_tasks(world: QueueWorld) -> None:
     world.put(b"a")
 
     async def take() -> list[bytes]:
@@ -794,7 +794,7 @@ def test_results_and_dead_letters_have_as_many_replicas_as_their_queue(
             assert len(partition.replicas) == wanted
 
 
-def test_the_size_is_right_while_leaders_change(world: QueueWorld) -> None:
+def test_the_queue_size_is_correct_while_leaders_change(world: QueueWorld) -> None:
     world.put(*(b"%d" % each for each in range(30)))
     leader = world.leader(0)
 

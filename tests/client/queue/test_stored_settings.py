@@ -294,7 +294,7 @@ def test_each_group_gets_its_own_outcome(world, size):
 
 
 @pytest.mark.parametrize("how", ["reset", "delete"])
-def test_an_outcome_ends_with_the_life_of_its_queue(world, how):
+def test_an_outcome_is_forgotten_when_its_queue_is_reset_or_deleted(world, how):
     async def use(log):
         caller = log.queue(TOPIC)
         task_id = await caller.put(b"x")
@@ -406,7 +406,7 @@ def test_results_of_release_1_0_are_read_but_not_by_a_later_group(world):
     world.use(use)
 
 
-def test_a_result_that_compaction_may_have_replaced_is_not_taken_for_success(world):
+def test_a_result_that_compaction_may_have_replaced_is_not_reported_as_success(world):
     async def use(log):
         await log.create_topic(RESULTS, config={"cleanup_policy": "compact,delete"})
         first, second = log.queue(TOPIC, group="first"), log.queue(TOPIC, group="second")
@@ -430,7 +430,7 @@ def test_results_can_have_their_own_serde(world):
     assert world.use(use) == {"paid": 3}
 
 
-def test_a_snapshot_keeps_settings_lives_and_labels(world):
+def test_a_snapshot_keeps_settings_queue_generations_and_result_labels(world):
     async def use(log):
         await log.queue(TOPIC, group="first").put(b"x")
         await log.queue(TOPIC, results="none").create()

@@ -110,7 +110,7 @@ def test_cancelled_task_is_removed_from_its_per_key_queue(world):
     assert begun[1][0] - begun[0][0] >= 3
 
 
-def test_higher_priorities_begin_first_and_equal_ones_in_their_order(world):
+def test_higher_priorities_start_first_and_equal_ones_in_order(world):
     ordered = {"order": "priority"}
     put_many(world, [b"low-0", b"low-1"], ordered, priority=-5)
     put_many(world, [b"plain-%d" % each for each in range(3)])

@@ -173,7 +173,7 @@ def test_cancelling_a_task_or_the_work_call_interrupts_the_function(world: Queue
 
 
 @pytest.mark.slow
-def test_a_task_that_kills_its_workers_takes_no_others_with_it(world: QueueWorld) -> None:
+def test_a_task_that_kills_its_workers_does_not_fail_other_tasks(world: QueueWorld) -> None:
     others = [b"%d" % each for each in range(30)]
     world.put(b"deadly", *others)
     done, deaths = Counter(), []

@@ -61,7 +61,7 @@ def test_killed_or_interrupted_program_resumes_where_it_stopped(log: Log, tmp_pa
     assert notes.read_text().split() == ["0", "1", "1", "2", "3", "3", "4"]
 
 
-def test_steps_on_threads(log: Log) -> None:
+def test_steps_can_run_on_several_threads(log: Log) -> None:
     together = threading.Barrier(4)
 
     def work(number: int) -> int:

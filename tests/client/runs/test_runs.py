@@ -66,7 +66,7 @@ def drive(
     return world.run(driver(), node=node)
 
 
-def test_a_restarted_program_does_what_is_left(world: RunWorld) -> None:
+def test_a_restarted_program_runs_only_the_remaining_steps(world: RunWorld) -> None:
     program = Program()
 
     async def first(run: Run) -> None:
@@ -169,7 +169,7 @@ def test_opening_a_run_shows_what_a_killed_program_committed(world: RunWorld) ->
         assert one == "first" or not had_ended
 
 
-def test_a_cluster_that_does_not_answer_for_minutes_costs_no_result(world: RunWorld) -> None:
+def test_no_result_is_lost_if_the_cluster_is_unresponsive_for_minutes(world: RunWorld) -> None:
     async def work(run: Run) -> Any:
         def step() -> str:
             for broker in [*world.cluster.brokers]:

@@ -51,7 +51,9 @@ def pages(pages: Pages) -> Iterator[Pages]:
     assert [each for each in pages.errors() if "/api/plan/" not in each["message"]] == []
 
 
-def test_a_topic_is_made_changed_and_deleted(cluster: LocalCluster, pages: Pages, console: Console) -> None:
+def test_a_topic_is_created_changed_and_deleted(
+    cluster: LocalCluster, pages: Pages, console: Console
+) -> None:
     pages.open(console, "/topics", "All is well")
     pages.press("New topic…")
     pages.find("dialog")
@@ -88,9 +90,7 @@ def test_a_topic_is_made_changed_and_deleted(cluster: LocalCluster, pages: Pages
     assert "orders" not in cluster.log.topics()
 
 
-def test_a_record_is_sent_sent_again_and_edited(
-    cluster: LocalCluster, pages: Pages, console: Console
-) -> None:
+def test_a_record_is_sent_resent_and_edited(cluster: LocalCluster, pages: Pages, console: Console) -> None:
     cluster.log.create_topic("notes")
     pages.open(console, "/records?topic=notes", "There are no records")
     pages.press("Send a record…")

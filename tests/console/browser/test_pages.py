@@ -175,7 +175,7 @@ def test_breadcrumbs_have_no_trailing_slash(pages: Pages, console: Console) -> N
 
 
 @pytest.mark.slow
-def test_a_phone_does_not_scroll_sideways(pages: Pages, console: Console) -> None:
+def test_pages_do_not_scroll_sideways_on_a_phone(pages: Pages, console: Console) -> None:
     pages.driver.set_window_size(500, 900)
     try:
         for path, shows in (("/", "brokers"), ("/topics", "orders"), ("/records?topic=orders", "50 records")):
@@ -201,7 +201,7 @@ def test_pages_update_as_records_are_written(cluster: LocalCluster, pages: Pages
 
 
 @pytest.mark.slow
-def test_markup_in_a_record_is_text(cluster: LocalCluster, pages: Pages, console: Console) -> None:
+def test_markup_in_a_record_is_shown_as_text(cluster: LocalCluster, pages: Pages, console: Console) -> None:
     cluster.log.create_topic("markup")
     with cluster.log.producer() as producer:
         headers = [(MARKUP, MARKUP.encode())]
@@ -314,7 +314,7 @@ def test_the_shown_command_prints_the_same_records(
 
 
 @pytest.mark.slow
-def test_a_broker_dies_while_the_page_is_open(cluster: LocalCluster, pages: Pages, console: Console) -> None:
+def test_the_page_updates_when_a_broker_dies(cluster: LocalCluster, pages: Pages, console: Console) -> None:
     pages.open(console, "/", "All is well")
     cluster.kill_broker(1)
     try:

@@ -118,7 +118,7 @@ def test_nan_and_infinity_are_doubles(feed: Feed) -> None:
 
 
 @kinds("delta")
-def test_changed_types_keep_no_event_out(feed: Feed) -> None:
+def test_changed_column_types_do_not_block_events(feed: Feed) -> None:
     for number, value in enumerate([10, "new", 10.5]):
         schema = {"fields": [{"field": "x", "default": value}]}
         feed.step({"schema": schema, "payload": event("c", id=number, x=value)}, **CHANGES)

@@ -104,7 +104,7 @@ def test_rows_must_start_at_the_tables_offsets(uri: str, start: int) -> None:
 
 
 @pytest.mark.parametrize("fault", [lose_answer, lose_request])
-def test_faults_of_the_store(uri: str, hooks: list[Any], fault: Any) -> None:
+def test_store_faults_cause_no_loss_or_duplicates(uri: str, hooks: list[Any], fault: Any) -> None:
     hooks += [fault, fault]
     write(uri, 0, 10)
     write(uri, 10, 20)
@@ -180,7 +180,7 @@ def test_a_table_that_is_restored_gets_its_rows_again(uri: str) -> None:
     assert (position(uri), numbers(uri)) == (15, [0, *range(15)])
 
 
-def test_a_table_that_is_restored_to_a_time(uri: str) -> None:
+def test_a_table_restored_to_a_time_gets_its_rows_again(uri: str) -> None:
     write(uri, 0, 10)
     write(uri, 10, 20)
     for number, path in enumerate(sorted(Path(uri, "_delta_log").glob("*.json"))):

@@ -18,7 +18,7 @@ def write(feed: Feed, columns: dict[str, Any], **options: Any) -> None:
 
 
 @kinds("delta")
-def test_upsert_leaves_one_row_of_a_doubled_key(feed: Feed) -> None:
+def test_upsert_leaves_one_row_for_a_duplicated_key(feed: Feed) -> None:
     write(feed, {"id": ["a", "a", "b", "c", "c"], "n": [1, 2, 3, 4, 4]})
     write(feed, {"id": ["a", "b", "d"], "n": [5, 6, 7]}, key="id", delete=None)
     assert feed.lake.rows("id", "n") == [("a", 5), ("b", 6), ("c", 4), ("c", 4), ("d", 7)]

@@ -73,7 +73,7 @@ def pipeline(log: raftlog.Log, tmp_path: Path) -> Pipeline:
 
 
 @pytest.mark.parametrize("materialize", [False, True])
-def test_a_program_dies_between_two_tables(pipeline: Pipeline, materialize: bool) -> None:
+def test_a_crash_between_two_tables_loses_and_repeats_nothing(pipeline: Pipeline, materialize: bool) -> None:
     for start in (0, 20):  # The program dies once in its very first batch, and once in a later one.
         pipeline.fill(range(start, start + 10))
         pipeline.run("a", None, materialize=materialize)
@@ -170,7 +170,7 @@ def send(pipeline: Pipeline, partition: int, values: range) -> None:
             producer.send(pipeline.name, b"%d" % value, partition=partition)
 
 
-def test_retention_overtakes_the_group(pipeline: Pipeline) -> None:
+def test_a_group_that_retention_has_overtaken_repeats_nothing(pipeline: Pipeline) -> None:
     send(pipeline, 0, range(10))
     send(pipeline, 1, range(100, 110))
     pipeline.run("a", "b")
@@ -183,7 +183,7 @@ def test_retention_overtakes_the_group(pipeline: Pipeline) -> None:
     assert pipeline.numbers("a") == pipeline.numbers("b") == [*range(10), *range(15, 20), *range(100, 110)]
 
 
-def test_retention_overtakes_a_table(pipeline: Pipeline) -> None:
+def test_a_table_that_retention_has_overtaken_can_continue(pipeline: Pipeline) -> None:
     send(pipeline, 0, range(10))
     send(pipeline, 1, range(100, 110))
     pipeline.run("a")

@@ -87,7 +87,7 @@ def test_commit_without_rows_advances_the_offsets(catalog: HookedCatalog) -> Non
 
 
 @pytest.mark.parametrize("fault", [lose_answer, lose_request, repeat_request])
-def test_faults_of_the_catalog(catalog: HookedCatalog, fault: Any) -> None:
+def test_catalog_faults_cause_no_loss_or_duplicates(catalog: HookedCatalog, fault: Any) -> None:
     write(catalog, 0, 10)
     catalog.hooks = [fault, fault]
     write(catalog, 10, 20)
@@ -133,7 +133,7 @@ def test_a_commit_that_is_late_succeeds_once(catalog: HookedCatalog, first: bool
     assert position(catalog) == 20
 
 
-def test_of_two_programs_for_a_group_one_commits(catalog: HookedCatalog) -> None:
+def test_only_one_of_two_programs_for_a_group_commits(catalog: HookedCatalog) -> None:
     """The second program commits during the first one's commit. The first is rejected, and then finds that
     its offsets are stale.
     """

@@ -216,7 +216,7 @@ def test_null_is_not_an_empty_list(catalog: HookedCatalog) -> None:
     assert found == {name: values[1:] for name, values in rows.items()}
 
 
-def test_rows_are_replaced_as_the_table_is_at_the_commit(catalog: HookedCatalog) -> None:
+def test_upserts_apply_to_the_table_as_it_is_at_commit_time(catalog: HookedCatalog) -> None:
     write(catalog, 0, 5)
     write(catalog, 5, 10)
 

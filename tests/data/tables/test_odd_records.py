@@ -37,7 +37,9 @@ def stored(feed: Feed) -> list[Any]:
 
 @kinds("iceberg", "delta", "parquet")
 @pytest.mark.parametrize("through", [None, transformed, LocalDataset.materialize])
-def test_later_values_go_to_siblings(feed: Feed, through: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_values_of_another_type_go_to_sibling_columns(
+    feed: Feed, through: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     feed.step({"id": 1, "price": 10, "to": {"zip": 53111}}, through=through)
     later = [{"id": 2, "price": 10.5, "to": {"zip": "LS1"}}, {"id": 3, "price": 11, "to": {"zip": 7}}]
     feed.step(*later, through=through)
@@ -72,7 +74,7 @@ def test_csv_cells_fill_numeric_columns_and_add_none(feed: Feed, through: Any) -
 
 
 @kinds("delta")
-def test_record_that_the_table_takes_is_no_dead_letter(feed: Feed, letters: list[bytes]) -> None:
+def test_record_that_fits_the_table_is_not_a_dead_letter(feed: Feed, letters: list[bytes]) -> None:
     table = pa.schema({"id": pa.int64(), "zip": pa.string()})
     feed.step({"id": 1, "zip": 53111}, reading=DEAD_LETTERS, create=table)
     feed.step({"id": 2, "zip": "LS1"}, "{")
@@ -96,7 +98,7 @@ def test_record_without_a_key_stops_a_pipeline_without_dead_letters(feed: Feed) 
 
 
 @kinds("iceberg")
-def test_empty_values_fix_no_type(feed: Feed) -> None:
+def test_empty_values_do_not_determine_a_type(feed: Feed) -> None:
     feed.step({"id": 1, "a": [], "b": {}, "c": {"n": 1}})
     feed.step({"id": 2, "a": {"n": 1}, "b": "text", "c": []})
     assert stored(feed) == [{"id": 1, "c": {"n": 1}}, {"id": 2, "a": {"n": 1}, "b": "text"}]

@@ -98,7 +98,7 @@ def test_rows_must_start_at_the_folders_offsets(path: str, start: int) -> None:
 
 
 @pytest.mark.parametrize("fault", [lose_answer, lose_request])
-def test_faults_of_the_store(path: str, hooks: list[Any], fault: Any) -> None:
+def test_store_faults_cause_no_loss_or_duplicates(path: str, hooks: list[Any], fault: Any) -> None:
     hooks += [fault, fault]
     write(path, 0, 10)
     write(path, 10, 20)

@@ -60,7 +60,7 @@ def test_empty_objects_inside_others(feed: Feed) -> None:
 
 
 @kinds("delta")
-def test_the_first_batches_have_no_row_for_the_table(feed: Feed) -> None:
+def test_the_first_batches_may_have_no_rows_for_the_table(feed: Feed) -> None:
     def late(batch: LocalDataset) -> LocalDataset:
         return batch.map_batches(lambda rows: rows.filter(pc.field("id") > 1), "pyarrow").materialize()
 
@@ -130,7 +130,7 @@ def test_empty_key_in_a_partition_column_is_rejected(feed: Feed) -> None:
 
 
 @kinds("delta")
-def test_bytes_are_not_changed_by_partitions(feed: Feed) -> None:
+def test_partitioning_does_not_change_bytes(feed: Feed) -> None:
     def write(region: bytes, **options: Any) -> None:
         rows = LocalDataset.of(pa.table({"id": [1], "region": [region]}))
         feed.lake.write(rows, create=True, partition_by="region", **options)

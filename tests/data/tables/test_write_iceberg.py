@@ -88,7 +88,7 @@ def test_dataset_with_fixed_offsets_is_not_written_twice(log: raftlog.Log, catal
     assert numbers(catalog) == [*range(60)]
 
 
-def test_columns_that_come_later(log: raftlog.Log, catalog: HookedCatalog) -> None:
+def test_columns_that_appear_later_are_added(log: raftlog.Log, catalog: HookedCatalog) -> None:
     log.create_topic("wide")
     with log.producer() as producer:
         for number in range(100):

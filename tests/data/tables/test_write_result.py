@@ -53,7 +53,7 @@ def test_siblings_inside_a_map_are_counted(feed: Feed) -> None:
 
 
 @kinds("delta", "parquet")
-def test_sibling_that_a_transformation_drops_is_reported(feed: Feed) -> None:
+def test_sibling_column_that_a_transformation_drops_is_reported(feed: Feed) -> None:
     def only_zip(batch: LocalDataset) -> LocalDataset:
         return batch.map_batches(lambda rows: rows.select(["zip"]), "pyarrow")
 

@@ -58,7 +58,7 @@ def test_one_flipped_bit_leaves_every_replica_in_doubt(how: str) -> None:
     run(scenario())
 
 
-def test_a_torn_write_leaves_no_doubt() -> None:
+def test_a_torn_write_leaves_no_replica_in_doubt() -> None:
     """The write reaches the device up to a sector boundary, which recovery can distinguish from damage."""
 
     async def scenario() -> None:
@@ -114,7 +114,7 @@ class Killed(Exception):
     """Simulates the death of the process."""
 
 
-def test_a_start_that_drops_the_end_may_be_killed_at_any_step() -> None:
+def test_a_start_that_truncates_the_journal_may_be_killed_at_any_step() -> None:
     """The next start finds a journal that is shorter than what was confirmed, and must still mark the replica
     as in doubt.
     """

@@ -10,7 +10,7 @@ ENTRY_BYTES = 24
 BATCH = 50
 
 
-def test_more_keys_than_fit_into_memory_take_several_runs() -> None:
+def test_keys_that_do_not_fit_into_memory_take_several_passes() -> None:
     keys, limit = 8000, 2000
     kept, first, runs = BitSet(), 0, 0
     while first < BUCKETS:
