@@ -303,7 +303,7 @@ MUTATIONS: Final = (
         _RETENTION,
     ),
     Mutation(
-        "retention keeps records for too long",
+        "retention removes records too early",
         "raftlog.broker.partitions.retention",
         "part.last_batch_ms < old_ms",
         "part.last_batch_ms < old_ms + self.ms",
