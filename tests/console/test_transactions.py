@@ -30,11 +30,11 @@ def test_an_open_transaction_is_shown_and_aborted(
 
         with pytest.raises(TransactionAborted):
             abort_while_it_is_open()
-    until("nothing is open", lambda: not browser.get("transactions")["rows"])
+    until("no transaction is open", lambda: not browser.get("transactions")["rows"])
     assert [each["id"] for each in browser.get("transactions?all=1")["rows"]] == ["billing/1"]
 
 
-def test_a_dialog_of_a_transaction_that_has_ended_aborts_no_other(
+def test_the_dialog_of_an_ended_transaction_does_not_abort_the_next_one(
     cluster: LocalCluster, writer: Browser
 ) -> None:
     log, fields = cluster.log, {"id": "busy"}

@@ -54,7 +54,7 @@ def write(world, count=1, size=1):
 
 
 def send(world, encoded, count):
-    """Without waiting for the answers."""
+    """Send a batch ``count`` times, without waiting for the responses."""
     for _ in range(count):
         task = world.produce(world.connection(0), encoded)
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -300,7 +300,7 @@ def parse_seconds(duration):
 
 
 def firing(scrapes, expected, selector=""):
-    """A test of promtool: whether such an alert fires after so many scrapes."""
+    """Return a promtool test of whether a matching alert is firing after ``scrapes`` scrapes."""
     return {
         "expr": f'count(ALERTS{{alertstate="firing"{selector}}}) > bool 0',
         "eval_time": f"{(scrapes - 1) * SCRAPE_S}s",

@@ -1,4 +1,4 @@
-"""``ray up`` accepts cluster.yaml and deploy/aws.yaml, and they keep the nodes of brokers."""
+"""Tests that ``ray up`` accepts cluster.yaml and deploy/aws.yaml, and that both keep the brokers' nodes."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ each_file = pytest.mark.parametrize("path", PATHS, ids=lambda path: path.name)
 
 
 def load(path: Path) -> dict[str, Any]:
-    """A file as `ray up` reads it."""
+    """Load a file as ``ray up`` does."""
     config: dict[str, Any] = yaml.safe_load(path.read_text())
     return config
 
 
 def schema() -> dict[str, Any]:
-    """The schema that Ray has with it, without importing Ray."""
+    """Return the installed Ray's schema for cluster files, without importing Ray."""
     spec = importlib.util.find_spec("ray")
     assert spec is not None
     assert spec.submodule_search_locations
@@ -40,7 +40,7 @@ def schema() -> dict[str, Any]:
 
 
 @each_file
-def test_it_is_of_rays_schema(path: Path) -> None:
+def test_the_file_is_valid_against_rays_schema(path: Path) -> None:
     config = load(path)
     jsonschema.validate(config, schema())
     with pytest.raises(jsonschema.ValidationError, match="max_worker"):
@@ -50,18 +50,18 @@ def test_it_is_of_rays_schema(path: Path) -> None:
 @pytest.mark.ray
 @pytest.mark.filterwarnings("ignore")
 @each_file
-def test_ray_accepts_it_with_its_defaults(path: Path) -> None:
+def test_ray_accepts_the_file_after_filling_in_its_defaults(path: Path) -> None:
     from ray.autoscaler._private.util import prepare_config, validate_config
 
     config = prepare_config(load(path))
     validate_config(config)
     workers = sum(each.get("min_workers", 0) for each in config["available_node_types"].values())
-    assert workers == config["max_workers"] == 2, "the autoscaler may take nodes away"
+    assert workers == config["max_workers"] == 2, "the autoscaler must not be able to remove nodes"
 
 
 @pytest.mark.ray
 @pytest.mark.filterwarnings("ignore")
-def test_another_machine_needs_only_its_address() -> None:
+def test_adding_a_machine_needs_only_its_address() -> None:
     from ray.autoscaler._private.util import prepare_config, validate_config
 
     config = load(PATHS[0])
@@ -73,7 +73,7 @@ def test_another_machine_needs_only_its_address() -> None:
 
 
 @each_file
-def test_the_plain_ray_stop_of_ray_down_finds_ray(path: Path, tmp_path: Path) -> None:
+def test_ray_down_finds_the_ray_command_in_a_new_shell(path: Path, tmp_path: Path) -> None:
     """The launcher runs every command in a new shell, after ``source ~/.bashrc``."""
     ray = tmp_path / "raftlog-venv/bin/ray"
     ray.parent.mkdir(parents=True)
@@ -91,7 +91,7 @@ def test_the_plain_ray_stop_of_ray_down_finds_ray(path: Path, tmp_path: Path) ->
     assert run("echo $PATH").count("raftlog-venv") == 1
 
 
-def test_on_aws_the_key_does_not_depend_on_the_operators_computer() -> None:
+def test_on_aws_the_ssh_key_does_not_depend_on_the_operators_computer() -> None:
     """Ray reuses an instance only with the same key, and creates a new key where it finds none."""
     config, text = load(PATHS[1]), PATHS[1].read_text()
     (name,) = {each["node_config"]["KeyName"] for each in config["available_node_types"].values()}
@@ -110,7 +110,7 @@ def test_on_aws_the_head_may_pass_the_role_of_the_brokers() -> None:
 
 
 @each_file
-def test_it_installs_what_it_starts(path: Path) -> None:
+def test_the_setup_commands_install_everything_that_is_started(path: Path) -> None:
     config = load(path)
     setup = "\n".join(config["setup_commands"])
     assert config["file_mounts"]["~/raftlog"] == "."
@@ -122,7 +122,7 @@ def test_it_installs_what_it_starts(path: Path) -> None:
         assert then == (["raftlog autostart"] if kind == "head" else [])
         assert stop == "ray stop"
         assert "; ray start" in start
-    assert "RAY_AUTH_MODE=token" in setup, "whoever reaches the cluster may run what he likes on it"
+    assert "RAY_AUTH_MODE=token" in setup, "Ray must require a token"
     assert "~/.ray/auth_token" in config["file_mounts"]
 
 
@@ -137,7 +137,7 @@ def test_every_command_gets_an_options_file_that_keeps_the_kafka_port_closed(pat
     assert text.index("--login required") < text.index("# kafka_port:")
 
 
-def test_all_deployments_have_the_same_ray_and_raftlog() -> None:
+def test_all_deployment_files_use_the_same_ray_and_raftlog_versions() -> None:
     texts = [path.read_text() for path in (*PATHS, *KUBERAY.iterdir(), CHART / "values.yaml")]
     pattern = r"(?:ray\[default\]==|RAY_VERSION=|rayVersion: \"|ray_version: \")([\d.]+)"
     tested = re.findall(r"(?m)^ray==(\S+)", (ROOT / "constraints.txt").read_text())
@@ -149,21 +149,21 @@ def test_all_deployments_have_the_same_ray_and_raftlog() -> None:
     assert chart["version"] == chart["appVersion"] == version[1]
 
 
-def test_on_aws_nobody_takes_a_broker_or_its_disk_away() -> None:
+def test_on_aws_broker_instances_and_their_disks_are_never_reclaimed() -> None:
     config = load(PATHS[1])
     assert config["idle_timeout_minutes"] > 24 * 60
     assert config["provider"]["cache_stopped_nodes"]
     for kind in config["available_node_types"].values():
         node = kind["node_config"]
-        assert "InstanceMarketOptions" not in node, "Ray's default for workers is spot"
-        assert node["ImageId"].startswith("ami-"), "Ray's default has a Python that cannot run Ray"
+        assert "InstanceMarketOptions" not in node, "brokers must not run on spot instances"
+        assert node["ImageId"].startswith("ami-"), "the default image's Python cannot run Ray"
         (data,) = [each for each in node["BlockDeviceMappings"] if each["DeviceName"] != "/dev/sda1"]
         assert data["Ebs"]["DeleteOnTermination"] is False
     assert any("mount /data" in command for command in config["initialization_commands"])
 
 
 @each_file
-def test_an_archive_is_a_line_that_needs_only_be_uncommented(path: Path, tmp_path: Path) -> None:
+def test_uncommenting_one_line_enables_the_archive(path: Path, tmp_path: Path) -> None:
     text = re.sub(
         r"^( *)# (- grep -q RAFTLOG_ARCHIVE|IamInstanceProfile)", r"\1\2", path.read_text(), flags=re.M
     )
@@ -171,7 +171,7 @@ def test_an_archive_is_a_line_that_needs_only_be_uncommented(path: Path, tmp_pat
     jsonschema.validate(config, schema())
     (command,) = [each for each in config["setup_commands"] if "RAFTLOG_ARCHIVE" in each]
     assert command not in load(path)["setup_commands"]
-    for _ in range(2):  # each `ray up` runs it
+    for _ in range(2):  # every `ray up` runs the command again
         subprocess.run(["bash", "-c", f"touch ~/.bashrc; {command}"], check=True, env={"HOME": str(tmp_path)})
     (line,) = (tmp_path / ".bashrc").read_text().splitlines()
     assert line == "export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2"

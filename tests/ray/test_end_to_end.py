@@ -101,7 +101,7 @@ def test_tasks_and_actors_find_the_cluster_by_its_name(log: raftlog.Log, cluster
     assert sorted(values) == sorted(b"%d:%d" % (worker, n) for worker in range(2) for n in range(20))
 
 
-def test_short_tasks_take_a_producer_id_for_each_worker_process(log: raftlog.Log) -> None:
+def test_short_tasks_use_one_producer_id_per_worker_process(log: raftlog.Log) -> None:
     log.create_topic("short-tasks", partitions=1)
 
     @ray.remote(num_cpus=0.5)
@@ -162,7 +162,7 @@ def test_a_task_that_is_cancelled_while_it_sends_leaves_whole_batches(log: raftl
             ray.cancel(sending)
             return bool(ray.wait([sending], timeout=1.0)[0])
 
-        until("it is cancelled", has_ended)
+        until("the task is cancelled", has_ended)
         with pytest.raises(ray.exceptions.TaskCancelledError):
             ray.get(sending, timeout=PATIENCE_S)
     with log.producer() as producer:

@@ -50,17 +50,17 @@ def test_workers_that_are_killed_come_back_and_every_record_comes_out_once(log: 
     settings: dict[str, Any] = {"batch_records": 10, "transaction_timeout_ms": 5000}
     settings["actor_options"] = {"max_restarts": -1, "max_task_retries": -1}  # the supervisor overrides these
     with log.process("in", "out", "g", make_function(), workers=2, **settings) as processing:
-        until("it has begun", lambda: len(came_out(log, "out")) > COUNT // 8)
+        until("the first results are written", lambda: len(came_out(log, "out")) > COUNT // 8)
         pids = {int(each.client_id.split(":")[1]) for each in log.describe_group("g").members}
         os.kill(min(pids), signal.SIGKILL)
         fill(log, "in", COUNT, 2 * COUNT)
-        until("everything comes out", lambda: len(came_out(log, "out")) == 2 * COUNT)
+        until("all results are written", lambda: len(came_out(log, "out")) == 2 * COUNT)
         assert not processing.done()
     assert processing.done()
     assert came_out(log, "out") == Counter(b"<%d>" % number for number in range(2 * COUNT))
 
 
-def test_in_this_process_and_until_the_end(log: raftlog.Log) -> None:
+def test_a_pipeline_runs_in_the_calling_process_until_the_end(log: raftlog.Log) -> None:
     for name in ("few", "fewer"):
         log.create_topic(name, partitions=4)
     fill(log, "few", 0, 50)
@@ -68,10 +68,10 @@ def test_in_this_process_and_until_the_end(log: raftlog.Log) -> None:
     assert (stats.records_in, stats.records_out) == (50, 50)
     stats = log.process("few", "fewer", "actors", make_function(), workers=2, until="end").wait(PATIENCE_S)
     assert stats.records_in == 50
-    until("each group's own", lambda: came_out(log, "fewer").total() == 100)
+    until("each group has written its results", lambda: came_out(log, "fewer").total() == 100)
 
 
-def test_what_a_worker_ends_with_is_raised(log: raftlog.Log) -> None:
+def test_the_error_that_ends_a_worker_is_raised(log: raftlog.Log) -> None:
     log.create_topic("some", exist_ok=True)
     processing = log.process("some", "nowhere", "i", make_function(), workers=2)
     with pytest.raises(UnknownTopic) as caught:
@@ -158,7 +158,9 @@ def test_stats_and_stop_do_not_wait_for_an_unplaced_actor(log: raftlog.Log) -> N
     assert processing.done()
 
 
-def test_twenty_kills_of_workers_and_brokers(log: raftlog.Log, cluster_name: str, tmp_path: Path) -> None:
+def test_processing_survives_twenty_kills_of_workers_and_brokers(
+    log: raftlog.Log, cluster_name: str, tmp_path: Path
+) -> None:
     names, killed = create_filled(log, "kills", 0), set[int]()
 
     def living() -> set[int]:
@@ -169,18 +171,20 @@ def test_twenty_kills_of_workers_and_brokers(log: raftlog.Log, cluster_name: str
             until("both workers run", lambda: len(living()) == processing.stats.workers == 2)
             before = processing.stats.records_in
             fill(log, "kills", kill * 400, kill * 400 + 100)
-            until("they have made progress", lambda before=before: processing.stats.records_in > before)
+            until(
+                "the workers have made progress", lambda before=before: processing.stats.records_in > before
+            )
             fill(log, "kills", kill * 400 + 100, (kill + 1) * 400)  # the kill interrupts the work on these
             if kill % 4 == 3:
                 until(
-                    "all is well",
+                    "the cluster is healthy",
                     lambda: all(each.state == "alive" for each in log.describe_cluster().brokers),
                 )
                 ray.kill(ray.get_actor(broker_name(cluster_name, kill % 3), NAMESPACE))
             else:
                 killed.add(victim := min(living()))
                 os.kill(victim, signal.SIGKILL)
-        until("everything comes out", lambda: len(came_out(log, "kills-out")) == 8000)
+        until("all results are written", lambda: len(came_out(log, "kills-out")) == 8000)
         until("the last worker is replaced", lambda: len(living()) == 2)
     assert came_out(log, "kills-out") == Counter(b"<%d>" % number for number in range(8000))
     assert [path.read_text() for path in tmp_path.iterdir()] == ["loaded\n"] * (2 + len(killed))
