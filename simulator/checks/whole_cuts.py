@@ -90,7 +90,7 @@ class Transactions:
         """Describe a transaction that is only partly in the cut. Return "" if there is none.
 
         Args:
-            ends: group -> index of the last log entry in the cut.
+            ends: the index of each group's last log entry in the cut.
         """
         for identity, decision in self.decisions.items():
             if identity in self._classic:

@@ -28,7 +28,7 @@ class SimStore:
         latency: the minimum and maximum duration of a request, in seconds.
 
     Attributes:
-        objects: name -> (content, when it was written).
+        objects: the content and the time of writing of each object, by name.
         latency: as above.
         is_away: if True, the store has an outage and every request fails.
         sorts_listings: if False, listings come in an arbitrary order, as those of S3 Express do.

@@ -63,10 +63,10 @@ class SimCluster:
             or receives, and for each replica that it opens or processes. With 0, work takes no time.
         level: the highest feature level of brokers that start from now on, to simulate an earlier release.
             With 0, they are of the current release.
-        zones: broker id -> its zone, if it has one.
+        zones: the zone of each broker that has one, by broker id.
         transient: the brokers on preemptible nodes.
         store: the object store of clusters that have an archive.
-        users: client id -> principal. Clients with these ids are treated as authenticated users, rather than
+        users: principals by client id. Clients with these ids count as authenticated users, rather than
             as processes that know the cluster's secret.
     """
 

@@ -60,7 +60,7 @@ class KafkaConsumer:
 
     Args:
         client: the connections to the brokers, with the topics' metadata already loaded.
-        places: (topic, partition) -> the offset at which to begin, or None for the beginning of the log.
+        places: the first offset to read in each (topic, partition), or None for the start of the log.
         is_committed: whether to use read_committed isolation.
         wait_seconds: how long brokers may wait for records.
     """

@@ -16,7 +16,7 @@ from raftlog.record.types import Record
 
 TIME_LIMIT_S: Final = 1.0
 HANGS_EVERY: Final = 31
-"""The first call for every record whose number is a multiple of this never returns."""
+"""If a record's number is a multiple of this, the first call for the record hangs."""
 
 
 @dataclass(frozen=True)
