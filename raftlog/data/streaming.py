@@ -75,7 +75,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         limits: tuple[int, int, float],
         until: Literal["end"] | None,
         options: dict[str, Any],
-        resolver: SchemaResolver | None = None,
+        typing: SchemaResolver | None = None,
     ) -> None:
         self._log = log
         self._runtime = client_of(log)
@@ -85,7 +85,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._isolation = isolation
         self._rows_max, self._bytes_max, self._seconds_max = limits
         self._options = options
-        self._resolver = resolver
+        self._resolver = typing
         self._stopped = threading.Event()
         self._waiting: Future[None] | None = None
         """While the stream is idle, a future that completes when a record arrives. :meth:`stop` cancels
