@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from raftlog.deployment.declaration import Failure, Program
-from raftlog.deployment.status import DeploymentStatus, VersionStatus
+from typing import TYPE_CHECKING
+
 from raftlog.telemetry.visible import shell_word, visible
 from raftlog.util.units import format_size
+
+if TYPE_CHECKING:  # `raftlog --help` imports this module, and must not load the client.
+    from raftlog.deployment.declaration import Failure, Program
+    from raftlog.deployment.status import DeploymentStatus, VersionStatus
 
 
 def last_error(status: DeploymentStatus) -> str:
