@@ -88,7 +88,7 @@ def test_a_new_image_replaces_the_head_and_then_one_broker_at_a_time(new_world):
 
 
 def test_rolling_back_from_an_image_that_cannot_be_pulled_stops_no_broker(world):
-    with pytest.raises(AssertionError, match="waits for ever"):
+    with pytest.raises(AssertionError, match="is still waiting"):
         world.helm(release(), "unpullable")
     world._ticks = 0
     install(world)
