@@ -23,7 +23,6 @@ from raftlog.kafka import (
     groups,
     metadata,
     offsets,
-    produce,
     sasl,
     security,
     settings,
@@ -64,16 +63,14 @@ class Api:
         highest: the highest supported version.
         handler: the function that serves the request. It returns a response entity, a list of buffers with
             the encoded body, or None if the client expects no response.
-        is_pipelined: whether the handler may start while earlier requests of the same type are still in
-            flight. Such a handler must do everything that depends on request order before it first waits.
+            Produce has no handler, because :mod:`raftlog.kafka.produce_pipeline` serves it.
         advertised_from: the lowest version that ApiVersions reports, if it differs from ``lowest``.
     """
 
     name: str
     lowest: int
     highest: int
-    handler: Handler
-    is_pipelined: bool = False
+    handler: Handler | None
     advertised_from: int | None = None
     key: int = field(init=False)
 
@@ -160,7 +157,7 @@ def _advertised_versions() -> list[dict[str, int]]:
 APIS: Final[dict[int, Api]] = {
     api.key: api
     for api in (
-        Api("produce", 3, 13, produce.produce, is_pipelined=True, advertised_from=0),
+        Api("produce", 3, 13, None, advertised_from=0),
         Api("fetch", 4, 17, fetch.fetch),
         Api("list_offsets", 1, 11, offsets.list_offsets),
         Api("metadata", 0, 13, metadata.metadata),

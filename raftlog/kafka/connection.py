@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import functools
 import io
 import logging
 import struct
@@ -31,6 +32,8 @@ from raftlog.kafka.entities import API_KEYS, Schema, find_null, load_schema
 from raftlog.kafka.errors import refuse
 from raftlog.kafka.lengths import check_lengths, skip_header_tags
 from raftlog.kafka.partial_frame import PartialFrame
+from raftlog.kafka.produce import PendingProduce
+from raftlog.kafka.produce_pipeline import ProducePipeline
 from raftlog.kafka.session import Session
 from raftlog.net.activity import ACTIVE_S
 from raftlog.net.budget import REQUEST_BYTES
@@ -139,6 +142,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._active_until_s = 0.0
         self._accepted_before_ready = not port.is_open
         self._session: Session
+        self._produces: ProducePipeline[_Call]
         self.buffered_bytes = 0
         self.is_encrypted = False
         self.last_active_s = self._loop.time()
@@ -178,6 +182,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._transport.set_write_buffer_limits(high=self._limits.write_buffer_bytes)
         host, port = (transport.get_extra_info("peername") or ("?", 0))[:2]
         self._session = self._listener.session(str(host), int(port))
+        self._produces = ProducePipeline(self._session, self._answer_produces, self._spawn)
         self.is_encrypted = is_encrypted(transport)
         self._session.connected(self, is_encrypted=self.is_encrypted)
         self._first_request_timer = self._loop.call_later(
@@ -234,13 +239,16 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self.close(error)
             return
         self._start_ready()
+        if self._session.gone.done():  # A request was invalid, and has closed the connection.
+            return
         if self._held_bytes > self._limits.connection_bytes:
             self._pauses.pause(OVER_CONNECTION_BUDGET)
         if self._budget.is_exceeded and self._held_bytes:
             self._budget.wait(self)
             self._pauses.pause(OVER_BROKER_BUDGET)
         self._pause_for_quota()
-        self._check_buffered()
+        if self._partial is not None or self.buffered_bytes:
+            self._check_buffered()
 
     def _split_frames(self, data: bytes) -> None:
         """Split received bytes into frames, queue the complete ones, and keep the start of the next one."""
@@ -282,7 +290,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
         partial.size = size
 
     def _accept_frame(self, frame: memoryview) -> None:
-        self._cancel_first_request_timer()
+        if self._first_request_timer is not None:
+            self._cancel_first_request_timer()
         if self._session.expects_raw_sasl_tokens:
             # A raw SASL token with its length prefix is the body of a SaslAuthenticate v0 request.
             body = memoryview(_LENGTH.pack(len(frame)) + frame)
@@ -327,19 +336,24 @@ class KafkaConnection(asyncio.BufferedProtocol):
     def _start_ready(self) -> None:
         started, waiting = self._started_calls, self._waiting_calls
         while waiting and not self._pauses.reasons & RESPONSES_UNREAD:
-            if started and not (waiting[0].api.is_pipelined and started[-1].api.is_pipelined):
+            is_produce = waiting[0].api.key == _PRODUCE
+            if started and not (is_produce and started[-1].api.key == _PRODUCE):
                 self._session.interrupt_wait()
                 return
             call = waiting.popleft()
-            self._session.reset_interrupt()
             started.append(call)
-            self._listener.spawn(self._serve_with_quota(call) if self._quotas.is_set else self._serve(call))
+            if is_produce and not self._session.must_log_in:
+                self._start_produce(call)
+            else:
+                self._session.reset_interrupt()
+                self._spawn(functools.partial(self._serve, call))
 
-    async def _serve_with_quota(self, call: _Call) -> None:
-        """Serve a request, and charge the time that its handler runs on the event loop to the client's
-        quota.
-        """
-        await _run_with_step_hooks(self._serve(call), self._session.begin_step, self._end_step)
+    def _spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._listener.spawn(self._run_with_quota(work) if self._quotas.is_set else work())
+
+    async def _run_with_quota(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run ``work``, and charge the time that it spends on the event loop to the client's quota."""
+        await _run_with_step_hooks(work(), self._session.begin_step, self._end_step)
 
     def _end_step(self) -> None:
         self._session.end_step()
@@ -360,16 +374,48 @@ class KafkaConnection(asyncio.BufferedProtocol):
                 call.answer = _encode(call.correlation, schema, response)
             elif not self._session.is_over:
                 call.answer = [_LENGTH.pack(len(response.auth_bytes)), response.auth_bytes]
-        except RaftlogError as error:
-            self.close(error)
-        except Exception as bug:  # noqa: BLE001 - it must not take the other connections down
-            message = f"error in the handler of {api.name} {version} for {self!r}"
-            self._loop.call_exception_handler({"message": message, "exception": bug, "protocol": self})
-            self.close(bug)
+        except Exception as error:  # noqa: BLE001 - it must not take the other connections down
+            self._fail(call, error)
         finally:
-            call.is_done = True
-            self._release(call)
+            self._finish(call)
         self._send_ready()
+
+    def _start_produce(self, call: _Call) -> None:
+        # If a request that has just ended starts this one, the time is already being measured.
+        is_timed = self._quotas.is_set and not self._session.is_in_step
+        if is_timed:
+            self._session.begin_step()
+        request = None
+        try:
+            request = _decode(call, load_schema(_PRODUCE, call.version))
+            self._produces.start(call, request)
+        except Exception as error:  # noqa: BLE001 - it must not take the other connections down
+            self._fail(call, error if request is None else _null_error(call.api, request) or error)
+            self._finish(call)
+        if is_timed:
+            self._end_step()
+
+    def _answer_produces(self, finished: list[tuple[_Call, PendingProduce]]) -> None:
+        is_timed = self._quotas.is_set
+        if is_timed:
+            self._session.begin_step()
+        for call, produce in finished:
+            try:
+                schema = load_schema(_PRODUCE, call.version)
+                call.answer = _encode(call.correlation, schema, produce.response())
+            except Exception as error:  # noqa: BLE001 - it must not take the other connections down
+                self._fail(call, _null_error(call.api, produce.request) or error)
+            self._finish(call)
+        self._send_ready()
+        if is_timed:
+            self._end_step()
+
+    def _fail(self, call: _Call, error: Exception) -> None:
+        """Close the connection because a request cannot be answered, and report the error if it is a bug."""
+        if not isinstance(error, RaftlogError):
+            message = f"error in the handler of {call.api.name} {call.version} for {self!r}"
+            self._loop.call_exception_handler({"message": message, "exception": error, "protocol": self})
+        self.close(error)
 
     def _with_throttle(self, response: Any) -> Any:
         """Return the response with its ``throttle_time`` set. A response that is already encoded is returned
@@ -382,24 +428,26 @@ class KafkaConnection(asyncio.BufferedProtocol):
     async def _answer(self, api: Api, request: Any) -> Any:
         session = self._session
         try:
-            if session.must_log_in and api.key not in BEFORE_LOGIN:
+            # A Produce request gets here only if the client has not logged in.
+            if api.handler is None or (session.must_log_in and api.key not in BEFORE_LOGIN):
                 return await reject_anonymous(session, request)
             return await api.handler(session, request)
         except RaftlogError as error:
             return refuse(request, error)
         except Exception as bug:
-            if (name := find_null(request)) is not None:
-                raise ProtocolError(f"{name} must not be null in a {api.name} request") from bug
+            if (invalid := _null_error(api, request)) is not None:
+                raise invalid from bug
             raise
 
     def _send_ready(self) -> None:
         """Send the finished responses in request order, and start the requests that were waiting for them."""
-        started, answers = self._started_calls, list[Buffer]()
+        started = self._started_calls
+        answers: list[Buffer] = []
         while started and started[0].is_done:
             answers.extend(started.popleft().answer)
-        if self._closed:
-            return
         assert self._transport is not None
+        if self._closed or self._transport.is_closing():
+            return
         if sum(map(len, answers)) > JOIN_BYTES_MAX:
             self._transport.writelines(answers)
         elif answers:
@@ -408,15 +456,17 @@ class KafkaConnection(asyncio.BufferedProtocol):
         if self._session.is_over:
             self._drop_waiting_calls()
             self._loop.call_later(CLOSE_AFTER_FAILED_LOGIN_S, self.close)
-        else:
+        elif self._waiting_calls:
             self._start_ready()
 
     # -- limits ----------------------------------------------------------------------------------------------
 
-    def _release(self, call: _Call) -> None:
+    def _finish(self, call: _Call) -> None:
+        """Mark a request as done, and release its share of the memory limits."""
+        call.is_done = True
         self._held_bytes -= call.size
         self._budget.release(call.size)
-        if 2 * self._held_bytes <= self._limits.connection_bytes:
+        if self._pauses.reasons and 2 * self._held_bytes <= self._limits.connection_bytes:
             self._pauses.resume(OVER_CONNECTION_BUDGET)
 
     def _pause_for_quota(self) -> None:
@@ -474,10 +524,11 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._budget.forget(self)
         self._drop_waiting_calls()
         self._session.end()
+        self._produces.stop_if_unused()
 
     def _drop_waiting_calls(self) -> None:
         for call in self._waiting_calls:
-            self._release(call)
+            self._finish(call)
         self._waiting_calls.clear()
 
 
@@ -502,6 +553,12 @@ def _run_with_step_hooks(
             yield waiting
         except BaseException as thrown:  # noqa: BLE001 - it is for ``work``
             error = thrown
+
+
+def _null_error(api: Api, request: Any) -> ProtocolError | None:
+    """Return the error for a request that has null where the protocol does not allow it, or else None."""
+    name = find_null(request)
+    return None if name is None else ProtocolError(f"{name} must not be null in a {api.name} request")
 
 
 def _frame_size(data: Buffer, position: int) -> int:

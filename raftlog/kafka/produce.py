@@ -1,9 +1,8 @@
 """Produce: appends record batches as clients have encoded them.
 
-The requests of one connection append their batches one after another, and then wait for the commit together.
-The batches therefore reach the log in order, and share replication messages and syncs. While a partition has
-no room for more uncommitted records, a batch waits instead of being rejected, because a non-idempotent client
-would retry it after later batches.
+While a partition has no room for more uncommitted records, a batch waits instead of being rejected, because a
+non-idempotent client would retry it after later batches. :mod:`raftlog.kafka.produce_pipeline` keeps the
+requests of a connection in order meanwhile.
 
 ``acks=1`` is served as ``all``. With ``acks=0`` there is no response. As in Kafka, the connection is then
 closed if a batch is rejected, which tells the client to refresh its metadata.
@@ -20,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, Final
@@ -28,7 +27,6 @@ from typing import Any, Final
 from kio.schema.errors import ErrorCode
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.replication.replica import Done
 from raftlog.errors import (
     Busy,
     ConcurrentTransactions,
@@ -83,51 +81,216 @@ block the event loop.
 """
 
 
-async def produce(session: Session, request: Any) -> list[Buffer] | None:
-    """Append the batches, and respond when all have committed or failed, or when the client's timeout
-    expires.
+class _Batch:
+    """The batch for one partition in a Produce request.
+
+    Attributes:
+        topic, data: the request's entries for the topic and for the partition.
+        rejection: the reason why the batch must not be appended, if one is known.
+        checked: the batch as it will be appended, or None until its records have been validated.
+        has_keys: whether the validation required a key in every record.
+        outcome: the result or the error, or None while it is unknown.
     """
-    results = _Results()
-    end = asyncio.get_running_loop().time() + request.timeout.total_seconds()
-    transaction = _transaction_of(request)
-    async with session.appending:
-        for topic, refusal in zip(request.topic_data, _write_denials(session, request), strict=True):
-            for data in topic.partition_data:
-                number = results.add()
-                try:
-                    if refusal is not None:
-                        raise refusal
-                    if request.acks not in (-1, 0, 1):
-                        raise _InvalidAcks(f"acks must be -1, 0 or 1, got {request.acks}")
-                    replica = find_replica(session, topic, data.index)
-                    await _until_new_leader_serves(session, replica, end)
-                    if replica.uses_log_append_time:
-                        results.log_append_timed.add(number)
-                    # Read ``needs_keys`` only once, because the topic's settings may change while a large
-                    # batch is being decoded.
-                    needs_keys = replica.needs_keys
-                    records = data.records or b""
-                    _check_compression(request.__version__, records)
-                    batch = await _check(session, replica, records, needs_keys, results)
-                    done = partial(results.resolve, number)
-                    await _append(session, replica, batch, done, end, transaction, keyed=needs_keys)
-                except RaftlogError as error:
-                    results.resolve(number, None, error)
-    if request.acks == 0:
-        results.check()
-        return None
-    if results.unresolved:
-        await results.wait_until(end)
-    return _encode(session, request, results)
 
-
-def _transaction_of(request: Any) -> KafkaTransaction | None:
-    name = request.transactional_id
-    return (
-        None
-        if name is None
-        else KafkaTransaction(name, request.__version__ < _IMPLICIT_ADD_PARTITIONS_VERSION)
+    __slots__ = (
+        "checked",
+        "data",
+        "has_keys",
+        "outcome",
+        "rejection",
+        "topic",
+        "uses_log_append_time",
     )
+
+    def __init__(self, topic: Any, data: Any, rejection: RaftlogError | None) -> None:
+        self.topic = topic
+        self.data = data
+        self.rejection = rejection
+        self.checked: Buffer | None = None
+        self.has_keys = False
+        self.uses_log_append_time = False
+        self.outcome: Produced | RaftlogError | None = None
+
+
+class PendingProduce:
+    """A Produce request that has not been answered yet.
+
+    Args:
+        deadline: the loop time at which the client's timeout expires.
+        on_finished: called once, when the response is due.
+
+    Attributes:
+        is_appended: whether every batch has been appended or rejected.
+    """
+
+    __slots__ = (
+        "_batches",
+        "_bug",
+        "_is_finished",
+        "_next",
+        "_on_finished",
+        "_record_errors_left",
+        "_session",
+        "_slow_check",
+        "_unresolved",
+        "deadline",
+        "is_appended",
+        "request",
+    )
+
+    def __init__(
+        self, session: Session, request: Any, deadline: float, on_finished: Callable[[PendingProduce], None]
+    ) -> None:
+        self._session = session
+        self.request = request
+        self._on_finished = on_finished
+        self.deadline = deadline
+        self.is_appended = self._is_finished = False
+        self._batches: list[_Batch] = []
+        for topic, denial in zip(request.topic_data, _write_denials(session, request), strict=True):
+            for data in topic.partition_data:
+                self._batches.append(_Batch(topic, data, denial))
+        self._next = 0
+        """The index of the first batch that has been neither appended nor rejected."""
+        self._unresolved = len(self._batches)
+        self._slow_check: Callable[[], Buffer] | None = None
+        """The validation of the next batch, if that has to run in a thread."""
+        self._record_errors_left = _RECORD_ERRORS_MAX
+        """How many more invalid records the response may list. A batch that has more is rejected without
+        listing them.
+        """
+        self._bug: Exception | None = None
+
+    def append_batches(self) -> bool:
+        """Append or reject the remaining batches in order, and return whether all have been handled.
+
+        After False, await :meth:`wait_for_next_batch` and call this method again.
+        """
+        batches = self._batches
+        while self._next < len(batches) and self._bug is None:
+            batch = batches[self._next]
+            try:
+                if not self._try_append(batch):
+                    return False
+            except RaftlogError as error:
+                self._resolve(batch, None, error)
+            except Exception as bug:  # noqa: BLE001 - response() raises it
+                self._bug = bug
+            self._next += 1
+        self.is_appended = True
+        if not self._unresolved or self.request.acks == 0 or self._bug is not None:
+            self.finish()
+        return True
+
+    async def wait_for_next_batch(self) -> None:
+        """Validate the next batch in a thread if it needs that, or else back off."""
+        check, self._slow_check = self._slow_check, None
+        if check is None:
+            await asyncio.sleep(_BUSY_BACKOFF_S)
+            return
+        batch = self._batches[self._next]
+        try:
+            batch.checked = await self._session.runtime.compute(check)
+        except RaftlogError as error:
+            batch.rejection = error
+        except Exception as bug:  # noqa: BLE001 - response() raises it
+            self._bug = bug
+
+    def response(self) -> list[Buffer] | None:
+        """Return the encoded response, or None with ``acks=0``. A batch without an outcome has timed out.
+
+        Raises:
+            RaftlogError: a batch was rejected, and the client expects no response that could say so.
+        """
+        if self._bug is not None:
+            raise self._bug
+        if self.request.acks != 0:
+            return _encode(self._session, self.request, self._batches)
+        for batch in self._batches:
+            if isinstance(batch.outcome, RaftlogError):
+                raise batch.outcome
+        return None
+
+    def _try_append(self, batch: _Batch) -> bool:
+        """Append one batch, or return False if it has to wait. Raise a RaftlogError to reject it."""
+        request = self.request
+        if batch.rejection is not None:
+            raise batch.rejection
+        if request.acks not in (-1, 0, 1):
+            raise _InvalidAcks(f"acks must be -1, 0 or 1, got {request.acks}")
+        replica = find_replica(self._session, batch.topic, batch.data.index)
+        if replica.staged is None and _is_new_leader(replica) and self._may_wait():
+            # Rejecting the batch would make the client refresh its metadata, only to find the same leader.
+            return False
+        records = batch.data.records or b""
+        header = BatchHeader.parse(records)
+        if batch.checked is None:
+            _check_header(request.__version__, replica, records, header)
+            # The topic's settings may change while a large batch is being decoded.
+            batch.has_keys = replica.needs_keys
+            if len(records) >= _LARGE_BYTES and header.compression:
+                self._slow_check = partial(self._check_records, replica, records, header, batch.has_keys)
+                return False
+            batch.checked = self._check_records(replica, records, header, batch.has_keys)
+        batch.uses_log_append_time = replica.uses_log_append_time
+        done = partial(self._resolve, batch)
+        try:
+            if header.attributes & TRANSACTIONAL:
+                replica.produce_in_transaction(batch.checked, done, _transaction_of(request), batch.has_keys)
+            else:
+                replica.produce(batch.checked, done, None, counted=True, keyed=batch.has_keys)
+        except Busy:
+            if self._may_wait():
+                return False
+            raise
+        return True
+
+    def _may_wait(self) -> bool:
+        return asyncio.get_running_loop().time() < self.deadline and not self._session.gone.done()
+
+    def _check_records(
+        self, replica: PartitionReplica, batch: Buffer, header: BatchHeader, needs_keys: bool
+    ) -> Buffer:
+        """Validate a batch by decoding its records, and return it with a correct maximum timestamp in its
+        header.
+        """
+        greatest = check_records_decode(batch)
+        if needs_keys:
+            found = list(islice(records_without_key(batch, header), self._record_errors_left + 1))
+            if found:
+                named = found if len(found) <= self._record_errors_left else []
+                self._record_errors_left -= len(named)
+                raise missing_key_error(
+                    replica.log.spec.topic, f"record {found[0]} of a batch", records=named
+                )
+        if greatest == header.max_timestamp:
+            return batch
+        check_crc(batch, header)
+        return with_max_timestamp(batch, greatest)
+
+    def _resolve(self, batch: _Batch, produced: Produced | None, error: RaftlogError | None) -> None:
+        if self._is_finished:
+            return  # The request has timed out, or has acks=0.
+        batch.outcome = error if produced is None else produced
+        self._unresolved -= 1
+        if self.is_appended and not self._unresolved:
+            self.finish()
+
+    def finish(self) -> None:
+        """Stop waiting for outcomes, because all are known, none is needed, or the deadline has passed."""
+        self._is_finished = True
+        self._on_finished(self)
+
+
+def _is_new_leader(replica: PartitionReplica) -> bool:
+    """Return whether the replica is the leader, but has not yet applied the no-op entry of its term."""
+    return replica.node.role is Role.LEADER and not replica.node.serving
+
+
+def _transaction_of(request: Any) -> KafkaTransaction:
+    if request.transactional_id is None:
+        raise _MissingTransactionalId("the batch is transactional, but the request has no transactional id")
+    return KafkaTransaction(request.transactional_id, request.__version__ < _IMPLICIT_ADD_PARTITIONS_VERSION)
 
 
 def _write_denials(session: Session, request: Any) -> Iterable[PermissionDenied | None]:
@@ -153,153 +316,31 @@ class _UnsupportedCompression(RaftlogError):
     """The batch uses a compression codec that this version of the protocol does not support."""
 
 
-def _check_compression(version: int, batch: Buffer) -> None:
-    if version < _HAS_ZSTD and BatchHeader.parse(batch).compression == Compression.ZSTD:
+def _check_header(version: int, replica: PartitionReplica, batch: Buffer, header: BatchHeader) -> None:
+    if version < _HAS_ZSTD and header.compression == Compression.ZSTD:
         raise _UnsupportedCompression(f"zstd needs Produce version {_HAS_ZSTD} or newer, got {version}")
-
-
-async def _check(
-    session: Session, replica: PartitionReplica, batch: Buffer, needs_keys: bool, results: _Results
-) -> Buffer:
-    """Validate a batch by decoding its records, and return it with a correct maximum timestamp in its
-    header.
-    """
-
-    def check() -> int:
-        greatest = check_records_decode(batch)
-        if needs_keys:
-            found = list(islice(records_without_key(batch, header), results.record_errors_left + 1))
-            if found:
-                named = found if len(found) <= results.record_errors_left else []
-                results.record_errors_left -= len(named)
-                raise missing_key_error(
-                    replica.log.spec.topic, f"record {found[0]} of a batch", records=named
-                )
-        return greatest
-
-    header = BatchHeader.parse(batch)
     if len(batch) > replica.batch_bytes_max:
         # If the topic's maximum batch size was lowered, enforce the new limit immediately. The replica would
         # accept the old limit for a while, but that grace period is meant for raftlog's own producers.
         check_batch(batch, replica.batch_bytes_max)
-    if header.compression and len(batch) >= _LARGE_BYTES:
-        greatest = await session.runtime.compute(check)
-    else:
-        greatest = check()
-    if greatest == header.max_timestamp:
-        return batch
-    check_crc(batch, header)
-    return with_max_timestamp(batch, greatest)
 
 
-async def _until_new_leader_serves(session: Session, replica: PartitionReplica, end: float) -> None:
-    """Wait while the replica is the leader but has not yet applied the no-op entry of its term.
-
-    Rejecting the batch instead would make clients refresh their metadata, only to find the same leader.
-    """
-    loop = asyncio.get_running_loop()
-    node = replica.node
-    while node.role is Role.LEADER and not node.serving:
-        if loop.time() >= end or session.gone.done():
-            return
-        await asyncio.sleep(_BUSY_BACKOFF_S)
-
-
-async def _append(
-    session: Session,
-    replica: PartitionReplica,
-    batch: Buffer,
-    done: Done,
-    end: float,
-    transaction: KafkaTransaction | None,
-    *,
-    keyed: bool,
-) -> None:
-    """Append the batch, retrying while the partition is busy until loop time ``end``."""
-    loop = asyncio.get_running_loop()
-    while True:
-        try:
-            if not BatchHeader.parse(batch).attributes & TRANSACTIONAL:
-                replica.produce(batch, done, None, counted=True, keyed=keyed)
-            elif transaction is not None:
-                replica.produce_in_transaction(batch, done, transaction, keyed=keyed)
-            else:
-                raise _MissingTransactionalId(
-                    "the batch is transactional, but the request has no transactional id"
-                )
-            return
-        except Busy:
-            if loop.time() >= end or session.gone.done():
-                raise
-        await asyncio.sleep(_BUSY_BACKOFF_S)
-
-
-class _Results:
-    """Collects the outcome of each batch of one Produce request, which is either ``Produced`` or an error."""
-
-    __slots__ = ("_all_resolved", "log_append_timed", "outcomes", "record_errors_left", "unresolved")
-
-    def __init__(self) -> None:
-        self.log_append_timed: set[int] = set()
-        """The indexes of the batches whose timestamps the broker sets (LogAppendTime)."""
-        self.outcomes: list[Produced | RaftlogError | None] = []
-        self.unresolved = 0
-        self.record_errors_left = _RECORD_ERRORS_MAX
-        """How many more invalid records the response may list. A batch that has more is rejected without
-        listing them.
-        """
-        self._all_resolved: asyncio.Future[None] | None = None
-
-    def add(self) -> int:
-        """Register another pending batch, and return its index."""
-        self.outcomes.append(None)
-        self.unresolved += 1
-        return len(self.outcomes) - 1
-
-    def resolve(self, number: int, produced: Produced | None, error: RaftlogError | None) -> None:
-        """Record the result or the error of a batch."""
-        self.outcomes[number] = error if produced is None else produced
-        self.unresolved -= 1
-        if not self.unresolved and self._all_resolved is not None and not self._all_resolved.done():
-            self._all_resolved.set_result(None)
-
-    def check(self) -> None:
-        """Raise the first error that has been recorded so far, if any."""
-        for outcome in self.outcomes:
-            if isinstance(outcome, RaftlogError):
-                raise outcome
-
-    async def wait_until(self, end: float) -> None:
-        """Wait until every batch has an outcome, or until loop time ``end``."""
-        loop = asyncio.get_running_loop()
-        settled = self._all_resolved = loop.create_future()
-        timer = loop.call_at(end, self._expire)
-        try:
-            await settled
-        finally:
-            timer.cancel()
-
-    def _expire(self) -> None:
-        assert self._all_resolved is not None
-        if not self._all_resolved.done():
-            self._all_resolved.set_result(None)
-
-
-def _encode(session: Session, request: Any, results: _Results) -> list[Buffer]:
+def _encode(session: Session, request: Any, batches: list[_Batch]) -> list[Buffer]:
     version = request.__version__
     is_flexible = version >= _FLEXIBLE
     tags = NO_TAGS if is_flexible else b""
-    no_error = _record_errors(version, None) + _message(version, None)
-    left = enumerate(results.outcomes)
+    no_error = _no_error(version)
+    left = iter(batches)
     parts: list[bytes] = [length(len(request.topic_data), is_flexible)]
     for topic in request.topic_data:
         by_id = version >= _HAS_TOPIC_IDS
         parts.append(topic_key(None if by_id else topic.name, topic.topic_id if by_id else None, is_flexible))
         parts.append(length(len(topic.partition_data), is_flexible))
         for data in topic.partition_data:
-            number, outcome = next(left)
+            batch = next(left)
+            outcome = batch.outcome
             if isinstance(outcome, Produced):
-                time_ms = outcome.timestamp_ms if number in results.log_append_timed else -1
+                time_ms = outcome.timestamp_ms if batch.uses_log_append_time else -1
                 parts.append(_PARTITION.pack(data.index, 0, outcome.base_offset, time_ms))
                 log_start, errors = outcome.log_start, no_error
             else:
@@ -316,6 +357,11 @@ def _encode(session: Session, request: Any, results: _Results) -> list[Buffer]:
         parts.append(tags)
     parts.append(I32.pack(session.throttle_ms()) + tags)
     return [b"".join(parts)]
+
+
+@lru_cache
+def _no_error(version: int) -> bytes:
+    return _record_errors(version, None) + _message(version, None)
 
 
 def _record_errors(version: int, error: RaftlogError | None) -> bytes:

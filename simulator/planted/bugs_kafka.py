@@ -47,9 +47,9 @@ KAFKA: Final = (
     ),
     Mutation(
         "a Produce request overtakes one that waits for room",
-        "raftlog.kafka.produce",
-        "async with session.appending:",
-        "if True:",
+        "raftlog.kafka.produce_pipeline",
+        "if not self._blocked and produce.append_batches():",
+        "if produce.append_batches():",
         ("disk stall", "slow link"),
         _PROFILE
         | {
