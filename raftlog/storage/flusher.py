@@ -122,7 +122,9 @@ class Flusher:
         entries could then never be committed. This backpressure therefore waits only for a disk, and never
         for a quorum.
         """
-        return self._unflushed_memory - self._unflushable_memory > self._config.unflushed_bytes_max
+        # This is ``_unflushed_memory``, inlined because every append checks it.
+        memory = self.unflushed_bytes + ENTRY_BYTES * self._unflushed_entries
+        return memory - self._unflushable_memory > self._config.unflushed_bytes_max
 
     def on_write_durable(self) -> None:
         """Start a flush if one is needed. Called after each sync of the journal (WAL)."""

@@ -264,7 +264,7 @@ class BrokerStore:
         The value is False while too many entries are waiting to be flushed, or while the disk is so full that
         the remaining space is needed for deleting data.
         """
-        return not self._disk_space.is_nearly_full and not self.is_behind
+        return not self._disk_space.is_nearly_full and not self._flusher.is_behind
 
     @property
     def is_behind(self) -> bool:

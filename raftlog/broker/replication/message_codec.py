@@ -22,6 +22,7 @@ from raftlog.raft import types as t
 from raftlog.record.frame import Buffer, split_frames
 
 _APPEND: Final = 3
+_RECEIVE_BUFFERS: Final = bytes, bytearray
 _ZERO_COPY_ENTRY_BYTES_MIN: Final = 4096
 """The minimum average size at which received log entries are kept as views of the receive buffer.
 
@@ -127,7 +128,7 @@ def decode_messages(frame: RaftMessages, payload: memoryview) -> list[t.Message]
 
 def _append_request(head: _AppendRow, frames: memoryview) -> t.AppendRequest:
     received = frames.obj
-    assert isinstance(received, bytes | bytearray)
+    assert isinstance(received, _RECEIVE_BUFFERS)
     try:
         found = split_frames(frames)
         if len(frames) >= _ZERO_COPY_ENTRY_BYTES_MIN * len(found) and 4 * len(frames) >= 3 * len(received):
@@ -135,7 +136,7 @@ def _append_request(head: _AppendRow, frames: memoryview) -> t.AppendRequest:
         else:  # Copy the entries, because a view would keep the whole receive buffer in memory.
             entries = tuple(
                 [
-                    t.Entry(index, term, kind, time_ms, prev_crc, crc, bytes(frame))
+                    t.Entry(index, term, kind, time_ms, prev_crc, crc, frame.tobytes())
                     for index, term, kind, time_ms, prev_crc, crc, frame in found
                 ]
             )
