@@ -1,5 +1,5 @@
-"""A cut (cluster snapshot in the archive) assembles each group's log from pieces in several tails (archived
-log segments).
+"""Tests reading a Raft group's log from a cut (cluster snapshot in the archive). The log may be spread over
+several archived files, which are called tails.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def test_a_tail_can_merge_earlier_tails(bucket: Bucket) -> None:
     assert pieces.tails == (first, joined)
     again = asyncio.run(CutIndex.read(bucket, cut_of((first, *recent, joined))))
     assert again.tails == pieces.tails, (
-        "the merged tails should be dropped from an index that is read from the cut too"
+        "an index that is read back from the archive should also omit the files that the merge replaced"
     )
     assert contents(again) == (0, list(range(1, 23)))
 

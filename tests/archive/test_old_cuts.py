@@ -34,7 +34,7 @@ class World:
         *,
         own: bool = True,
     ) -> None:
-        """Create a cut that refers to the given tails."""
+        """Create a cut (cluster snapshot) that refers to the given tails (archived log files)."""
         began_s = asyncio.get_running_loop().time()
         for name in names:
             if not self.bucket.has(name):
@@ -46,8 +46,8 @@ class World:
             self.kept.created(cut, began_s)
 
     async def clean(self) -> int:
-        """Remove the old cuts and tails. Return the number of the oldest remaining cut, not counting
-        takeovers.
+        """Remove the old cuts (cluster snapshots) and their log files, and return the oldest remaining cut's
+        number. Cuts that record a cluster taking over the archive are never removed, and do not count.
         """
         await self.kept.look()
         await self.kept.remove_old()
@@ -61,7 +61,7 @@ class World:
         return sorted(name.rpartition("/")[2] for name in names if "/tails/" in name)
 
     async def check(self) -> None:
-        """Check that every remaining cut still has all its tails."""
+        """Check that every remaining cut (cluster snapshot) still has all its log files."""
         for number in self.cuts():
             cut = await read_cut(self.bucket, cut_name(number))
             assert all(self.bucket.has(tail.name) for tail in cut.tails), number
@@ -89,7 +89,8 @@ def test_cuts_and_tails_are_removed_an_hour_after_they_were_last_needed(world: W
         await asyncio.sleep(200)
         await world.make(6, ["tails/3"])
         assert await world.clean() == 4
-        # A takeover is kept for ever, so that no other cluster can create a cut with its number.
+        # Cut 1 records that the cluster took over the archive. Such a cut is kept for ever, so that no other
+        # cluster can create a cut with its number.
         assert world.cuts() == [1, 4, 5, 6]
         assert world.tails() == ["2", "3"]
         await world.check()
@@ -98,7 +99,9 @@ def test_cuts_and_tails_are_removed_an_hour_after_they_were_last_needed(world: W
 
 
 def test_correcting_the_stores_clock_removes_nothing_that_a_cut_refers_to(world: World) -> None:
-    """The store's clock is two hours ahead at first. Each cut shares one tail with the next cut."""
+    """The object store's clock is two hours ahead at first. Each cut (cluster snapshot) shares one log file
+    with the next, so removing a file too early would break a newer cut.
+    """
 
     def shift(by_ms: int) -> None:
         store = world.cluster.store
@@ -141,7 +144,7 @@ def test_leftovers_of_a_failed_cut_are_removed_unless_the_next_cut_needs_them(wo
     async def scenario() -> None:
         await world.make(1, ["tails/1"])
         await world.bucket.put("tails/of-a-broker-that-died", b"pieces")
-        # This tail belongs to cut 3, which is begun before the archive is scanned.
+        # This file looks unused when the archive is scanned, but cut 3 is in progress and will refer to it.
         await world.bucket.put("tails/3", b"pieces")
         began_s = asyncio.get_running_loop().time()
         await world.clean()
@@ -184,13 +187,16 @@ def test_a_damaged_cut_does_not_prevent_removal_of_the_others(world: World) -> N
         await asyncio.sleep(4000)
         await world.make(5, ["tails/4"])
         assert await world.clean() == 4
-        assert world.cuts() == [2, 4, 5]  # The damaged cut is kept, because it could be a takeover.
+        # Damaged cut 2 is kept, because it might record a change of the archive's owner.
+        assert world.cuts() == [2, 4, 5]
 
     world.cluster.run(scenario(), seconds=10_000.0)
 
 
 def test_the_start_of_a_clusters_ownership_of_the_archive_is_known(world: World) -> None:
-    """A restart after a clean stop also writes a takeover, which does not count as a change of owner."""
+    """A cluster also writes a TAKEOVER cut when it restarts after a clean stop. Its ownership begins at the
+    first of its consecutive TAKEOVER cuts, not at the latest.
+    """
 
     async def scenario() -> None:
         await world.make(1, [], TAKEOVER, "a")

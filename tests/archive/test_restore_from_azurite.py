@@ -15,7 +15,8 @@ from tests.archive.azurite import CONTAINER, azurite
 @pytest.mark.ray
 @pytest.mark.filterwarnings("ignore")  # Ray warns about its own unclosed files.
 def test_cluster_is_restored_after_a_shutdown_and_after_a_forced_stop(tmp_path: Path) -> None:
-    values = [random.Random(number).randbytes(1 << 20) for number in range(20)]  # They are uploaded in parts.
+    # The values are large enough to need a multipart upload.
+    values = [random.Random(number).randbytes(1 << 20) for number in range(20)]
 
     def start(disk: str, **options: bool) -> raftlog.Log:
         archive = f"az://{CONTAINER}/archive"

@@ -137,8 +137,8 @@ class World:
 
         async def move() -> None:
             epoch = await metadata.call(TakeControl())
-            # Use the leader's staged state, because an entry that is not applied yet may have removed a
-            # leaving replica.
+            # Read the state that includes the leader's unapplied entries, because one of them may have
+            # removed a replica from the partition.
             staged = metadata.replica.check_serving()
             members = staged.topics[TOPIC].partitions[0].members
             here = {broker_id: replica_id for replica_id, broker_id in members}

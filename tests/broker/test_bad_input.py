@@ -340,7 +340,7 @@ HELLO = msgspec.msgpack.encode(Handshake(LocalIdentity("", "client"), b"", "clie
 DEEP = b"\x91" * 3_000
 """Nested arrays, deeper than any decoder accepts."""
 NESTED = b"\x95\x90\x90\0\xc2" + DEEP
-"""A ProduceRequest with a deeply nested extra field, where a later release could add one."""
+"""A ProduceRequest that ends with an unknown field, which holds deeply nested arrays."""
 GARBAGE: dict[str, tuple[bytes, str]] = {
     "oversized": (frame(length=FRAME_BYTES_MAX), "above the limit"),
     "garbage": (b"GET / HTTP/1.1\r\nHost: broker\r\n\r\n", "received"),

@@ -56,8 +56,8 @@ def test_a_deposed_leaders_marker_response_loses_no_committed_transaction() -> N
     with CoordinatedWorld(brokers=5, partitions=1, replication=3) as world:
         place, target = world.transaction_place, (world.topic_id, 0)
         elsewhere = [each for each in range(5) if each != world.leader_at(place)]
-        # Without a local replica of the partition, the coordinator sends its markers to the first of these
-        # brokers.
+        # Move the partition away from the coordinator's broker. The coordinator then sends its markers to the
+        # first broker in this list.
         world.move(*elsewhere[:3])
         old = elsewhere[0]
         world.until(lambda: {broker for _, broker in world.assignment.members} == set(elsewhere[:3]))

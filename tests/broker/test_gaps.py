@@ -35,14 +35,14 @@ async def read(log: Any, topic: str, offset: int | None = None) -> list[int]:
 
 
 def lose(first: Archived) -> None:
-    """Destroy all processes and disks of a cluster, without a final cut."""
+    """Destroy all processes and disks of a cluster, without saving a final snapshot to the archive."""
     for broker_id in list(first.cluster.brokers):
         first.cluster.kill_broker(broker_id)
     first.cluster.close()
 
 
 def wait_for_cut(cluster: Archived) -> None:
-    """Wait for a cut that contains everything acknowledged so far."""
+    """Wait until the archive has a cut (cluster snapshot) with everything acknowledged so far."""
     loop = cluster.cluster.loop
     since_ms = next(iter(cluster.cluster.brokers.values())).wall_ms()
 
@@ -56,7 +56,7 @@ def wait_for_cut(cluster: Archived) -> None:
 
 @pytest.fixture
 def after_loss() -> Archived:
-    """Return a cluster that was restored from a cut with 10 records. The 20 later records are lost."""
+    """Return a cluster that was restored from an archive with 10 records. The 20 later records are lost."""
     first = Archived(1, 1)
 
     async def write() -> None:
@@ -176,8 +176,8 @@ def test_volumes_may_have_a_gap(topic: dict[str, Any]) -> None:
 
 
 def test_each_loss_leaves_a_gap_of_its_own(after_loss: Archived) -> None:
-    """This holds even if the second cluster is lost before its first cut, because the offsets that it
-    assigned are unknown.
+    """The second cluster is lost before it has archived any record. The third cluster cannot know which
+    offsets the second assigned, so it must skip another range.
     """
 
     async def write() -> None:

@@ -75,7 +75,7 @@ def test_finished_read_task_is_idle_within_seconds(world: World) -> None:
     assert world.blocks_after(0)
     assert not world.blocks_after(REPORT_S)
     world.run(world.fetch(0))
-    assert world.blocks_after(0), "the worker has got another task"
+    assert world.blocks_after(0), "a client that fetches again should prevent a shutdown again"
 
 
 def test_long_poll_is_active(world: World) -> None:
@@ -114,7 +114,9 @@ def test_idle_client_cannot_write_while_the_cluster_is_saved(world: World) -> No
 
 
 def test_client_that_was_active_when_the_save_began_prevents_it_even_after_finishing(world: World) -> None:
-    """Its connection has stayed open, so it could write again."""
+    """The client's connection stays open while the cluster is saved for a shutdown, so the client could still
+    write.
+    """
     world.run(world.fetch(0))
     world.keep_clients_out()
     assert world.blocks_after(REPORT_S)

@@ -136,7 +136,8 @@ def test_unconnected_brokers_learn_liveness_addresses_and_leaders_from_the_hub(m
             ),
             1.0,
         )
-        cluster.kill_broker(world.metadata_leader())  # The next metadata leader becomes the hub.
+        # The next metadata leader takes over relaying updates between unconnected brokers.
+        cluster.kill_broker(world.metadata_leader())
         cluster.kill_broker(moved)
         successor = world.leader(2)
         world.until(lambda: far.leaders.find(topic_id, 2)[1] == successor, 2.0)
@@ -240,8 +241,8 @@ def test_a_broker_that_moved_and_knows_no_current_voter_is_found(monkeypatch):
 
 
 def test_a_new_metadata_leader_does_not_assume_an_unconnected_broker_is_long_gone():
-    """Otherwise it would confirm a topic's deletion while a broker that was only just cut off still
-    acknowledges records.
+    """A topic's deletion does not wait for brokers that have long been silent. If a broker counted as silent
+    only because it was never connected, it could still acknowledge records after the deletion was confirmed.
     """
     with closing(SimCluster(1, 7)) as cluster:
         cluster.start()

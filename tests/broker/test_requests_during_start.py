@@ -119,8 +119,8 @@ def test_a_start_does_not_apply_the_whole_log_again(
 
 
 def test_a_start_writes_the_snapshots_that_a_crash_prevented(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A log can start only at a snapshot. A replica without it would keep segments that all its peers have
-    dropped, and could not repair them if they were damaged.
+    """A replica can drop a segment only if it has a snapshot at the segment's end. Without that snapshot, it
+    would keep segments that its peers have dropped, and no peer could repair them if they were damaged.
     """
     topic = {"segment_bytes": 1 << 20, "retention_bytes": 1 << 20}
     with World(brokers=1, topic_config=topic) as world:

@@ -85,8 +85,8 @@ class Visitor(asyncio.Protocol):
 
 
 def test_kafka_clients_are_accepted_once_the_acls_are_loaded() -> None:
-    """Until then the broker closes their connections, because Kafka clients reconnect regardless of the
-    request.
+    """Until the ACLs are loaded, the broker closes Kafka connections instead of returning errors. Kafka
+    clients retry after a closed connection, whichever request they sent.
     """
     with World(3, config=BrokerConfig(kafka_port=KAFKA_PORT)) as world:
 

@@ -297,7 +297,7 @@ def test_a_topic_with_settings_of_a_newer_release_does_not_block_other_topics(ho
     create = CreateTopic("odd", b"o" * 16, {"colour": "red"}, False, [[0, 1, 2]])
     leader = next(each for each in host.cluster.brokers.values() if each.metadata.replica.staged is not None)
 
-    # Bypass the request's validation, which a leader of a newer release would pass.
+    # Propose the command directly, because this release would reject a request with the unknown setting.
     async def propose() -> None:
         leader.metadata.replica.command(create, lambda *_: None)
 

@@ -58,8 +58,8 @@ def write_all(world: World, count: int) -> tuple[int, int]:
 
 @pytest.mark.parametrize("slow", [[0], [0, 1, 2]])
 def test_producers_wait_for_the_leaders_disk(monkeypatch: pytest.MonkeyPatch, slow: list[int]) -> None:
-    """The test covers a single broker, and a cluster in which all brokers are slow and must not wait for each
-    other for ever.
+    """The test runs with one slow broker and with a cluster of slow brokers. In the cluster, the brokers must
+    not deadlock by waiting for each other.
     """
     with World(len(slow), storage=STORAGE, config=CONFIG) as world:
         slow_down(monkeypatch, world, *slow)

@@ -101,7 +101,8 @@ def test_a_cluster_still_requires_tls_while_it_restarts() -> None:
             world.cluster.kill_broker(broker_id)
         for broker_id in range(3):
             world.cluster.start_broker(broker_id)
-            # The broker knows this from its own disk, before it has contacted any other.
+            # The broker reads the TLS requirement from its own disk, before it has contacted any other
+            # broker.
             assert refuses_plaintext(world, broker_id)
         world.leader()
         set_tls(world, "optional")

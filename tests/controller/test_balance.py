@@ -109,7 +109,10 @@ def test_a_plan_is_valid_and_needs_no_second_plan(
         gone = [each for each in each.brokers if state.get(each, LOST) in (LOST, DRAINING)]
         others = [site.id for site in alive if site.id not in each.brokers]
         if gone or len(each.brokers) < each.factor:
-            assert not others, "another live broker could have taken the replica"
+            assert not others, (
+                "the plan leaves a partition short of live replicas, although another live broker is "
+                "available"
+            )
         if not gone and all(state[broker_id] is ALIVE for broker_id in each.brokers):
             nodes = len({site.node_id for site in alive})
             here = len({node_of[broker_id] for broker_id in each.brokers})

@@ -177,10 +177,11 @@ def test_a_broker_missing_from_shared_directories_is_replaced() -> None:
     assert (
         broker_states(state, dataclasses.replace(observed, nodes={"n1": nodes["n1"]}), 0, POLICY)[1]
         is BrokerState.LOST
-    ), "the broker should count as lost once its own node lacks its data"
+    ), "the broker should count as lost once a probe of its own node finds no data directory for it"
     assert broker_states(state, observed, 0, POLICY)[1] is BrokerState.LOST
     assert JoinBroker("n1") in decide(state, observed, 0, POLICY)
-    state.brokers[3] = replace(state.brokers[0], broker_id=3)  # joined, but no probe has seen its data
+    # Broker 3 has just joined, so no probe of the nodes has found its data directory yet.
+    state.brokers[3] = replace(state.brokers[0], broker_id=3)
     joining = dataclasses.replace(seen(state, {0, 2}, nodes=nodes), is_joining=True)
     assert broker_states(state, joining, 0, POLICY)[3] is BrokerState.AWAY
     assert decide(state, joining, 0, POLICY) == []
@@ -266,7 +267,9 @@ def test_a_broker_that_lost_its_data_is_replaced_at_once_and_removed() -> None:
 
 
 def test_the_newest_broker_is_not_chosen_to_replace_a_replica_if_it_already_has_one() -> None:
-    """Both brokers were alive when the topic was created. The simulator found this case with seed 200329."""
+    """The first partition has replicas on both the lost broker 2 and the newest broker 3, so its new replica
+    must go to broker 1 (simulator seed 200329).
+    """
     state = image(4, (0, 2, 3), (1, 2, 0))
     moves = decide(state, seen(state, {0, 1, 3}, gone={2}), 0, POLICY)
     assert [set(brokers(move)) for move in moves] == [{0, 1, 3}, {0, 1, 3}]
@@ -367,9 +370,13 @@ def test_internal_topics_tolerate_as_many_failures_as_users_topics() -> None:
         return wanted
 
     assert [internal(7, replicas, replicas) for replicas in (1, 3, 4, 5, 7)] == [3, 3, 3, 5, 5]
-    assert internal(5, 5) == 5, "a topic with five explicitly assigned replicas should count as five"
-    assert internal(5, 3, 5) == 5, "a topic that is growing to five replicas should count as five"
-    assert internal(5, 5, 3) == 3, "a topic that is shrinking to three replicas should count as three"
+    assert internal(5, 5) == 5, (
+        "__groups should get five replicas if a topic has five explicitly assigned ones"
+    )
+    assert internal(5, 3, 5) == 5, "__groups should get five replicas if a topic is growing to five"
+    assert internal(5, 5, 3) == 3, (
+        "__groups should keep three replicas if the only topic is shrinking to three"
+    )
 
 
 def test_no_rebalancing_while_a_broker_is_away() -> None:

@@ -25,8 +25,8 @@ POLICY = Policy(replace_after_ms=0, brokers=0)
 
 
 def reconcile_pass(agenda, state, running=None, now_ms=0, size=0):
-    """Update the agenda as one reconcile pass does. Return the observation, and whether a new plan was
-    computed.
+    """Update ``agenda``, the controller's pending work, as one reconcile pass does. Return the observed
+    cluster state, and whether a new plan was computed.
     """
     observed = seen(state, running, size=size)
     agenda.update_metadata(state)

@@ -73,7 +73,8 @@ _OTHERS: Final[dict[str, dict[str, Any]]] = {
     "delete_groups": {"groups_names": [f"{GROUP}-old"]},
     "delete_topics": {"name": f"{TOPIC}-old", "topic_names": [f"{TOPIC}-old"]},
     "describe_groups": {"groups": [GROUP]},
-    # Name an unknown id, because kio cannot decode a time before 1970 in the response.
+    # Use an unknown transactional id. The response for the known one has a time before 1970, which the kio
+    # library cannot decode.
     "describe_transactions": {"transactional_ids": [f"{TRANSACTION}-old"]},
     "describe_topic_partitions": {"cursor": None, "response_partition_limit": 10},
     "incremental_alter_configs": {"configs": []},

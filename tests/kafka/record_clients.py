@@ -48,7 +48,7 @@ Write = Callable[[str, str, Sequence[Row], str], list[int]]
 
 
 def write_confluent(servers: str, topic: str, rows: Sequence[Row], compression: str) -> list[int]:
-    # The default partitioner is not Kafka's, but librdkafka's own.
+    # Select Kafka's murmur2 partitioner, because librdkafka uses a different one by default.
     producer = confluent_kafka.Producer(
         {
             "bootstrap.servers": servers,

@@ -49,8 +49,8 @@ def test_fetch_response_does_not_exceed_the_requested_bytes(
 
 
 def test_only_the_first_batch_of_a_response_may_exceed_the_limit(client: Client, topic: str) -> None:
-    """Without this exception, a client with a small limit could never read the batch. The exception applies
-    to whichever partition has the first data.
+    """If no batch could exceed the limit, a client with a small limit could never read a large batch. The
+    oversized batch comes from the first partition that has data.
     """
     for limits in ({"max_bytes": 10}, {"each": {"partition_max_bytes": 10}}):
         for end in range(3):
@@ -70,8 +70,8 @@ def test_batches_that_fit_are_returned_in_one_response(client: Client, topic: st
 
 
 def test_aborted_transactions_are_listed_in_record_order(cluster: LocalCluster, client: Client) -> None:
-    """KafkaJS takes at most one entry from the list per record. If an entry came too late in the list,
-    KafkaJS would deliver aborted records.
+    """For each record, KafkaJS takes at most one entry from the response's list of aborted transactions. If
+    that list were not in record order, KafkaJS would deliver aborted records.
     """
     name = f"t-{uuid.uuid4().hex}"
     cluster.log.create_topic(name, partitions=1)
@@ -469,7 +469,9 @@ def test_special_offset_timestamps_are_rejected_in_versions_that_lack_them(
 
 
 def test_first_acl_does_not_lock_out_its_creator(client: Client) -> None:
-    """A cluster without ACLs allows everything, so its first ACL would lock out every other client too."""
+    """A cluster without ACLs allows everything, and its first ACL denies everything else. The broker rejects
+    this request, because an ACL only for ann would lock out the client that sent it.
+    """
     creation = {
         "resource_type": TOPIC_TYPE,
         "resource_name": "secret",

@@ -85,7 +85,8 @@ def test_a_partition_moves_when_its_member_no_longer_owns_it(
     assert two.assigned == {0, 1, 2, 3} - kept
     full = {"rebalance_timeout": timedelta(seconds=60), "subscribed_topic_names": [TOPIC]}
     assert two.beat(topic_partitions=[], **full), (
-        "a full heartbeat signals a lost response, so the assignment should be resent"
+        "the assignment should be resent, because a client sends all heartbeat fields when it has missed a "
+        "response"
     )
     two.leave()
     one.beat()

@@ -50,7 +50,7 @@ def test_new_producer_does_not_lose_its_delayed_first_batch() -> None:
     for _ in range(3):
         assert replica.refuses(1)
     assert replica.resumed == []
-    replica.now_ms += 30_000  # After this long, the first batch is no longer expected to be retried.
+    replica.now_ms += 30_000  # After 30 s, the broker stops waiting for a retry of the first batch.
     assert replica.refuses(1)
     assert replica.refuses(1)
     assert replica.resumed == [(7, 2, 1)]

@@ -165,9 +165,9 @@ class AiokafkaMember:
         coordinator = self._consumer._coordinator
         is_joining = coordinator is None or coordinator._performed_join_prepare
         if is_joining or coordinator._rejoin_needed_fut.done():
-            return (
-                set()
-            )  # A rejoin advances only while the loop runs, and a commit before it ends would be rejected.
+            # Report no partitions during a rejoin, so that the test keeps polling. The rejoin advances only
+            # while the event loop runs, and a commit during it would be rejected.
+            return set()
         return {each.partition for each in self._consumer.assignment()}
 
     def commit(self) -> None:

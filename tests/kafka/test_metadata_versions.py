@@ -112,8 +112,8 @@ def listed(world: World, broker_id: int, software: str, topics: Any = None) -> l
 
 
 def test_newly_started_broker_also_lists_down_brokers_to_librdkafka() -> None:
-    """This holds for a broker that has not yet been in contact with all others, and for one that joined while
-    another was down.
+    """The test covers a broker that restarts while another is down, and a new broker that joins while another
+    is down.
     """
     with World(3, config=CONFIG) as world:
         cluster = world.cluster
@@ -121,7 +121,8 @@ def test_newly_started_broker_also_lists_down_brokers_to_librdkafka() -> None:
         for broker_id in cluster.brokers.copy():
             cluster.kill_broker(broker_id)
         cluster.start_broker(0)
-        cluster.start_broker(1)  # A broker needs a majority to know that its access rules are current.
+        # Broker 0 serves clients only once a majority has confirmed that its ACLs are current.
+        cluster.start_broker(1)
         cluster.exchange_addresses()
         world.until(lambda: world.broker(0).access.is_current)
         assert listed(world, 0, "librdkafka") == [0, 1, 2]

@@ -59,7 +59,9 @@ class Side:
             return all(each.offset >= 0 for each in consumer.committed(places, PATIENCE_S))
 
     def process(self, count: int, processed: list[int], **settings: object) -> None:
-        """Run the group until it has processed the first ``count`` numbers, here or on the other side."""
+        """Consume from this cluster until ``processed`` has the first ``count`` numbers. Numbers that the
+        group has already consumed from the other cluster count too.
+        """
         with self.consumer(**settings) as consumer:
             consumer.subscribe([TOPIC])
             while not set(range(count)).issubset(processed):

@@ -97,8 +97,8 @@ class Administrator:
 
     def _connect(self) -> bool:
         with suppress(OSError):
-            # Probe from another address, because a socket could connect to itself if the port is not open
-            # yet.
+            # Probe the port from a different IP address. If the port is not open yet, a socket with the
+            # server's address could get it as its source port and connect to itself.
             ClientFrom(self.server, CLIENT).close()
             self.client = ClientFrom(self.server, KAFKA)
             return True

@@ -137,7 +137,9 @@ def test_a_client_writes_and_reads_at_the_rate_of_its_quota(
 
 
 def test_large_batches_keep_to_a_small_quota(world: World) -> None:
-    """At this quota, a single batch needs a longer delay than the broker may impose on a group member."""
+    """The quota is so small that one batch needs twice the longest delay allowed for a group member. A client
+    outside any group must still be throttled to the quota.
+    """
     client = KafkaClient(world)
     rate = len(BATCH) / (2 * PAUSE_MAX_S)
     limit(world, ("ANONYMOUS", None), **{PRODUCED: rate, FETCHED: rate})
@@ -203,7 +205,9 @@ def test_throttle_debt_persists_but_does_not_delay_other_requests_for_too_long(
 
     first, *others, last = world.cluster.run(use(), node=RAW, seconds=60.0)
     assert first == pytest.approx(longest, abs=0.1)
-    assert max(others) < 0.1, "requests that use no quota should not be delayed again"
+    assert max(others) < 0.1, (
+        "after the first delay, requests that use no quota should get immediate responses"
+    )
     assert last == pytest.approx(longest, abs=0.1)
 
 

@@ -354,8 +354,8 @@ def test_batches_wait_for_room_instead_of_being_refused() -> None:
 
 
 def test_a_forgotten_producer_continues_where_it_was(client: Client, topic: str) -> None:
-    """The first attempts get a retriable error, because the producer could also be a new one whose earlier
-    batches have yet to arrive.
+    """The partition does not know the producer, whose first batch has a nonzero sequence number. The broker
+    returns a retriable error at first, because earlier batches of a new producer could still be in flight.
     """
 
     def send(sequence: int) -> tuple[str, int]:

@@ -268,7 +268,7 @@ def test_member_holds_at_most_its_fair_share_however_often_it_fetches(world: Wor
     assert ann.fetch().acquired == [(0, 9, 1)]
     assert ann.fetch(wait_ms=50).acquired == []
     assert bob.fetch(records=1).acquired == [(10, 19, 1)], (
-        "completing a batch should not take a member beyond its fair share"
+        "bob should get only his fair share of 10 records, although the batch has more"
     )
     assert native.take(2).taken == [20, 21]
     assert ann.fetch({(0, 9): [ACCEPT]}).acquired == [(22, 28, 1)], (

@@ -274,7 +274,9 @@ def test_producer_continues_after_an_operator_aborts_its_transaction(
 def test_producer_that_cannot_recover_is_fenced(
     cluster: LocalCluster, producer: Producer, topic: str, software: str
 ) -> None:
-    """Given an abortable error instead, such a client would retry its next transaction forever."""
+    """These clients cannot request a new epoch after an abort. If they got an abortable error instead of
+    being fenced, they would retry their next transaction forever.
+    """
     if software:
         producer.name_software(software)
     assert producer.init() == ErrorCode.none
@@ -294,8 +296,8 @@ def test_producer_that_cannot_recover_is_fenced(
 
 
 def codes_of_all_versions(producer: Producer) -> dict[str, dict[int, str]]:
-    """Send every transaction request in every version. For each request, return the error code at each
-    version where that code changes.
+    """Send every transaction request in every version, and return {request name: {version: error code}}. A
+    version is left out if it has the same code as the previous one.
     """
     requests = {
         "produce": lambda version: producer.send(version, b"late"),
@@ -461,7 +463,8 @@ def test_tools_abort_a_transaction(
 ) -> None:
     client = producer.client
     with cluster.log.producer(transactional_id=topic) as native:
-        with native.transaction() as first:  # This raises the epoch, so that there is an earlier one.
+        # Commit one transaction first, so that the test has an outdated epoch to try.
+        with native.transaction() as first:
             first.send(topic, b"first", partition=1)
         transaction = native.transaction().begin()
         transaction.send(topic, b"v", partition=0).result()

@@ -85,7 +85,9 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     files = BrokerConfig(kafka_port=0, tls_cert_file=str(pair), tls_key_file=str(pair))
     receive = KafkaConnection.buffer_updated
     with (
-        LocalCluster(config=files, tls=True) as started,  # brokers and native clients do not use these files
+        # Only the Kafka listener presents the invalid certificate, so brokers and native clients still
+        # connect.
+        LocalCluster(config=files, tls=True) as started,
         pytest.MonkeyPatch.context() as patch,
     ):
         made = Doubtful(case, started.kafka_servers, str(ca))
@@ -180,7 +182,9 @@ def test_apaches_java_client(cluster: Doubtful, tmp_path: Path, monkeypatch: pyt
 
 
 def test_client_without_certificate_verification_reaches_the_broker(cluster: Doubtful) -> None:
-    """This is the control for the other tests: it shows that their requests would have been noticed."""
+    """The other tests assert that the broker receives no requests. This test shows that the fixture does
+    record a request when one arrives.
+    """
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with Client(cluster.servers) as client:

@@ -227,7 +227,9 @@ def test_the_handler_may_refuse_with_a_typed_error(world: RpcWorld) -> None:
     assert caught.value.limit == 3
     world.loop.run_for(1.0)
     assert not server.connections
-    assert not world.handler.closed, "the handler should not be told of closing a connection that it rejected"
+    assert not world.handler.closed, (
+        "on_close should not be called for a connection that the handler rejected"
+    )
     world.handler.refuse = None
     next_valid_request_succeeds(world)
 
@@ -292,7 +294,9 @@ def test_too_many_half_open_handshakes(world: RpcWorld) -> None:
 
 
 def test_silent_connections_do_not_lock_out_other_clients(world: RpcWorld) -> None:
-    """This holds even if a new silent connection replaces each one that the server closes."""
+    """A client can connect even if every silent connection that the server closes is replaced by a
+    new one.
+    """
     server = world.serve(limits=Limits(handshakes_max=3))
     raws = [world.dial_raw(f"n{i}") for i in range(3)]
     for _ in range(20):

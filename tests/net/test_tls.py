@@ -141,9 +141,9 @@ def test_a_wrong_certificate_is_refused_with_the_reason(
             with pytest.raises(UntrustedCertificate, match=message) as raised:
                 await dial(server, ClientTls(lambda: Authority(trusted).certificate))
             assert raised.value.hint
-            await (await dial(server)).request(
-                produce()
-            )  # A client that knows the secret gets the broker's own certificate instead.
+            # A client that knows the cluster secret still connects, because the broker shows it a built-in
+            # certificate instead of the one in the files.
+            await (await dial(server)).request(produce())
 
     run(main)
 

@@ -1,5 +1,7 @@
-"""Amnesiac replicas, whose disks may have lost entries that they had acknowledged (``flush=interval`` and a
-power failure). Such a replica is *cured* once it has caught up with a leader.
+"""Tests replicas that may have lost acknowledged entries, as after a power failure with ``flush=interval``.
+
+Such a replica is *amnesiac*, and may not vote until it has caught up with a leader. The test names call a
+replica *cured* when it may vote again.
 """
 
 from __future__ import annotations
@@ -100,7 +102,7 @@ def test_an_amnesiac_never_campaigns_or_votes() -> None:
     two.step(VoteRequest(2, 3, term + 1, 9, 9), cluster.now)
     cluster.settle(only=lambda message: False)
     assert two.role is Role.FOLLOWER
-    assert two.term == term + 1, "an amnesiac should still adopt a higher term"
+    assert two.term == term + 1, "a replica that may have lost entries should still adopt a higher term"
     answers = [m for m in cluster.sent if isinstance(m, VoteResponse) and m.sender == 2 and m.to == 3]
     assert [m.granted for m in answers[-2:]] == [False, False]
     assert not cluster.of(VoteRequest, sender=2)
@@ -108,8 +110,10 @@ def test_an_amnesiac_never_campaigns_or_votes() -> None:
 
 
 def test_the_lagging_commit_index_of_a_new_leader_does_not_cure_an_amnesiac() -> None:
-    """Replica 1 is reelected in a later term, and does not know yet that its entries are committed. Its
-    outdated commit index must not cure replica 2, which could then elect replica 3.
+    """Replica 2 has lost committed entries, and may not vote until it has caught up.
+
+    Replica 1 is reelected with an outdated commit index. Reaching that index must not count as catching up,
+    or replica 2 could elect replica 3, which lacks the entries too.
     """
     cluster = Cluster(3)
     committed_by_two(cluster)
@@ -133,19 +137,23 @@ def test_the_lagging_commit_index_of_a_new_leader_does_not_cure_an_amnesiac() ->
     for message in told:
         two.step(replace_entries(message), cluster.now)
     two.on_durable(0)
-    assert two.amnesiac, "a commit index in an earlier term should not cure the replica"
+    assert two.amnesiac, (
+        "replica 2 should still be barred from voting, because the commit index is from an earlier term"
+    )
     cluster.wire.clear()
     run_without(cluster, 1)
     assert cluster.nodes[3].role is not Role.LEADER
 
 
 def replace_entries(message: AppendRequest) -> AppendRequest:
-    """Return the request as an empty probe that follows entry 1, the last entry that the receiver has."""
+    """Return a copy of the request with no entries and a previous index of 1, where the receiver's
+    log ends.
+    """
     return AppendRequest(message.to, message.sender, message.term, 1, 1, -1, message.commit)
 
 
 def test_a_partial_catch_up_does_not_cure_an_amnesiac() -> None:
-    """Entries that were committed with the replica's earlier acknowledgements may still be missing."""
+    """The replica has recovered only one of the committed entries that it lost, so it may not vote yet."""
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
     two = power_cut(cluster, 2, keep=1)
@@ -158,8 +166,8 @@ def test_a_partial_catch_up_does_not_cure_an_amnesiac() -> None:
 
 
 def test_a_heartbeat_does_not_cure_an_amnesiac() -> None:
-    """The commit index in a heartbeat is capped at what the follower has acknowledged, so it may be too
-    low.
+    """The commit index in a heartbeat is capped at what the follower has acknowledged. Reaching that index
+    therefore does not prove that the follower has all committed entries.
     """
     cluster = Cluster(3)
     leader = committed_by_two(cluster)
@@ -172,8 +180,8 @@ def test_a_heartbeat_does_not_cure_an_amnesiac() -> None:
 
 
 def test_an_idle_leader_sends_its_commit_index_on_request() -> None:
-    """Followers of a partition normally learn the commit index with the next entries, so an idle leader would
-    otherwise never cure an amnesiac.
+    """A replica that lost entries may vote again once it has reached the leader's commit index. That index
+    normally arrives with new entries, so the replica has to request it from an idle leader.
     """
     cluster = Cluster(3, announce_commits=False, quiet_after_ms=300)
     leader = committed_by_two(cluster)
@@ -299,7 +307,7 @@ def test_a_majority_that_lost_power_waits_until_the_loss_is_accepted() -> None:
     cluster.nodes[1].step(Heartbeat(1, 2, cluster.nodes[1].term, 0, 0), heard)
     cluster.advance(5000)
     assert not cluster.nodes[1].accept_loss(cluster.now, cluster.now - heard + 1), (
-        "the loss should not be accepted while a leader was heard recently"
+        "accept_loss should fail if the replica has recently heard from a leader"
     )
     assert cluster.nodes[1].accept_loss(cluster.now, cluster.now - heard)
     assert cluster.nodes[1].accept_loss(cluster.now, 1 << 40), (
@@ -307,7 +315,9 @@ def test_a_majority_that_lost_power_waits_until_the_loss_is_accepted() -> None:
     )
     cluster.advance(5000)
     assert cluster.leader() is cluster.nodes[1]
-    assert not cluster.nodes[2].amnesiac, "the leader should have cured replica 2"
+    assert not cluster.nodes[2].amnesiac, (
+        "replica 2 should have caught up with the leader, and be allowed to vote again"
+    )
     assert [node.has_caught_up_from_amnesia for node in cluster.nodes.values()] == [False, True, False]
 
 
@@ -315,7 +325,7 @@ def test_a_majority_that_lost_power_waits_until_the_loss_is_accepted() -> None:
 @pytest.mark.parametrize("seed", range(60))
 def test_walks_with_power_cuts_of_a_minority_lose_nothing(seed: int) -> None:
     """One of three replicas at a time loses its newest entries. The next one loses power only after the
-    previous one is cured.
+    previous one has caught up with a leader.
     """
     chance = random.Random(seed)
     cluster = Cluster(3, seed=seed, announce_commits=False)

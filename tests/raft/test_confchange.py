@@ -197,8 +197,8 @@ def test_a_leader_that_loses_its_vote_steps_down_and_hands_over() -> None:
 
 
 def test_a_leader_removed_by_an_entry_that_only_it_has_can_still_be_elected() -> None:
-    """The old leader has the longest log and the joint configuration needs its vote, but according to its own
-    log it is no longer a voter.
+    """According to its own log, the old leader is no longer a voter. It must campaign anyway: the other
+    replica is still in the joint configuration, and its log is too short to win the old leader's vote.
     """
     cluster = Cluster(1, learners=(7,))
     leader = cluster.elect(1)

@@ -1,5 +1,7 @@
-"""In-doubt replicas, which dropped a torn or corrupted end of their journal (WAL) and cannot prove that their
-newest writes are complete. The vote of such a replica counts only as a *consent*.
+"""Tests replicas that are *in doubt*: they dropped the damaged end of their journal (WAL), and may have lost
+their last write.
+
+Such a replica gives only a weaker vote, a *consent*, which counts only together with enough other votes.
 """
 
 from __future__ import annotations
@@ -83,7 +85,7 @@ def test_healthy_replicas_do_not_wait_for_an_in_doubt_replica() -> None:
     ("voters", "doubtful", "away", "is_elected"),
     [
         (3, {1}, {3}, False),
-        (4, {1}, {4}, True),  # Every majority of the four includes replica 2 or 3.
+        (4, {1}, {4}, True),  # Replicas 2 and 3 have intact logs, and every majority includes one of them.
         (4, {1, 2}, {4}, False),
         (5, {1, 2}, {5}, False),
         (5, {1, 2}, set(), True),

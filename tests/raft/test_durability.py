@@ -244,7 +244,7 @@ def test_an_amnesiac_cured_by_a_late_sync_campaigns_without_further_messages() -
     node.step(AppendRequest(2, 1, leader.term, 1, 1, -1, 2, tuple(cluster.log_of(1)[1:])), cluster.now)
     cluster.take_ready(2)
     node.tick(node.deadline_ms)
-    assert node.deadline_ms == NEVER, "an amnesiac should not schedule a campaign"
+    assert node.deadline_ms == NEVER, "a replica that may have lost entries should not schedule a campaign"
     assert node.amnesiac
     cluster.sync(2)
     assert not node.amnesiac

@@ -158,7 +158,10 @@ def test_a_lease_ends_after_the_minimum_election_timeout(cluster: Cluster) -> No
 
 
 def test_a_promised_vote_overrides_the_lease_of_a_leader_that_is_heard_again(cluster: Cluster) -> None:
-    """Otherwise the candidate's term deposes the leader, and the group has none for an election timeout."""
+    """A follower grants a pre-vote, and then hears from its leader again. It must still grant the real vote.
+    The candidate's higher term deposes the leader anyway, so ignoring the request would leave the group
+    without a leader for an election timeout.
+    """
     cluster.elect(1)
     voter, now = cluster.nodes[2], cluster.now + 1000
     voter.step(VoteRequest(2, 3, 2, 99, 1, True), now)
@@ -341,8 +344,11 @@ def test_learners_receive_do_not_count_and_do_not_campaign() -> None:
 
 
 def test_a_learner_whose_vote_is_needed_finds_out_that_its_leader_has_stepped_down() -> None:
-    """The former leader regards the replica as a learner, so it does not request its vote. Meanwhile, the
-    heartbeats of the former leader's broker keep renewing the lease.
+    """A learner does not know that it was promoted to a voter, and ignores candidates while it believes that
+    its old leader still leads.
+
+    The old leader's stepping down is easy to miss: it sends no vote requests to learners, and its broker
+    keeps sending heartbeats.
     """
     cluster = Cluster(3, learners=(4, 5))
     cluster.elect(1)

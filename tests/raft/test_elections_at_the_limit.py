@@ -137,8 +137,8 @@ def test_a_candidate_asks_a_voter_that_reconnects_but_no_voter_twice() -> None:
 
 
 def test_a_rejection_is_forgotten_when_the_connection_is_lost() -> None:
-    """The replica that rejected the request may since have lost its leader, or restarted with a different
-    log.
+    """After a reconnect, the candidate repeats a pre-vote request that was rejected. The peer may grant it
+    now, because it may have lost its leader or restarted with a different log.
     """
     cluster = Cluster(3)
     cluster.isolate(3)
@@ -182,8 +182,8 @@ def test_a_vote_of_a_former_term_is_not_given_again() -> None:
 
 
 def test_a_pre_candidate_that_rejects_another_asks_it_and_all_earlier_rejecters_again() -> None:
-    """Those replicas may have lost their leader since, and this pre-candidate may be the only one that can
-    win.
+    """A replica that rejected a pre-vote because it had a leader may have lost that leader since. Repeating
+    the request matters, because this pre-candidate may be the only one that can win.
     """
     cluster = Cluster(4)
     cluster.isolate(4)
@@ -216,7 +216,9 @@ def test_one_of_two_pre_candidates_yields(replica: int, gives_way: bool) -> None
 
 
 def test_a_replica_with_more_entries_campaigns_when_it_is_asked() -> None:
-    """No other candidate can win without this replica's vote, and it rejects all of them."""
+    """Every candidate needs the vote of replica 3, which rejects them all because its log is longer. Replica
+    3 should therefore campaign without waiting for its election timeout.
+    """
     cluster = Cluster(4)
     cluster.isolate(4)
     cluster.restart_with(3, chain([1, 1]), 1)
@@ -230,8 +232,8 @@ def test_a_replica_with_more_entries_campaigns_when_it_is_asked() -> None:
 
 
 def test_a_follower_whose_leader_campaigns_campaigns_first() -> None:
-    """The follower has sent a pre-vote to check whether its leader still leads. The former leader treats that
-    as a campaign, and abandons its own.
+    """The follower sends a pre-vote request only to check whether its leader still leads. The former leader
+    mistakes this for a campaign and abandons its own, so the follower now has to campaign.
     """
     cluster = Cluster(3)
     cluster.elect(3)

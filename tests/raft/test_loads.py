@@ -128,7 +128,7 @@ def test_loads_that_come_too_late_are_dropped() -> None:
             cluster.take_ready(replica)
             cluster.sync(replica)
     cluster.loads.clear()
-    # This entry was truncated before the current term began.
+    # Deliver a stale load: its entry is not the one that the leader's log has at this index.
     leader.on_loaded(3, chain([9], first=2, prev_crc=log[0].crc))
     ready = leader.ready()
     assert not [message for message in ready.messages if message.to == 3 and message.entries]

@@ -123,8 +123,8 @@ class Log(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.model: list[Entry] = []
-        """Entry i is at position i - 1. Dropped entries stay in the list, and entries that a snapshot skipped
-        are invented.
+        """The expected log, with entry i at position i - 1. Dropped entries stay in the list. When a snapshot
+        skips ahead, placeholder entries fill the gap.
         """
         self.first, self.term, self.durable = 1, 1, 0
         self.first_since_restart = 1
@@ -341,7 +341,7 @@ class Configurations(RuleBasedStateMachine):
         self.stack.forget_below(index)
         if index:
             assert sum(start <= index for start, _ in self.stack) == 1, (
-                "only the configuration that is in force at the dropped index should be kept"
+                "of the configurations in the dropped prefix, only the newest should be kept"
             )
 
     @rule(beyond=st.integers(1, 3), voters=st.frozensets(REPLICAS, min_size=1))

@@ -36,9 +36,7 @@ def test_progress_handles_rejected_appends() -> None:
     )
     assert progress.rejected(10, 6)
     assert progress.next == 7
-    assert progress.rejected(6, 6), (
-        "the rejection should be accepted even though its hint is no lower than the probe"
-    )
+    assert progress.rejected(6, 6), "a rejection of index 6 should be handled even if its hint is also 6"
     assert progress.next == 6
     progress.acknowledged(5)
     progress.become_replicate()

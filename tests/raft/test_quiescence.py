@@ -259,8 +259,7 @@ def test_a_follower_that_disagrees_answers_and_so_wakes_the_leader() -> None:
     cluster.settle()
     assert cluster.of(HeartbeatResponse, sender=3, last_index=1)
     assert awake(cluster) == {3}, (
-        "the leader should stay quiesced: the follower's log is as long as its own, so the response may "
-        "be stale"
+        "only replica 3 should be awake, because its response shows the leader that it lacks no entries"
     )
     cluster.nodes[1].step(HeartbeatResponse(1, 3, 1, 0, 0), cluster.now)
     assert awake(cluster) == {1, 3}
@@ -269,7 +268,7 @@ def test_a_follower_that_disagrees_answers_and_so_wakes_the_leader() -> None:
 
 
 def test_a_follower_quiesces_again_after_a_failed_campaign() -> None:
-    """The follower has acknowledged nothing since its campaign, and does not need to."""
+    """The follower's log is already complete, so it can quiesce without acknowledging any new entry."""
     cluster = quiet_group()
     cluster.nodes[3].campaign(cluster.now)
     cluster.advance(700)
@@ -398,7 +397,9 @@ def test_a_followers_timeout_counts_from_the_leaders_last_sign_of_life() -> None
     assert max(seen) - min(seen) > 700
     late = quiet_group().nodes[2]
     late.wake(2 * LONG_MS, {1: LONG_MS})
-    assert late.deadline_ms == 2 * LONG_MS, "an overdue deadline should be set to the current time"
+    assert late.deadline_ms == 2 * LONG_MS, (
+        "a follower that wakes after its election deadline should time out immediately"
+    )
 
 
 def test_a_quiesced_leader_that_steps_down_transfers_leadership() -> None:
@@ -478,8 +479,8 @@ def test_a_lost_quiesce_message_is_recovered_from() -> None:
 
 
 def test_a_leader_that_stepped_down_unnoticed_is_no_longer_treated_as_leader() -> None:
-    """The followers' responses are lost, so the leader steps down, but its host still sends heartbeats. The
-    former leader's own pre-vote ends its lease.
+    """The leader steps down because it gets no responses, but its broker keeps sending heartbeats. The
+    followers learn that it no longer leads when they receive its pre-vote request.
     """
     cluster = quiet_group()
     cluster.cut_links |= {(2, 1), (3, 1)}

@@ -138,7 +138,7 @@ def test_figure_8_d_the_old_entry_is_overwritten() -> None:
         ([1] * 2 + [5] * 60, [1] * 2 + [3] * 40, 1),  # One hint skips a long term that only the follower has.
         # One hint also skips the terms that only the leader has.
         ([1, 2, 3, 4, 5, 6], [1, 1, 1, 1, 1, 1], 1),
-        # Each term that the other log lacks costs one rejection.
+        # The logs diverge over several interleaved terms, so finding the match may take two rejections.
         ([1] * 5 + [2] * 5 + [4] * 5, [1] * 3 + [3] * 20, 2),
     ],
 )
@@ -464,8 +464,8 @@ def test_a_response_proves_that_the_connection_is_back() -> None:
 
 
 def test_a_response_that_arrives_after_its_connection_was_lost_does_not_stall_replication() -> None:
-    """The response ends the probe at a time when nothing can be sent. Replication must resume without waiting
-    for the next proposal.
+    """The late response moves the follower from PROBE to REPLICATE while it is disconnected. The leader must
+    later send the pending entry without waiting for another proposal.
     """
     cluster = streaming()
     leader = cluster.nodes[1]
@@ -512,7 +512,7 @@ def test_stale_and_unexpected_responses_are_ignored() -> None:
 
 
 def test_a_commit_may_wait_for_the_next_entries_or_heartbeat() -> None:
-    """Without ``announce_commits``, no message is sent only to announce a commit."""
+    """With ``announce_commits=False``, the leader sends no extra message when its commit index advances."""
     cluster = Cluster(3, announce_commits=False)
     node = cluster.elect(1)
     cluster.advance(200)

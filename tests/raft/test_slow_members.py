@@ -20,8 +20,10 @@ from tests.raft.raft_cluster import Cluster
 
 
 def let_time_out(node: RawNode, *alive: int, answered_ms: int = 0) -> None:
-    """Advance to the node's next deadline. The brokers of the members in ``alive`` have just sent a
-    heartbeat, and have responded to everything that was sent to them until ``answered_ms``.
+    """Tick the node at its next deadline.
+
+    ``alive`` lists the members whose brokers have just sent a heartbeat. All messages that were sent before
+    ``answered_ms`` count as handled by their receivers.
     """
     now = node.deadline_ms
     node.tick(now, lambda member: now if member in alive else 0, lambda _: answered_ms)
@@ -147,7 +149,7 @@ def test_members_of_a_new_group_wait_for_the_first_voter() -> None:
         assert (node.role, node.term) == (Role.FOLLOWER, 0)
     let_time_out(node, 1, answered_ms=1000)
     assert node.role is Role.PRE_CANDIDATE, (
-        "the node should campaign once the first voter's broker has had enough time"
+        "the node should campaign once replica 1 has had enough time to campaign first"
     )
 
 
@@ -158,11 +160,13 @@ def test_the_first_voter_gets_more_time_after_each_response() -> None:
         node.step(VoteRequest(2, 1, 1, 0, 0, pre), node.deadline_ms - 1)
         left_ms = node.deadline_ms
         let_time_out(node, 1, answered_ms=left_ms)
-        assert node.role is Role.FOLLOWER, "the node should not campaign before its response is sent"
+        assert node.role is Role.FOLLOWER, (
+            "the node should not campaign before it has sent its vote response to replica 1"
+        )
         cluster.settle(only=lambda _: False)
         let_time_out(node, 1, answered_ms=left_ms + 900)
         assert node.role is Role.FOLLOWER, (
-            "the node should not campaign while the next request may be in flight"
+            "the node should not campaign while the next request of replica 1 may still be in flight"
         )
     let_time_out(node, 1, answered_ms=node.deadline_ms)
     assert node.role is Role.PRE_CANDIDATE
@@ -182,7 +186,9 @@ def test_a_vote_does_not_prevent_supporting_the_next_candidate() -> None:
 
 
 def test_a_member_that_keeps_requesting_votes_is_not_waited_for() -> None:
-    """The member may be able to reach only this node, whereas this node may be able to reach a majority."""
+    """The member that keeps campaigning may be unable to reach a majority. This node may be able to, so it
+    must eventually campaign itself.
+    """
     cluster = Cluster(3)
     node = cluster.nodes[2]
     begun_ms = node.deadline_ms
@@ -231,7 +237,9 @@ def test_a_leader_appends_nothing_while_its_successor_may_yet_campaign() -> None
 
 @pytest.mark.parametrize(("answered", "timeouts"), [(True, 1), (False, 4)])
 def test_a_successor_that_does_not_campaign_is_not_waited_for(answered: bool, timeouts: int) -> None:
-    """The successor's broker sends heartbeats, but it has either processed all messages or receives none."""
+    """The TimeoutNow message of a leadership transfer is lost. The leader must eventually accept proposals
+    again, although the successor's broker keeps sending heartbeats.
+    """
     cluster = Cluster(3)
     cluster.advance(100)
     node = cluster.elect(1)
@@ -272,7 +280,9 @@ def test_a_candidate_with_the_longer_log_does_not_yield() -> None:
 
 
 def test_a_candidate_that_cannot_campaign_yields() -> None:
-    """The candidate's disk may be stalled, or its broker may be out of service."""
+    """A candidate that is long past its election deadline, for example because its disk is stalled, grants
+    its pre-vote to another candidate.
+    """
     cluster = Cluster(3)
     node = cluster.nodes[1]
     node.campaign(0, lambda _: 1)

@@ -52,8 +52,8 @@ class Host:
         return self.heard.get(member, 0) if member in self.connected and member not in self.silent else 0
 
     def answered_ms(self, member: int) -> int:
-        """Return the time up to which the member has responded to messages. Heartbeats report this up to two
-        intervals late.
+        """Return the time before which all messages to the member count as handled, or 0 if that is unknown.
+        The value lags by two heartbeat intervals, because heartbeats report it.
         """
         heard = self.heard.get(member, 0)
         return (

@@ -259,9 +259,8 @@ class Stage:
             self.status_(str(replica))
 
     def power_cut_(self, replica: str, keep: str) -> None:
-        """``power-cut 2 keep=1`` restarts replica 2 as an amnesiac with only its first ``keep`` entries.
-
-        Its peers are not connected to it until ``reconnect``.
+        """``power-cut 2 keep=1`` restarts replica 2 with only its first ``keep`` entries. It may not vote
+        until it has caught up, and its peers are not connected to it until ``reconnect``.
         """
         power_cut(self.group, int(replica), int(keep))
         self.status_(replica)

@@ -29,8 +29,8 @@ Pairs = list[tuple[str, bytes | None]]
 
 
 def column(rows: list[Pairs | None], kind: Any, cut: int = 0) -> pa.ChunkedArray:
-    """Return the rows as a column of two chunks, split at ``cut``. The second chunk starts in the middle of
-    its buffers.
+    """Return the rows as an Arrow column of two chunks, split at row ``cut``. Both are slices of one array,
+    so the second can have a nonzero offset.
     """
     if not pa.types.is_map(kind):
         given: Any = [

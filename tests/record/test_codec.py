@@ -211,10 +211,14 @@ def test_a_bad_value_in_a_list_is_named_and_earlier_values_are_kept() -> None:
 
 @pytest.mark.parametrize("large", [0, 100_000])
 def test_records_without_a_time_have_batches_of_their_own(large: int) -> None:
-    """In a mixed batch, the codec would give those records the timestamp of the first record that has one."""
+    """If records with and without timestamps shared a batch, those without would get the timestamp of the
+    first record that has one.
+    """
     builder = BatchBuilder(1 << 20)
     assert builder.append(NO_TIMESTAMP, None, b"v" * large) == 0
-    assert builder.direct is None, "the direct append path should be disabled, because it bypasses this check"
+    assert builder.direct is None, (
+        "the fast append path should be disabled, because it does not check for missing timestamps"
+    )
     assert builder.append(5, None, b"") is None
     assert builder.extend([b""], None, 5) == 0
     assert builder.append(NO_TIMESTAMP, None, b"") == 1

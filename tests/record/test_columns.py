@@ -128,8 +128,8 @@ def test_a_record_that_only_looks_uniform_is_detected() -> None:
     builder = BatchBuilder(1 << 20)
     for _ in range(20):
         builder.append(0, b"k" * 20, b"v" * 6)
-    # This record has the same length as the others, and the same bytes where they have the lengths of their
-    # keys and values. Its layout differs, because its timestamp takes one more byte.
+    # This record imitates the others: it has the same size, and the same bytes at the positions of their key
+    # and value lengths. Its real layout differs, because its timestamp takes one more byte.
     builder.append(100, None, b"w" * 18 + varint(6) + b"w" * 6)
     for _ in range(20):
         builder.append(0, b"k" * 20, b"v" * 6)

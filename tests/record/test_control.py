@@ -73,18 +73,18 @@ def test_a_transactional_batch_needs_a_producer_id() -> None:
 def test_other_batches_are_not_mistaken_for_markers() -> None:
     sound = encode_marker(Marker(7, 3, 9, True), 1000)
     for position, value in (
-        (22, 0x10),  # no control bit
-        (22, 0x20),  # not transactional
-        (22, 0x31),  # compressed
-        (60, 2),  # two records
+        (22, 0x10),  # the attributes lack the control flag
+        (22, 0x20),  # the attributes lack the transactional flag
+        (22, 0x31),  # the attributes say that the batch is compressed
+        (60, 2),  # the record count is 2 instead of 1
         (26, 1),
-        (61, 30),  # other lengths
+        (61, 30),  # a wrong record length; the next two cases are a wrong key length and value length
         (65, 6),
         (70, 14),
-        (67, 1),  # another version of the key
-        (69, 2),  # neither abort nor commit
-        (72, 1),  # another version of the value
-        (77, 2),  # with headers
+        (67, 1),  # the marker's key has version 1 instead of 0
+        (69, 2),  # the marker's type is neither abort (0) nor commit (1)
+        (72, 1),  # the marker's value has version 1 instead of 0
+        (77, 2),  # the record claims to have a header
     ):
         changed = bytearray(sound)
         changed[position] = value

@@ -428,7 +428,7 @@ def test_every_request_has_a_row() -> None:
 
 
 def test_the_documentation_has_every_permission_that_is_needed() -> None:
-    """The page in question is docs/reference/permissions.md."""
+    """The permissions are compared with those in docs/reference/permissions.md."""
     needed = {need[1::-1] for rows in NATIVE.values() for row in rows for need in row.needs or ()}
     assert len(needed) > 15
     assert needed <= set(ALLOWS)

@@ -1,4 +1,4 @@
-"""The headers of a dead letter cannot make the user who retries it copy a record of another topic."""
+"""Retrying a dead letter with forged headers must not copy a record from another topic into the queue."""
 
 from __future__ import annotations
 

@@ -116,7 +116,8 @@ def test_each_permission_is_needed(example, right):
     example.allow(right[0])
     example.command("acls", "remove", "allow", *right)
     user, operation, *resource = right
-    # Grant describe, which the removed permission implied, to show that it is not enough.
+    # The removed permission implied "describe". Grant "describe" separately, to show that the user needs more
+    # than that.
     if operation != "describe":
         example.command("acls", "allow", user, "describe", *resource)
     with pytest.raises(PermissionDenied, match=f"User:{user} may not"):

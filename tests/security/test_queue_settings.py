@@ -1,4 +1,6 @@
-"""A queue's stored settings let no user write to a topic with the permissions of another user's worker."""
+"""A user must not be able to change a queue's settings so that another user's worker writes to a topic on
+their behalf.
+"""
 
 from __future__ import annotations
 

@@ -369,7 +369,10 @@ def test_health_reports_a_queue_that_retention_can_empty(world):
         return world.cluster.run(look(), node="admin")
 
     world.call(world.ann, world.open())
-    assert reported() == [], "a share group stores no settings, and is not meant to hold back retention"
+    assert reported() == [], (
+        "a queue without stored settings should not be reported, because it counts as a share group, whose "
+        "records may expire"
+    )
     world.call(world.ann, replace(world.open(), settings=StoredSettings.of(QueueConfig())))
     assert [f"group {GROUP}" in what for what in reported()] == [True]
     world.call(world.root, world.open())

@@ -14,7 +14,9 @@ from raftlog.state.producers import Duplicate
 
 
 class Group:
-    """One partition. ``state`` is the leader's staged state, ``entries`` its log."""
+    """One partition. ``entries`` is the leader's log, and ``state`` is its state, including uncommitted
+    entries.
+    """
 
     def __init__(self) -> None:
         self.state = PartitionState()

@@ -54,7 +54,7 @@ PRODUCER = 7
 
 
 class Groups:
-    """A minimal ``__groups`` partition. ``state`` is the leader's staged state."""
+    """A minimal ``__groups`` partition. ``state`` is the leader's state, including uncommitted entries."""
 
     def __init__(self) -> None:
         self.state = GroupsState()

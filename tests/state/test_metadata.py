@@ -158,13 +158,15 @@ def test_a_broker_registers_again_after_moving_to_another_node(metadata: Metadat
 def test_a_wiped_disk_cannot_register_as_its_former_broker(metadata: Metadata) -> None:
     assert isinstance(metadata.do(register(2, b"new disk")), ForeignDataDir)
     assert isinstance(metadata.do(register(4, b"disk2")), ForeignDataDir)
-    assert isinstance(metadata.do(register(4, b"new disk")), ForeignDataDir), "broker 4 was never added"
+    assert isinstance(metadata.do(register(4, b"new disk")), ForeignDataDir), (
+        "broker 4 should not be able to register before it is added"
+    )
     added = metadata.do(AddBroker(b"new disk", "node2", "zone", 1))
     assert added == (Broker(4, b"new disk", "node2", "zone", FIRST_REPLICA_ID), FOUNDERS)
     assert metadata.do(AddBroker(b"new disk", "node2", "zone", 1)) == added, "a retry should add no broker"
     assert metadata.do(register(4, b"new disk", metadata_replica=FIRST_REPLICA_ID, node_id="node9")) is None
     assert isinstance(metadata.do(register(4, b"new disk")), ForeignDataDir), (
-        "the metadata replica id differs"
+        "a registration with the wrong metadata replica id should be rejected"
     )
     other = metadata.do(AddBroker(b"another disk", "node3", "zone", 1))
     assert isinstance(other, tuple)
@@ -175,7 +177,9 @@ def test_a_removed_broker_cannot_register_and_its_id_is_not_reused(metadata: Met
     metadata.do(TakeControl())
     for broker_id in (3, 2):
         assert metadata.do(RemoveBroker(1, broker_id)) is None
-    assert isinstance(metadata.do(RemoveBroker(1, 1)), ConfigError), "the last broker must stay"
+    assert isinstance(metadata.do(RemoveBroker(1, 1)), ConfigError), (
+        "removing the last broker should be rejected"
+    )
     assert isinstance(metadata.do(register(3)), ForeignDataDir)
     added = metadata.do(AddBroker(b"disk3", "node3", "zone", 1))
     assert isinstance(added, tuple)
@@ -242,7 +246,6 @@ def test_invalid_new_topics_are_rejected(metadata: Metadata) -> None:
 
 
 def test_a_delayed_deletion_does_not_affect_a_recreated_topic(metadata: Metadata) -> None:
-    """A delayed deletion must not remove a newer topic with the same name."""
     metadata.do(create())
     assert metadata.do(DeleteTopic("t", ID_A)) is None
     assert metadata.state.topics == {}
@@ -272,8 +275,12 @@ def test_a_replica_moves_in_two_steps(metadata: Metadata) -> None:
     state = metadata.state
     assert [next(state.replicas_on(broker))[2] for broker in (1, 2, 3)] == [a, b, c]
     assert state.topic("t") is state.topic_by_id(ID_A) is not topic
-    assert isinstance(metadata.do(RemoveBroker(1, 1)), ConfigError), "broker 1 still has a replica"
-    assert isinstance(metadata.do(CompletePartition(ID_A, 0, 1)), UnknownReplica), "the version is outdated"
+    assert isinstance(metadata.do(RemoveBroker(1, 1)), ConfigError), (
+        "removing broker 1 should be rejected while it still has a replica"
+    )
+    assert isinstance(metadata.do(CompletePartition(ID_A, 0, 1)), UnknownReplica), (
+        "completing a move with an outdated assignment version should be rejected"
+    )
     done = metadata.do(CompletePartition(ID_A, 0, 2))
     assert done == Partition(((c, 3), (b, 2)), (), (a, b), 3)
     assert list(metadata.state.replicas_on(1)) == []
@@ -287,7 +294,9 @@ def test_a_move_can_be_cancelled_and_requested_twice(metadata: Metadata) -> None
     moving = moved(metadata, (1, a), (3, 0))
     assert moved(metadata, (1, a), (3, c)) is moving, "repeating a move should change nothing"
     assert moved(metadata, (1, a), (2, b)) == Partition(((a, 1), (b, 2)), ((c, 3),), (a, b), 3)
-    assert moved(metadata, (2, b), (1, a)).version == 4, "a new preferred leader is a change"
+    assert moved(metadata, (2, b), (1, a)).version == 4, (
+        "changing only the preferred leader should raise the assignment's version"
+    )
 
 
 def test_a_lost_replica_is_replaced_on_its_broker(metadata: Metadata) -> None:
@@ -295,7 +304,9 @@ def test_a_lost_replica_is_replaced_on_its_broker(metadata: Metadata) -> None:
     a, b, c = FIRST_REPLICA_ID, FIRST_REPLICA_ID + 1, FIRST_REPLICA_ID + 2
     assert metadata.do(ReplaceReplica(ID_A, 0, b)) == c
     assert metadata.state.partition(ID_A, 0) == Partition(((a, 1), (c, 2)), ((b, 2),), (a, b), 2)
-    assert isinstance(metadata.do(ReplaceReplica(ID_A, 0, b)), UnknownReplica), "a retry should fail"
+    assert isinstance(metadata.do(ReplaceReplica(ID_A, 0, b)), UnknownReplica), (
+        "replacing the same replica a second time should be rejected"
+    )
 
 
 def test_invalid_moves_are_rejected(metadata: Metadata) -> None:
@@ -344,7 +355,9 @@ def test_only_the_later_of_two_controllers_may_act(metadata: Metadata) -> None:
     assert 3 in metadata.state.brokers
     assert metadata.do(RemoveBroker(2, 3)) is None
     assert 3 not in metadata.state.brokers
-    assert isinstance(metadata.do(SetFeatureLevel(3, 1)), StaleController), "epoch 3 was never assigned"
+    assert isinstance(metadata.do(SetFeatureLevel(3, 1)), StaleController), (
+        "a command with a controller epoch that was never assigned should be rejected"
+    )
 
 
 def test_a_broker_that_holds_replicas_is_not_removed(metadata: Metadata) -> None:
@@ -368,7 +381,9 @@ def test_a_feature_level_above_this_release_is_not_proposed_and_halts_the_replic
     metadata.do(TakeControl())
     command = SetFeatureLevel(1, FEATURE_LEVEL_MAX + 1)
     refusal = metadata.do(command)
-    assert isinstance(refusal, ConfigError), "the brokers do not support this level"
+    assert isinstance(refusal, ConfigError), (
+        "a feature level that the brokers do not support should be rejected"
+    )
     for broker_id in (1, 2, 3):
         metadata.do(register(broker_id, level=FEATURE_LEVEL_MAX + 1))
     assert isinstance(metadata.state.check(command), ConfigError)
@@ -503,7 +518,7 @@ def test_users_and_their_settings_are_added_and_removed(metadata: Metadata) -> N
     metadata.do(SetFeatureLevel(1, 3))
     state, revision = metadata.state, metadata.state.access_revision
     assert isinstance(metadata.do(DropUser("ann")), UnknownUser)
-    assert state.access_revision == revision, "the revision should be unchanged"
+    assert state.access_revision == revision, "a rejected command should not change the access revision"
     limits = {"producer_byte_rate": 1.0}
     for command in (PutUser(ANN), ChangeAcls((ANN_READS,)), SetQuota("ann", None, limits)):
         assert metadata.do(command) is None
@@ -668,7 +683,7 @@ def test_a_deployment_changes_only_from_the_expected_revision(metadata: Metadata
     assert metadata.state.deployments == {}
     metadata.do(SetDeployment("embed", 0, b"three"))
     assert isinstance(metadata.do(SetDeployment("embed", first, None)), StaleDeclaration), (
-        "revisions are never reused"
+        "the revision of a deleted deployment should not match the recreated one"
     )
 
 

@@ -95,7 +95,7 @@ def test_a_marker_of_a_later_transaction_commits_no_earlier_one(group: Group) ->
     with pytest.raises(InvalidTransaction, match="open here"):
         marker(group, 2)
     assert marker(group, 2, commit=False), (
-        "a later transaction's marker should be able to abort the abandoned one"
+        "the abort marker of transaction 2 should end transaction 1, which was left open"
     )
 
 
@@ -113,12 +113,14 @@ def test_an_unknown_producer_begins_at_sequence_0(group: Group) -> None:
     with pytest.raises(ProducerFenced):
         group.state.check_admission(header(1))
     assert isinstance(group.command(AdmitProducer(A, 1, 4)), InvalidTransaction), (
-        "the admission should be rejected while a transaction is open"
+        "the producer should not be able to open a transaction while its previous one is open"
     )
 
 
 def test_a_transaction_that_lost_its_only_batch_still_ends(group: Group) -> None:
-    """A new leader's log may have the producer's admission, but not the batch that followed it."""
+    """A new leader's log may have the AdmitProducer command that opened the transaction, but not the batch
+    that followed it.
+    """
     group.produce(1, A, 0, 0, txn=True)
     marker(group, 0)
     admitted(group, 1)

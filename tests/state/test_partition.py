@@ -283,7 +283,7 @@ def test_the_volumes_only_offset_advances_and_is_tracked_over_time(group: Group)
         group.now_ms = 1_000_000 + now_ms
         group.command(VolumesOnly(offset, 1_000_000 + expired_ms))
     assert group.state.volumes_only == ((6, 1_003_000), (9, 1_004_000)), (
-        "only the newest of the expired items should be kept"
+        "of the (offset, time) pairs from before the expiry time, only the newest should be kept"
     )
     assert [group.state.volumes_only_before(1_000_000 + each) for each in (3000, 3001, 4001)] == [0, 6, 9]
     assert len(group.state.aborted) == 0, (

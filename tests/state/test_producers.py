@@ -183,7 +183,7 @@ def test_a_snapshot_keeps_all_five_batches(group: Group) -> None:
 
 
 def test_a_truncated_batch_was_never_written(group: Group) -> None:
-    """A deposed leader's staged state is discarded, so the new leader appends the resent batch."""
+    """A deposed leader's uncommitted state is discarded, so the new leader appends the resent batch."""
     write_seven(group)
     applied = group.state.copy()
     assert group.produce(2, PID, 0, 14) == 14

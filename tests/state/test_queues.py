@@ -280,7 +280,7 @@ def test_a_queue_matches_a_dict_model(steps: list[tuple[str, int, list[int]]], s
         if what == "produce":
             group.produce(number)
         elif what == "done":
-            # The leader would reject tasks that a transaction has staged.
+            # The leader would reject tasks that an open transaction has marked as done.
             offsets -= set().union(*staged.values())
             accepted(group, done(*offsets))
             finished |= offsets
@@ -290,7 +290,8 @@ def test_a_queue_matches_a_dict_model(steps: list[tuple[str, int, list[int]]], s
                 attempts[each] = max(attempts.get(each, 0), number)
         elif what == "stage":
             taken = finished.union(*(tasks for other, tasks in staged.items() if other != number))
-            # A transaction may stage its own tasks again, even those below the queue's start.
+            # A transaction may mark its own tasks as done again, even if the queue's start has moved past
+            # them.
             taken -= staged.get(number, set())
             is_free = bool(offsets) and not offsets & taken
             command = stage(number, epochs[number], *offsets)

@@ -108,12 +108,13 @@ def test_every_step_between_phases_is_legal_or_halts(before: Phase, after: Phase
 @pytest.mark.parametrize(
     ("before", "after", "epoch", "pid"),
     [
-        (Phase.EMPTY, Phase.EMPTY, 0, 7),  # A second producer would get the same identity.
+        (Phase.EMPTY, Phase.EMPTY, 0, 7),  # A second producer would get the same id and epoch.
         (Phase.COMPLETE_COMMIT, Phase.EMPTY, 0, 7),
-        # A transaction would run under an identity that was never assigned.
+        # A transaction would run under an epoch that was never assigned.
         (Phase.EMPTY, Phase.ONGOING, 1, 7),
         (Phase.ONGOING, Phase.ONGOING, 1, 7),
-        (Phase.ONGOING, Phase.PREPARE_COMMIT, 0, 7),  # The next transaction would have the same identity.
+        # The next transaction would have the same producer id and epoch.
+        (Phase.ONGOING, Phase.PREPARE_COMMIT, 0, 7),
         (Phase.PREPARE_COMMIT, Phase.COMPLETE_COMMIT, 1, 7),
         (Phase.PREPARE_ABORT, Phase.COMPLETE_ABORT, 0, 8),
     ],

@@ -146,7 +146,7 @@ async def check(disk: SimDisk, recorder: Recorder, trace: list[Step], *, deep: b
         candidates = recorder.states[replica_id][fewest : most + 1]
         logs = [log for _, log in candidates]
         assert crcs in logs, (replica_id, fewest, most)
-        # Recovery keeps newer terms and votes of a torn write.
+        # Recovery keeps the term and vote of a torn write, so they may be newer than the recovered log.
         promises = [promise for promise, _ in candidates[logs.index(crcs) :]]
         assert (state.term, state.vote) in promises, (replica_id, fewest, most)
         assert log.flushed_index <= state.commit <= log.last_index
@@ -262,7 +262,8 @@ def test_stale_bytes_behind_a_torn_tail_never_come_back() -> None:
         store = await BrokerStore.open(survivor, SMALL, disk_id=DISK_ID)
         assert store.logs[1].last_index == 1
         assert survivor.content(path) == kept
-        # Append the first entry again, so that the new record ends where a stale one begins.
+        # Repeat the first entry of the torn write. Its journal record then ends exactly where the torn
+        # write's second record began.
         await append(store, store.logs[1], [entries[0]])
         again = await BrokerStore.open(survivor.kill(), SMALL, disk_id=DISK_ID)
         assert again.logs[1].last_index == 2

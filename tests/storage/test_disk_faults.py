@@ -242,8 +242,8 @@ def test_a_failed_lazy_flush_fails_the_store() -> None:
 def test_a_store_that_fails_while_the_journal_begins_a_file_writes_no_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Otherwise the new file would begin with checkpoints that refer to abandoned appends (simulator seed
-    67).
+    """A new journal file begins with a checkpoint of each log. After the failure, those checkpoints would
+    refer to appends that were never written (simulator seed 67).
     """
 
     async def main() -> None:
@@ -275,7 +275,9 @@ def test_a_store_that_fails_while_the_journal_begins_a_file_writes_no_more(
 
 @pytest.mark.parametrize("pauses", range(5))
 def test_a_truncation_while_large_frames_are_placed_closes_no_file_under_the_journal(pauses: int) -> None:
-    """The journal opens several segments in turn, and a new leader's entries may arrive at any point."""
+    """The journal writes large frames directly to their segments, which it opens one by one. A truncation in
+    the meantime must not close a file that the write still uses.
+    """
 
     async def main() -> None:
         disk = SimDisk(read_latency=0.002)
@@ -349,7 +351,7 @@ async def _filled() -> tuple[SimDisk, dict[int, list[bytes]]]:
     await grow(store, first, 12, commit=False, term=2)
     await grow(store, second, 3, size=2500, commit=False, term=2)
     expected = {1: await contents(first), 2: await contents(second)}
-    # Wait for the sync mark that follows the last write.
+    # Wait until the idle journal records that its last write was synced.
     await asyncio.sleep(SMALL.idle_sync_mark_seconds * 3)
     return disk.crash(CrashMode.NONE), expected
 
@@ -429,7 +431,9 @@ def test_a_flip_in_the_last_write_may_count_as_a_torn_tail_until_a_mark_covers_i
                 await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
             assert caught.value.path == path
             assert 0 < caught.value.position <= last
-            assert disk.content(path) == before, "recovery should not truncate data that a sync mark covers"
+            assert disk.content(path) == before, (
+                "recovery should not truncate data that the journal has recorded as synced"
+            )
 
     run(main())
 

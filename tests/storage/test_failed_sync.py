@@ -129,8 +129,8 @@ def test_failed_syncs_at_any_moment_lose_no_acknowledged_entry(seed: int, flush_
 
 
 def test_entries_rewritten_after_a_failed_sync_do_not_replace_later_ones() -> None:
-    """After a failed sync, the newest journal file gets copies of large entries, some of which older files
-    refer to. When the older files are removed, the entries after the copied ones must remain.
+    """After a failed sync, recovery writes large entries again, to the newest journal file. Replay must not
+    treat such a copy as a truncation of the later entries, even once the older journal files are removed.
     """
 
     async def main() -> None:

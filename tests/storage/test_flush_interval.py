@@ -25,7 +25,7 @@ from tests.storage.storage_kit import DISK_ID, SMALL, Writer, append, contents, 
 
 INTERVAL_MS = 200
 CALM = replace(SMALL, idle_sync_mark_seconds=60.0, journal_bytes=1 << 20, flush_bytes=1 << 20)
-"""Settings under which neither an idle journal's sync mark nor a flush can hide a missing sync."""
+"""Settings that postpone the store's background syncs, which could otherwise hide a missing sync."""
 SIZES = pytest.mark.parametrize("size", [300, 5000], ids=["in the journal", "straight to the segment"])
 
 
@@ -92,7 +92,7 @@ def test_load_does_not_postpone_the_sync() -> None:
                 synced_at, syncs = loop.time(), disk.syncs
         assert len(gaps) >= 9
         assert max(gaps) <= INTERVAL_MS / 1000 + 0.005, (
-            "the shortest interval of any unsynced replica should apply"
+            "the store should sync at the shortest flush interval among the replicas with unsynced entries"
         )
         assert min(gaps) >= INTERVAL_MS / 1000 - 0.005, (
             "the store should not sync more often than the interval requires"
@@ -103,8 +103,8 @@ def test_load_does_not_postpone_the_sync() -> None:
 
 
 def test_a_background_flush_does_not_trigger_an_early_sync() -> None:
-    """The journal records the flush, but does not need to sync that record unless an older file is waiting to
-    be removed.
+    """The journal writes a record of each flush to segments. That record needs an early sync only if an older
+    journal file is waiting to be removed.
     """
 
     async def scenario() -> None:
@@ -222,8 +222,8 @@ def test_a_power_cut_loses_the_last_interval_at_most(seed: int, mode: CrashMode,
 @pytest.mark.parametrize("mode", [CrashMode.NONE, CrashMode.RANDOM])
 @pytest.mark.parametrize("seed", range(20))
 def test_a_lost_truncation_restores_the_old_log_completely(seed: int, mode: CrashMode) -> None:
-    """Until a truncation is synced, it must not overwrite, flush or release any old entry, because recovery
-    needs the old entries if the truncation is lost.
+    """A power failure may undo an unsynced truncation, and recovery then needs the old entries. The store
+    must therefore leave them intact until the truncation is synced.
     """
 
     async def scenario() -> None:
@@ -348,14 +348,16 @@ def test_amnesia_lasts_until_it_is_cured() -> None:
         store, log = await reopen(disk)
         assert log.amnesiac
         assert not store.logs[2].amnesiac, (
-            "a replica that syncs before it confirms should not become amnesiac"
+            "a replica that syncs before it confirms should not be marked as possibly missing entries"
         )
         disk = disk.kill()
         store, log = await reopen(disk)
-        assert log.amnesiac, "the replica should stay amnesiac after a kill"
+        assert log.amnesiac, "the replica should still be marked as possibly missing entries after a kill"
         await store.close()
         store, log = await reopen(disk)
-        assert log.amnesiac, "the replica should stay amnesiac after a clean stop"
+        assert log.amnesiac, (
+            "the replica should still be marked as possibly missing entries after a clean stop"
+        )
         await log.clear_amnesia()
         assert not log.amnesiac
         disk = disk.kill()
@@ -363,7 +365,9 @@ def test_amnesia_lasts_until_it_is_cured() -> None:
         assert not log.amnesiac
         await store.close()
         _, log = await reopen(disk.crash())
-        assert not log.amnesiac, "a power failure after a clean stop should not cause amnesia"
+        assert not log.amnesiac, (
+            "a power failure after a clean stop should not mark the replica as possibly missing entries"
+        )
 
     run(scenario())
 
@@ -385,7 +389,7 @@ def test_a_removed_replica_is_remembered_no_longer() -> None:
 
 @SIZES
 def test_a_sync_on_a_full_disk_fails_the_store_and_leaves_it_readable(size: int) -> None:
-    """The next start also rewrites the unsynced entries that were written before the failed sync."""
+    """The next start writes the unsynced entries again, so that they survive a later power failure."""
 
     async def scenario() -> None:
         disk = SimDisk(Random(1))
@@ -402,7 +406,7 @@ def test_a_sync_on_a_full_disk_fails_the_store_and_leaves_it_readable(size: int)
         disk = disk.kill()
         _, log = await reopen(disk)
         assert await contents(log) == held
-        assert log.amnesiac, "the replica should be amnesiac, because the failed sync could have lost entries"
+        assert log.amnesiac, "the failed sync should mark the replica as possibly missing entries"
         _, log = await reopen(disk.crash(CrashMode.NONE))
         assert await contents(log) == held
 

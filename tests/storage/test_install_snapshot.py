@@ -177,8 +177,8 @@ def test_an_invalid_or_unwanted_snapshot_changes_nothing() -> None:
 
 
 def test_earlier_appends_are_durable_before_a_snapshot_is_installed() -> None:
-    """``accept`` is called only when no write is in flight, so a late sync cannot refer to the replaced
-    log.
+    """The store calls ``accept`` only after all pending writes have finished. Otherwise a late sync could
+    confirm entries of the log that the snapshot has replaced.
     """
 
     async def main() -> None:
@@ -292,8 +292,8 @@ def test_a_prefix_is_dropped_only_below_a_valid_snapshot() -> None:
 
 
 def test_the_configuration_before_the_first_entry_is_known_after_recovery() -> None:
-    """The state is restored from the newest snapshot, which has a later configuration than the log's
-    start.
+    """Recovery loads the newest snapshot, but the configuration changed before that snapshot. The
+    configuration at the start of the log must therefore come from an older snapshot.
     """
 
     async def main() -> None:
@@ -327,7 +327,8 @@ def test_the_configuration_before_the_first_entry_is_known_after_recovery() -> N
 
 def test_a_snapshot_of_another_timeline_is_ignored() -> None:
     """The power fails after a snapshot is received, but before it is installed. All other replicas are then
-    lost, and the group continues from this replica's log.
+    lost, and this replica continues with different entries. The leftover snapshot does not match them, so
+    recovery must not load it.
     """
 
     async def main() -> None:

@@ -34,7 +34,7 @@ def test_data_left_by_a_failed_sync_is_rewritten(size: int) -> None:
         store = await BrokerStore.open(disk, SMALL, disk_id=DISK_ID)
         log = store.logs[1]
         assert log.last_index == 4, "recovery should find the entry in the page cache"
-        # The sync mark of this write declares that all earlier writes are synced.
+        # Write once more, so that the journal records that all earlier writes were synced.
         await append(store, log, [Writer(log).entry(2)])
         read = await contents(log)
 
@@ -66,7 +66,7 @@ def test_data_read_by_recovery_is_synced_before_it_is_acknowledged(size: int, mo
         log = store.logs[1]
         assert log.last_index == 4, "recovery should find the entry in the page cache"
         read = await contents(log)
-        # The sync mark of this write declares that all earlier writes are synced.
+        # Write once more, so that the journal records that all earlier writes were synced.
         await append(store, log, [Writer(log).entry(2)])
         read = await contents(log)
 

@@ -278,7 +278,7 @@ def test_files_closed_under_an_operation_stay_open_until_it_ends(tmp_path: Path)
         write = asyncio.ensure_future(disk.commit([Write(file, 0, [b"x" * 100_000])]))
         await asyncio.sleep(0)
         file.close()
-        # This file would reuse the descriptor if the first were already closed.
+        # If "a" were really closed, "b" would reuse its descriptor and receive the pending write.
         other = await disk.open("b", create=True)
         await write
         assert await disk.file_size("a") == 100_000

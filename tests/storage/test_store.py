@@ -173,8 +173,8 @@ def test_a_callback_that_raises_does_not_stop_the_store() -> None:
 
 
 def test_idle_mark_covers_the_last_write() -> None:
-    """Once a sync mark follows an acknowledged write, recovery can distinguish damage to it from a torn
-    write.
+    """An idle journal appends a mark that says that its last write was synced. With that mark, recovery can
+    tell later damage to the write from a torn write.
     """
 
     async def main() -> None:
@@ -219,8 +219,8 @@ def test_segments_of_replicas_hold_equal_ranges() -> None:
 
 
 def test_a_full_segment_is_sealed_even_if_nothing_follows() -> None:
-    """The broker stops before it saves the snapshot at the segment's end, so the next start must still
-    recognize that end.
+    """The broker stops with a full segment and no snapshot at its end. The next start must still recognize
+    that the segment is complete.
     """
 
     async def main() -> None:
@@ -357,8 +357,8 @@ def test_drop_prefix_drops_whole_segments_below_a_snapshot() -> None:
 
 
 def test_drop_prefix_keeps_a_segment_of_which_nothing_is_flushed_yet() -> None:
-    """The flushed part of such a segment ends where the previous segment ends. Its entries are in the
-    journal, and the next segment has already begun (simulator seed 4100579).
+    """The second segment's entries are only in the journal. Judged by its flushed data, the segment ends at
+    the same index as the first, but it must not be dropped with the first (simulator seed 4100579).
     """
 
     async def main() -> None:
@@ -448,7 +448,8 @@ def test_a_replica_can_be_removed() -> None:
             store, disk = await reopen(store, disk, clean=clean)
             assert list(store.logs) == [2]
             assert store.metadata_index == 70, (
-                "the metadata index should be stored, or older metadata would recreate the replica"
+                "the store should remember the metadata index of the removal, so that older metadata cannot "
+                "recreate the replica"
             )
             assert not store.lost
             assert len(await contents(store.logs[2])) == 60
@@ -540,6 +541,6 @@ def test_recovery_after_a_clean_stop_rereads_little_data(monkeypatch: pytest.Mon
         await grow(store, log, 1)
         assert len(await contents(log)) == 101
 
-    run(main(1, 100))  # A small amount of entries stays in the journal at a clean stop.
+    run(main(1, 100))  # A clean stop leaves the entries in the journal if there are only a few.
     monkeypatch.setattr(store_module, "_RECOVERY_READ_BYTES_MAX", 0)
     run(main(0, 0))

@@ -1,4 +1,6 @@
-"""The volatile note records what a broker has confirmed, in shared memory that survives its process."""
+"""Tests ``VolatileNote``, a small file in shared memory that records which writes a broker has confirmed. The
+file survives the broker's process, but not a reboot.
+"""
 
 from __future__ import annotations
 

@@ -109,7 +109,9 @@ class Site:
         return found
 
     def save(self) -> Cut:
-        """Wait for a cut that contains everything written so far, and return it."""
+        """Wait until the archive has a cut (cluster snapshot) with everything written so far, and return that
+        cut.
+        """
         loop, brokers = self.cluster.loop, self.cluster.brokers.values()
         now_s = loop.time()
         loop.run_until(lambda: any((each.cut_participant.saved_s or 0) > now_s for each in brokers), 120.0)
@@ -124,7 +126,11 @@ class Site:
         return next(iter(self.cluster.brokers.values())).image.topics[topic].topic_id
 
     def chain(self, topic_id: bytes) -> Any:
-        """Return the (tail, piece) pairs that hold partition 0 of the topic in the newest cut."""
+        """Return where the newest cut (cluster snapshot) stores partition 0 of the topic.
+
+        The result has (tail, piece) pairs. A tail is an archived log file, and a piece is the part of that
+        file that belongs to one partition.
+        """
         return self.run(CutIndex.read(self.bucket, self.newest())).chain((topic_id, 0))
 
     def path(self, name: str) -> str:

@@ -30,7 +30,9 @@ ALL = list(range(40)), []
 
 
 def stopped(brokers: int = 1, **config: Any) -> Site:
-    """Write 40 records, most of which end up in volumes, and kill the brokers."""
+    """Write 40 records and kill the brokers. Most of the records are then in volumes (the archive's files of
+    older records).
+    """
     site = Site(1, brokers)
     site.create("orders", segment_bytes=1 << 20, **config)
     site.write("orders", range(40), 60_000)
@@ -50,7 +52,10 @@ def claim(site: Site, *, take_over: bool = False, **changes: Any) -> ArchiveClai
 
 
 def start(site: Site, found: Claim, url: str) -> None:
-    """Start the brokers and apply the claim, as the metadata actor does."""
+    """Start the brokers with the archive at ``url``, as the metadata actor does.
+
+    If ``found`` says that the archive has moved, record the move in the metadata and in the old archive.
+    """
     cluster = site.cluster
     cluster.config = cluster.config.model_copy(update={"archive": url or None})
     cluster.start_all()
@@ -81,8 +86,9 @@ def test_existing_disks_start_without_the_object_store_on_request() -> None:
 
 
 def test_nothing_is_written_to_an_archive_that_may_be_unmounted() -> None:
-    """Otherwise the cluster would restart the numbering of cuts, and a later restore would prefer an older
-    cut with a higher number.
+    """An archive that looks empty may only be unmounted. If the cluster wrote to it, its cuts (cluster
+    snapshots) would be numbered from 1 again. A restore picks the highest number, so it would later pick an
+    outdated cut.
     """
     site = stopped()
     site.store.objects.clear()
@@ -202,7 +208,7 @@ def test_disks_start_although_the_newest_cut_is_damaged() -> None:
 def test_health_reports_since_when_another_cluster_may_have_taken_over() -> None:
     site = Site(1)
     site.save()
-    site.cluster.loop.run_for(30)  # An idle cluster makes no cuts.
+    site.cluster.loop.run_for(30)  # An idle cluster writes no snapshots to the archive.
     site.store.is_away = True
     site.cluster.loop.run_for(120)
     described = site.ask(lambda log: log.describe_cluster())

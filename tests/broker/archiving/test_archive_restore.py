@@ -65,7 +65,7 @@ class Archived:
         return aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client("client"))
 
     def stop(self) -> None:
-        """Write the final cut, and stop the cluster cleanly."""
+        """Write a final snapshot of the cluster to the archive, and stop the cluster cleanly."""
         cluster = self.cluster
         cluster.loop.run_until(
             lambda: all(each.archive is not None for each in cluster.brokers.values()), 60.0
@@ -162,7 +162,7 @@ def test_restore_works_with_assertions_disabled() -> None:
 
 
 def test_an_interrupted_restore_can_be_completed() -> None:
-    """The restore is interrupted when only some of the brokers have been marked as finished."""
+    """The first attempt copies the data to all three brokers, but marks only one of them as restored."""
     first = Archived(1, 3)
     first.stop()
     cluster = SimCluster(2, 3, config=BrokerConfig(archive=ARCHIVE))
@@ -187,7 +187,9 @@ def test_an_interrupted_restore_can_be_completed() -> None:
 
 
 def test_replicas_are_equal_after_an_interrupted_restore() -> None:
-    """The second attempt starts from the takeover cut that the first attempt wrote."""
+    """Each attempt writes a new cut (cluster snapshot) to take ownership of the archive, so the two attempts
+    restore from different cuts.
+    """
     first = Archived(1, 3)
 
     async def write() -> None:

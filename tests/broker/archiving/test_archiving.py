@@ -61,7 +61,9 @@ def test_a_topic_that_is_larger_than_what_replicas_keep_is_read_from_its_beginni
 
 
 def test_local_copies_of_archived_data_do_not_trigger_adding_brokers():
-    """Such copies would fill the disks regardless of the number of brokers."""
+    """A broker's reported disk usage excludes records that are also in the archive. Local copies of those
+    records would fill the disks however many brokers were added.
+    """
     host = Archived(1, local_retention_bytes=100 * SEGMENT_BYTES)
     host.produce(100)
     host.wait(lambda: host.leader.archiving.archived_bytes > host.leader.log.size_bytes - 2 * SEGMENT_BYTES)
@@ -95,7 +97,9 @@ def test_an_object_store_outage_drops_no_data_and_does_not_affect_clients() -> N
 
 
 def test_brokers_report_why_writes_to_the_object_store_fail() -> None:
-    """Failures are reported even if there is so little data that only cuts are written."""
+    """Failures are reported even if the cluster has so little data that it uploads only its periodic
+    snapshots (cuts).
+    """
     host = Archived(17)
 
     def faults() -> list[str]:
@@ -430,8 +434,8 @@ def test_damage_that_only_archiving_finds_is_repaired() -> None:
 
 
 def test_archiving_keeps_up_with_a_fast_producer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each volume holds one segment here. With only one volume every five seconds, the disks would fill
-    up.
+    """Each archived file (volume) holds only one segment here. If the broker uploaded only one file every
+    five seconds, its disk would fill up.
     """
     monkeypatch.setattr(archiver, "SEGMENT_BYTES", SEGMENT_BYTES)
     host = Archived(34, brokers=1)

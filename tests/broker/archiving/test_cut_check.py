@@ -32,8 +32,8 @@ SMALL = {"segment_bytes": 1 << 20}
 
 
 def three_cuts(seed: int = 1) -> Site:
-    """Create a cluster whose archive has ten records of "orders" in each of three tails, and ten of "other"
-    in a fourth.
+    """Create a cluster whose archive has four tails (archived log files). Three hold ten records of the topic
+    "orders" each, and the fourth holds ten records of "other".
     """
     site = Site(seed)
     site.create("orders")
@@ -97,7 +97,9 @@ def test_a_restore_survives_damage_to_the_newest_cut() -> None:
 
 
 def test_losing_the_tail_of_a_clean_stop_loses_no_records() -> None:
-    """The tail holds only snapshots. The earlier cuts and the volumes have the records."""
+    """The log file (tail) that a clean stop archives holds only state machine snapshots. The records are in
+    other objects of the archive.
+    """
     first = three_cuts()
     first.write("orders", range(30, 35))
     first.shut_down()
@@ -217,7 +219,9 @@ def test_an_aborted_transaction_stays_hidden_when_its_marker_is_lost() -> None:
 
 
 def test_an_older_cut_is_restored_on_request() -> None:
-    """The cut may predate an earlier restore. Even then, no offset is assigned twice."""
+    """The requested cut (cluster snapshot) is from before a previous restore. New records must still get
+    higher offsets than any that were assigned after that restore.
+    """
     first = three_cuts()
     older = first.newest().number
     first.write("orders", range(30, 40))

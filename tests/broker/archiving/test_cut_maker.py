@@ -61,7 +61,7 @@ class Cutting(Host):
         await client.close()
 
     def wait_for_cut(self, seconds: float = 60.0) -> None:
-        """Wait for a cut that contains the whole topic."""
+        """Wait until the archive has a cut (cluster snapshot) with all of the topic's records."""
         self.wait(lambda: len(set(last_indexes(self))) == 1, seconds)
 
     def newest(self) -> Cut:
@@ -70,7 +70,7 @@ class Cutting(Host):
         return at_once(newest_cut(StillBucket(self.cluster.store, FOLDER)))
 
     def pieces(self) -> CutIndex:
-        """Return the index of the pieces in the newest cut."""
+        """Return an index of where the newest cut (cluster snapshot) stores each partition's log."""
         found, bucket = CutIndex(self.bucket), StillBucket(self.cluster.store, FOLDER)
         for tail in self.newest().tails:
             found.add(tail, at_once(read_pieces(bucket, tail)))
@@ -128,8 +128,8 @@ def test_new_records_are_in_the_next_cut() -> None:
 
 
 def test_with_the_same_seed_cuts_have_the_same_names() -> None:
-    """Brokers send each other the names of their tails, so simulated runs with an archive are reproducible
-    only if those names are.
+    """The names of archived log files (tails) appear in messages between brokers. If the seed did not
+    determine those names, simulated runs would not be reproducible.
     """
 
     def written() -> tuple[list[str], int]:
@@ -145,8 +145,8 @@ def test_with_the_same_seed_cuts_have_the_same_names() -> None:
 
 @pytest.mark.slow
 def test_records_written_at_a_high_rate_are_uploaded_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The records go into volumes, which are created before each cut, so few of them are in the cut's
-    tails.
+    """Before each cut (cluster snapshot), the leader uploads its records to their permanent files (volumes).
+    Few records should therefore also be uploaded in the cut's own log files (tails).
     """
     monkeypatch.setattr(archiver, "SEGMENT_BYTES", 8 * SEGMENT_BYTES)
     host = Cutting(40, archive_interval_ms=10_000, topic={"segment_bytes": 64 * SEGMENT_BYTES})
@@ -253,7 +253,7 @@ def test_objects_that_no_cut_needs_are_removed_after_an_hour(monkeypatch: pytest
     for _ in range(60):
         host.produce(1)
         host.loop.run_for(1.5)
-        # The cuts of about the last half minute must still have all their tails.
+        # Each cut (cluster snapshot) of about the last half minute must still have all its log files.
         for number in host.numbers[-15:]:
             cut = at_once(read_cut(StillBucket(host.cluster.store, FOLDER), f"cuts/{number:016x}"))
             assert {tail.name for tail in cut.tails} <= host.tails
@@ -265,7 +265,9 @@ def test_objects_that_no_cut_needs_are_removed_after_an_hour(monkeypatch: pytest
 
 @pytest.mark.slow
 def test_many_small_tails_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Small tails accumulate in clusters that make four cuts a second."""
+    """Each cut (cluster snapshot) adds log files (tails) to the archive, and a cluster may make four cuts a
+    second. Without merging, small files would pile up.
+    """
     monkeypatch.setattr(cut_maker, "MERGE_AFTER_TAILS", 10)
     host, sizes = Cutting(23, topic={"segment_bytes": 8 << 20}), dict[str, int]()
     for number in range(60):
@@ -370,7 +372,9 @@ def check_newest(host: Cutting) -> None:
 
 
 def lose_tail(host: Cutting, number: int, *, kept: int = 0) -> str:
-    """Remove a tail of the newest cut, or truncate it to ``kept`` bytes. Return its name."""
+    """Remove one log file (tail) of the newest cluster snapshot, or truncate it to ``kept`` bytes. Return the
+    file's name.
+    """
     name = f"{FOLDER}/{host.newest().tails[number].name}"
     data, time_ms = host.cluster.store.objects.pop(name)
     if kept:
@@ -383,7 +387,7 @@ def lose_tail(host: Cutting, number: int, *, kept: int = 0) -> str:
 def test_a_tail_lost_while_the_cluster_is_idle_is_rewritten(
     kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The cluster uploads little more than the contents of the lost tail."""
+    """To replace the lost log file (tail), the cluster uploads little more than the data that was in it."""
     monkeypatch.setattr(cut_maker, "SCAN_INTERVAL_S", 20.0)
     host = Cutting(24, topic={"segment_bytes": 8 << 20})
     for _ in range(4):
@@ -444,7 +448,9 @@ def test_a_damaged_cut_does_not_prevent_later_cuts() -> None:
 
 @pytest.mark.slow
 def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A broker rejects cuts until its older records are in volumes, which may take hours."""
+    """A broker rejects requests for a cut (cluster snapshot) until it has archived its older records, which
+    may take hours. Meanwhile, the other brokers should not upload all their data for a cut that will fail.
+    """
     monkeypatch.setattr(cut_participant, "TAIL_BYTES", 4000)
     monkeypatch.setattr(cut_participant, "_READ_BYTES", 4000)
     host = Cutting(31, topic={"segment_bytes": 8 << 20})
@@ -463,7 +469,7 @@ def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch
     host.produce(100)
     before = host.tails
     host.loop.run_for(60.0)
-    assert len(host.tails - before) < 30  # A complete upload would be 100 tails.
+    assert len(host.tails - before) < 30  # A complete upload would create 100 files.
     part.write = write  # type: ignore[method-assign]
     host.wait_for_cut()
     host.close()
@@ -471,7 +477,9 @@ def test_a_cut_that_one_broker_refuses_is_not_uploaded_by_the_others(monkeypatch
 
 @pytest.mark.slow
 def test_a_cut_that_takes_long_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first cut must upload everything that is not in volumes, and the store may be slow."""
+    """The first cut (cluster snapshot) must upload all records that are not archived yet, and the object
+    store may be slow.
+    """
     monkeypatch.setattr(cut_maker, "_TRY_S", 3.0)
     monkeypatch.setattr(cut_participant, "TAIL_BYTES", 4000)
     monkeypatch.setattr(cut_participant, "_READ_BYTES", 4000)
@@ -493,7 +501,7 @@ class Saving(Cutting):
         self.cluster.run(self.log("admin").create_topic("safe", config={"flush": "archive"}), node="admin")
 
     def values_in_cut(self) -> bytes:
-        """Return the concatenated bytes of all tails in the newest cut."""
+        """Return the concatenated bytes of all log files (tails) of the newest cluster snapshot."""
         names = [f"{FOLDER}/{tail.name}" for tail in self.newest().tails]
         return b"".join(self.cluster.store.objects[name][0] for name in names)
 
@@ -517,7 +525,7 @@ def test_a_record_is_acknowledged_when_the_archive_has_it() -> None:
 
 
 def test_a_topic_with_flush_archive_can_be_created_right_after_startup() -> None:
-    """The archive is recorded in the metadata only shortly after the start."""
+    """Such a topic needs an archive, but right after startup the metadata does not list the archive yet."""
     cluster = SimCluster(14, 1, config=BrokerConfig(archive="sim://folder"))
     cluster.start()
     assert not cluster.brokers[0].image.archive
@@ -563,7 +571,7 @@ def test_flush_archive_acknowledges_nothing_during_an_object_store_outage() -> N
 
 
 def test_a_duplicate_record_waits_for_the_archive_like_the_original() -> None:
-    """The leader dies after it has appended the record, but before a cut contains it."""
+    """The leader dies after it has appended the record, but before the record is archived."""
     host = Saving(12)
     host.cluster.store.is_away = True
 
@@ -584,7 +592,9 @@ def test_a_duplicate_record_waits_for_the_archive_like_the_original() -> None:
 
 
 def test_a_task_is_not_finished_while_a_cut_is_made() -> None:
-    """The task's result may be in another partition, whose position in the cut is from before that result."""
+    """A cut (cluster snapshot) captures partitions at slightly different times. If a task finished in
+    between, the cut could show it as finished but lack the result that it wrote to another partition.
+    """
     host = Saving(13)
 
     async def work() -> float:
@@ -605,7 +615,9 @@ def test_a_task_is_not_finished_while_a_cut_is_made() -> None:
 
 
 def test_other_topics_accept_writes_while_many_requests_wait_for_the_archive() -> None:
-    """Waiting requests count towards the broker's limit on the bytes from all clients."""
+    """A broker limits the total size of all pending requests. Requests that wait for the archive must not use
+    up that limit.
+    """
     host = Saving(33, 1, connection_bytes_max=1 << 20, broker_bytes_max=2 << 20)
     host.cluster.store.is_away = True
 
@@ -652,8 +664,8 @@ def test_a_commit_succeeds_when_the_store_is_back() -> None:
 
 
 def test_a_topic_created_during_a_cut_waits_for_the_next_cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The partition's leader learns of the new topic before the metadata leader, which applies nothing during
-    a cut.
+    """The metadata leader applies no entries while it makes a cut (cluster snapshot). A partition's leader
+    can therefore accept records for a new topic that the cut does not contain.
     """
     monkeypatch.setattr(cut_maker, "HOLD_MS", 2000)
     host = Saving(41)

@@ -34,7 +34,9 @@ class Alone(Cutting):
         evict(self, 0)
 
     def go_on(self) -> Alone:
-        """Replace this cluster with a new single broker that is restored from the newest cut."""
+        """Replace this cluster with a new single broker that is restored from the archive's newest
+        snapshot.
+        """
         self.cluster.kill_broker(0)
         self.cluster.close()
         next_one = object.__new__(type(self))
@@ -164,7 +166,9 @@ async def read_entries(log: Any) -> None:
 
 
 def test_a_partition_that_cannot_be_read_is_left_out_after_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another replica might have the damaged records, but none can be asked at the moment."""
+    """The partition is damaged, and no other replica can supply its records. Cluster snapshots (cuts) wait a
+    minute for it, and then proceed without its newest records.
+    """
     host = Alone(55)
     damage(host, 0, 0.3, files=slice(1, 2))
     monkeypatch.setattr(type(host.leader.archiving), "run_if_due", _do_nothing)

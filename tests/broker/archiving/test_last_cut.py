@@ -64,7 +64,7 @@ def test_the_partition_of_a_moving_leader_is_saved_in_the_next_attempt(policy: s
     cluster.loop.call_later(delay_s, move_leader)
     tails.append(save_on(old))
     assert not site.run(is_complete(site.bucket, tails))
-    for backoff_s in (0.0, 0.5, 1.0, 2.0):  # The metadata actor repeats the attempt in this way.
+    for backoff_s in (0.0, 0.5, 1.0, 2.0):  # Retry with backoff, as the metadata actor does.
         cluster.loop.run_for(backoff_s)
         tails = [save_on(broker_id) for broker_id in brokers]
         if site.run(is_complete(site.bucket, tails)):

@@ -1,4 +1,4 @@
-"""Restores after sequences of ordinary events that include damage to the archive."""
+"""Tests that restore a cluster from a damaged archive, after restarts, compactions or earlier restores."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ def restart(site: Site) -> None:
 
 
 def damage_batch(site: Site, topic_id: bytes, which: int) -> None:
-    """Flip a bit in the partition's batch number ``which``, in the tails of the newest cut."""
+    """Flip a bit in the partition's batch number ``which``, as it is stored in the archive's newest
+    snapshot.
+    """
     pieces = site.run(CutIndex.read(site.bucket, site.newest()))
     entries = site.run(pieces.contents(topic_id, 0)).entries
     frame = bytes([each for each in entries if each.kind == BATCH][which].frame)
@@ -65,8 +67,9 @@ def test_records_dropped_by_a_restore_do_not_reappear_after_later_damage() -> No
 
 
 def test_offsets_grow_only_slightly_with_each_cut_that_is_tried() -> None:
-    """Terms grow together with the offsets, and the leader epoch in a Kafka batch has room for only about
-    2,000 timelines.
+    """Each restore of the older cut (cluster snapshot) makes the offsets and the Raft terms jump ahead. The
+    jumps must stay small, because the leader epoch in a Kafka batch overflows after about 2,000 of the
+    smallest jumps.
     """
     site = with_orders()
     older, offsets = site.newest().number, [9]
@@ -114,7 +117,9 @@ def test_a_copy_may_lag_behind_a_clean_stop() -> None:
 
 
 def test_a_copy_that_predates_a_gap_in_the_original_reuses_the_offsets_after_that_gap() -> None:
-    """docs/reference/durability.md states this limit: the copy does not show what the original did later."""
+    """A copy of the archive has no record of the offsets that were assigned after it was made, so a cluster
+    restored from it assigns them again. docs/reference/durability.md states this limitation.
+    """
     first = with_orders()
     first.kill()
     objects = first.store.objects
@@ -167,7 +172,8 @@ def test_volumes_of_a_later_compaction_replace_those_that_an_old_snapshot_names(
     second.cluster.loop.run_for(60)
     second.shut_down()
     newest = second.newest()
-    # Remove the replaced volumes, as the cluster would after an hour. Other groups still need the first tail.
+    # Remove the volumes that the second compaction replaced, as the cluster would after an hour. The first
+    # cluster's log file (tail) stays, because other Raft groups still need it.
     for name in replaced:
         del second.store.objects[name]
     for name in [name for name in second.store.objects if "/tails/" in name]:

@@ -1,5 +1,6 @@
-"""A cut (cluster snapshot in the archive) contains each transaction either completely or not at all, even
-when brokers mark the positions of their Raft groups at different times.
+"""A cut (cluster snapshot in the archive) contains each transaction either completely or not at all.
+
+This must hold although the brokers record their log positions for the cut at different times.
 """
 
 from __future__ import annotations
@@ -20,14 +21,16 @@ from tests.broker.archiving.test_cut_maker import Cutting
 from tests.broker.host_kit import TOPIC
 
 LATE_S = 0.3
-"""The partition's leader marks its groups this many seconds later than the other brokers."""
+"""During a cut (cluster snapshot), the partition's leader records its log positions this many seconds later
+than the other brokers.
+"""
 
 
 class Committing(Cutting):
     """A cluster that runs short transactions continuously.
 
-    During each cut, ``marked`` is called when all brokers except the partition's leader have marked their
-    groups.
+    For each cut (cluster snapshot), the brokers record their log positions. ``marked`` is called when all of
+    them except the partition's leader have done so.
     """
 
     def __init__(self, seed: int, marked: Callable[[], None]) -> None:
@@ -104,7 +107,7 @@ class Committing(Cutting):
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Allow a cut to pause the coordinators for a long time."""
+    """Allow the coordinators to be paused for two seconds during each cut (cluster snapshot)."""
     monkeypatch.setattr(cut_maker, "HOLD_MS", 2000)
     monkeypatch.setattr(cut_maker, "_RUN_TO_PAUSE_RATIO", 0)
 

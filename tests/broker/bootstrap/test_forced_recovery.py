@@ -1,5 +1,7 @@
-"""When ``raftlog recover`` is used while most brokers still run, only a replica that has the first entry of
-the new timeline may become leader.
+"""Tests ``raftlog recover`` when most brokers still have their data.
+
+A recovery begins a new history of the log (a *timeline*) by appending an entry on one replica. From then on,
+only a replica that has this entry may become leader.
 """
 
 from __future__ import annotations
@@ -55,15 +57,15 @@ def dark() -> Host:
 def test_no_leader_is_elected_without_a_replica_that_has_the_new_timelines_first_entry(
     dark: Host, which: str
 ) -> None:
-    """The other replicas are a majority in their old configuration. If they elected a leader, it would
-    truncate the committed first entry of the new timeline.
+    """The recovery commits an entry on one replica, which then stays down. The other two are still a majority
+    of the old configuration, but a leader that they elected would truncate that entry.
     """
     host, loss = dark, recover(dark)
     (group,) = loss.groups
     assert group.data_loss is DataLoss.CUT
     best = (loss.metadata if which == "metadata" else group).copies[0].broker_id
     others = [broker_id for broker_id in host.cluster.disks if broker_id != best]
-    for _ in range(2):  # The rule also holds after another restart.
+    for _ in range(2):  # The second round checks that a restart does not allow an election.
         for broker_id in others:
             host.cluster.start_broker(broker_id)
         for _ in range(100):
@@ -91,8 +93,8 @@ def test_no_leader_is_elected_without_a_replica_that_has_the_new_timelines_first
 
 
 def test_losing_the_only_replica_with_the_timelines_first_entry_is_reported_as_data_loss(dark: Host) -> None:
-    """Everything that this replica acknowledged on the new timeline is lost with it, so the second recovery
-    must report a loss.
+    """After the first recovery, one replica could acknowledge records on its own. That replica's disk is then
+    lost, so the second recovery must report that records may be lost.
     """
     host, loss = dark, recover(dark)
     (group,) = loss.groups

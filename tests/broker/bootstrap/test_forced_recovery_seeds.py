@@ -19,8 +19,8 @@ from tests.broker.host_kit import Host
 pytestmark = pytest.mark.slow
 
 SEEDS = [*range(24), 287]
-"""With seed 287, the recovery is killed when all but one replica of the metadata have been told to wait for
-the remaining one.
+"""The recovery chooses one metadata replica to continue from. With seed 287, it is killed just after it has
+told the other replicas to wait for that one.
 """
 ROUNDS = 2
 
@@ -62,8 +62,8 @@ class Story:
             del disks[broker_id]
 
     def recover(self) -> LossAssessment:
-        """Run the recovery, which may be killed and repeated. Return the assessment from before the first
-        attempt.
+        """Run the recovery, which may be killed and repeated. Return the report of lost data that was
+        computed before the first attempt.
         """
         host, rng = self.host, self.random
         disks = host.cluster.disks
@@ -88,8 +88,8 @@ class Story:
             disks[broker_id] = disk.kill() if mode is None else disk.crash(mode)
 
     def promised(self, loss: LossAssessment) -> tuple[int, int]:
-        """Return the minimum and maximum number of records that the topic may have according to the
-        assessment.
+        """Return the minimum and maximum number of records that the topic may have, according to the
+        recovery's report ``loss``.
         """
         count = self.host.count
         for group in loss.groups:

@@ -109,8 +109,8 @@ def test_an_interrupted_bootstrap_is_completed(present: tuple[int, ...]) -> None
 
 
 def test_a_minority_that_never_ran_does_not_bootstrap_the_other_brokers_again() -> None:
-    """The other brokers may have run with data that is not visible now. If they were recreated, they would
-    form an empty majority.
+    """Brokers 1 and 2 appear to have no data, but their disks may only be unavailable. If they were
+    bootstrapped again, they would form a majority with empty logs.
     """
     assert startable_brokers(PLAN, {0: identity(0), 1: None, 2: None}) == [0]
 

@@ -170,8 +170,8 @@ def test_the_leader_of_the_metadata_is_removed(host: Moving) -> None:
 @pytest.mark.parametrize("moment", range(4))
 @pytest.mark.parametrize("leads", [False, True])
 def test_one_of_two_brokers_is_removed(leads: bool, moment: int) -> None:
-    """The removed broker's vote is needed to commit its own removal, even if a broker restarts in the
-    meantime. Only then does it shut down.
+    """With two brokers, both are needed to commit the removal. The removed broker must therefore keep running
+    until the removal is committed, even if either broker restarts in the meantime.
     """
     host = Moving(50 + moment, 2)
     leader = metadata_leader(host)
@@ -292,8 +292,8 @@ def test_a_wiped_disk_joins_as_a_new_broker_that_replaces_the_old_one(host: Movi
 
 
 def test_a_draining_broker_votes_again_if_only_two_voters_would_remain(host: Moving) -> None:
-    """The draining broker becomes a learner while there are four brokers. Then another broker is lost, and
-    two voters could not tolerate a failure.
+    """With four brokers, the draining one becomes a learner. When another broker is removed, the draining one
+    must become a voter again, because a group of two voters tolerates no failure.
     """
     added = host.cluster.join_broker()
     wait_for_metadata(host, {0, 1, 2, added})

@@ -172,7 +172,7 @@ class CoordinatedWorld(World):
     # -- transactions ----------------------------------------------------------------------------------------
 
     def init(self, name: str = TXN, timeout_ms: int = 60_000) -> ProducerIdentity:
-        """Initialize the transactional id, and return the producer's identity."""
+        """Initialize the transactional id, and return the producer's id and epoch."""
         place = self.place(TRANSACTIONS_TOPIC, name)
         answer: ProducerIdentity = self.seek(place, InitTransactionsRequest(*place, name, timeout_ms))[0]
         return answer
@@ -215,7 +215,7 @@ class CoordinatedWorld(World):
         return EndTransactionRequest(*place, name, who.producer_id, who.epoch, commit)
 
     def end(self, who: ProducerIdentity, commit: bool = True, name: str = TXN) -> ProducerIdentity:
-        """Commit or abort the transaction, and return the producer's identity for the next one."""
+        """Commit or abort the transaction, and return the producer id and epoch for the next transaction."""
         place = self.place(TRANSACTIONS_TOPIC, name)
         answer: ProducerIdentity = self.seek(place, self.end_request(who, commit, name))[0]
         return answer
@@ -295,8 +295,8 @@ def visible(payload: Any, aborted: Sequence[tuple[int, int, int]] = ()) -> tuple
 
 
 def begun(world: CoordinatedWorld, value: bytes = b"a") -> ProducerIdentity:
-    """Begin a transaction that writes to two partitions and stages an offset. Return its producer's
-    identity.
+    """Begin a transaction that writes to two partitions and adds a consumer offset. Return its producer id
+    and epoch.
     """
     me = world.init()
     world.enlist(me, (0, 1), (GROUP,))

@@ -174,8 +174,8 @@ def test_equal_subscriptions_give_loads_within_one_and_minimal_movement(
     after = run(uniform, members, topics, before)
     loads = sorted(loads_of(members, after).values())
     assert loads[-1] - loads[0] <= 1
-    # Each member keeps as many partitions as fit its share. The larger shares go to the members that had the
-    # most.
+    # Compute the fewest possible moves. Each member keeps its partitions up to an even share. If the division
+    # leaves a remainder, the members that had the most partitions keep one more.
     share, bigger = divmod(len(keys), count)
     had = sorted((sum(owner == name for owner in before.values()) for name in members), reverse=True)
     kept = sum(min(load, share + (rank < bigger)) for rank, load in enumerate(had))

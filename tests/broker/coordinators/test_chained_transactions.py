@@ -55,7 +55,9 @@ def commit(
 
 
 def in_a_row(at: Coordinated) -> tuple[Identity, Identity]:
-    """Commit one transaction and thereby begin the next. Return the identities of both."""
+    """Commit a transaction with a request that also begins the next one. Return the (producer id, epoch) of
+    each transaction.
+    """
     first = at.init()
     at.enlist(first, P0, P2)
     at.now_ms += 100
@@ -265,8 +267,8 @@ def test_records_piggyback_the_marker_of_the_previous_transaction() -> None:
 
 
 def test_a_repeat_of_a_piggybacked_marker_needs_no_quorum() -> None:
-    """The coordinator sends each transaction's markers after a delay, in case no records have carried
-    them.
+    """The next transaction's records have already carried the commit marker to the partition. When the
+    coordinator sends that marker again, even an isolated leader can respond that it is a duplicate.
     """
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
@@ -319,8 +321,8 @@ def test_a_partition_that_is_not_written_again_gets_its_marker_before_the_next_e
 
 
 def test_a_late_end_request_does_not_affect_the_next_transaction() -> None:
-    """A duplicate commit request lists the partitions of its own transaction, and must not affect which
-    markers are still pending.
+    """The first commit request arrives again after the second transaction has begun. The coordinator must not
+    conclude from it that the first transaction's markers are already written.
     """
     with CoordinatedWorld(partitions=2) as world:
         first = world.init()
@@ -382,9 +384,9 @@ def test_a_chained_transaction_continues_after_coordinator_failover(told: bool) 
 def test_an_overdue_transaction_that_commits_does_not_time_out_the_next_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The overdue transaction cannot be aborted immediately, because the coordinator still waits for a marker
-    of the previous one. In the meantime the producer, whose records carried that marker, commits and begins a
-    third transaction.
+    """Transaction 2 times out, but its abort has to wait until the coordinator has written a marker of
+    transaction 1. Meanwhile, the producer commits transaction 2 and begins transaction 3. The delayed abort
+    must not hit transaction 3.
     """
     original = TransactionMarkers.send
     held: list[Any] | None = []
@@ -423,9 +425,10 @@ def test_an_overdue_transaction_that_commits_does_not_time_out_the_next_one(
 
 
 def quiet_transaction(world: CoordinatedWorld) -> tuple[ProducerIdentity, ProducerIdentity, int]:
-    """Commit a transaction, and wait until the coordinator has written its marker.
+    """Commit a transaction with a request that also begins the next one, and wait until the marker is
+    written.
 
-    Return its identity, the identity of the chained transaction, and the index of the commit's entry.
+    Return the (producer id, epoch) of each of the two transactions, and the log index of the commit.
     """
     first = first_of(world)
     second = end(world, first)

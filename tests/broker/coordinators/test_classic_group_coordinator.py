@@ -299,7 +299,7 @@ def test_rejoining_without_changes_returns_the_same_response(world: World) -> No
 
 def test_the_leader_causes_a_rebalance_by_joining_again(world: World) -> None:
     one, two = world.form(2)
-    world.join("a", one)  # A leader does this when it sees that a topic has more partitions.
+    world.join("a", one)  # A group's leader rejoins when it sees that a topic has more partitions.
     assert reason(world.heartbeat, two) == "rebalance_in_progress"
     world.join("b", two)
     assert world.joined("a").members

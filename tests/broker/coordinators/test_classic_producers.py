@@ -196,9 +196,9 @@ def test_a_batch_that_arrives_after_the_end_opens_no_transaction() -> None:
 def test_a_marker_invalidates_an_earlier_verification_by_the_coordinator(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The coordinator confirms that a transaction is open. Before its response arrives, the transaction times
-    out, and its marker finds nothing to end. If the batch were appended now, its transaction would stay open
-    for ever.
+    """Before it appends a batch, the partition asks the coordinator whether the transaction is open. The
+    confirmation is delayed, and meanwhile the transaction times out and its abort marker arrives. If the
+    batch were appended after that, no marker would ever end its transaction.
     """
     real = TransactionEnlistments.find_number
     answers = 0

@@ -123,7 +123,9 @@ def test_the_epoch_is_bumped_unless_the_producer_itself_ends_the_transaction(
 
 
 def test_after_a_loss_of_data_the_producer_needs_a_new_id() -> None:
-    """Partitions may have seen later transactions of the producer's epoch than this coordinator has."""
+    """The coordinator may have lost its record of the producer's latest transactions, which the partitions
+    still remember. Continuing with the same producer id would not be safe.
+    """
     at = Classic()
     me = at.init()
     at.begin(me, P0)

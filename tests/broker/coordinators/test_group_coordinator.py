@@ -90,7 +90,7 @@ def test_a_partition_is_assigned_back_while_it_is_being_revoked() -> None:
     assert world.heartbeat(a, lets_go=False)
     world.leave(b)
     assert world.member("a").state == MemberState.UNREVOKED, (
-        "the revocation should stand until the member confirms it"
+        "member a should still have to release the revoked partition, although b has left"
     )
     a.let_go()
     assert world.heartbeat(a)
@@ -496,7 +496,9 @@ def test_a_member_waiting_for_a_partition_heartbeats_more_often() -> None:
     decision = world.decide(Consumer("b", ("t",)).request())
     assert decision.answer.heartbeat_ms == RECONCILE_INTERVAL_MS < SESSION_MS // 3
     assert decision.answer.assigned == {}
-    assert not decision.answer.in_place, "a member that still waits for a partition should not be in place"
+    assert not decision.answer.in_place, (
+        "the rebalance should not be reported as complete while the member waits for a partition"
+    )
     decision = world.decide(a.request())
     assert decision.answer.heartbeat_ms == SESSION_MS // 3, (
         "a member that must release a partition should keep the normal heartbeat interval"

@@ -119,7 +119,7 @@ def test_a_new_assignment_wakes_a_parked_heartbeat() -> None:
         waiting = world.heartbeat_request("one", one.epoch, one.revision, wait_ms=3_000)
         poll = world.ask_leader(world.group_place, waiting)
         world.loop.run_for(1.0)
-        assert not poll.done(), "the heartbeat should stay parked while nothing changes"
+        assert not poll.done(), "the broker should hold the heartbeat's response while nothing changes"
         before = world.loop.time()
         two.beat()
         one.take(world.answer(poll)[0])
@@ -143,7 +143,7 @@ def test_a_parked_heartbeat_is_answered_on_timeout_or_when_the_next_one_arrives(
         poll = world.ask_leader(world.group_place, request)
         assert world.answer(poll)[0].assigned is None
         assert 3.0 < world.loop.time() - before < 4.0, (
-            "a heartbeat should be parked for at most a third of the session timeout"
+            "the broker should hold a heartbeat's response for at most a third of the session timeout"
         )
         polls = [world.ask_leader(world.group_place, request) for _ in range(2)]
         world.loop.run_for(0.5)

@@ -103,7 +103,8 @@ def test_mistake_14_a_delayed_end_does_not_affect_the_next_transaction(at: Coord
     at.complete()
     at.enlist(third, P1)
     assert at.end(first, commit=True) == third, (
-        "the first commit should still be answered, because it may have begun the second transaction"
+        "a retry of the first commit should still succeed, because the producer may have missed the response "
+        "that began the second transaction"
     )
     fourth = at.end(third, commit=True)
     at.complete()
@@ -134,8 +135,9 @@ def test_mistake_15_a_retried_end_succeeds_after_the_transaction_has_finished(
 
 
 def test_ending_an_unstarted_transaction_prevents_it_from_starting_later(at: Coordinated) -> None:
-    """A request to enlist partitions may still be in flight. Committing an unstarted transaction is an error,
-    because the producer believes that it has enlisted something.
+    """A request to add partitions may still be in flight, and must be rejected if it arrives after the abort.
+    A commit is an error here, because the coordinator does not know the partitions that the producer means to
+    commit.
     """
     identity = at.init()
     with pytest.raises(InvalidTransaction):
@@ -272,13 +274,15 @@ def test_a_new_timeline_assigns_a_new_producer_id(at: Coordinated) -> None:
     at.move(term=TERMS_PER_TIMELINE)
     second = at.init()
     assert second == Identity(8, 0)
-    assert at.init() == Identity(8, 1), "the producer id should change only once for each timeline"
+    assert at.init() == Identity(8, 1), (
+        "the producer id should change only once after each recovery from data loss"
+    )
     at.enlist(Identity(8, 1), P0)
     at.move(term=2 * TERMS_PER_TIMELINE)
     with pytest.raises(ConcurrentTransactions):
         at.init()
     assert at.transaction.identity.producer_id == 9, (
-        "the identity that fences the open transaction should have a new producer id too"
+        "after another recovery from data loss, fencing the open transaction should assign a new producer id"
     )
     assert at.coordinator.marker(at.transaction) == Marker(8, 1, 2 * TERMS_PER_TIMELINE, False)
     at.complete()
@@ -286,8 +290,9 @@ def test_a_new_timeline_assigns_a_new_producer_id(at: Coordinated) -> None:
 
 
 def test_a_producer_that_was_ending_when_a_new_timeline_began_gets_a_new_id(at: Coordinated) -> None:
-    """The entry that completes the transaction belongs to the new timeline, but the producer id is still from
-    the old one.
+    """A recovery from data loss (a new timeline) happens between the decision to commit and its completion.
+    The producer id dates from before the recovery, so it must be replaced although the transaction's last
+    entry is newer.
     """
     first = at.init()
     at.enlist(first, P0)
@@ -382,7 +387,7 @@ def test_an_operator_can_abort_a_hanging_transaction_but_not_one_in_use(at: Coor
     with pytest.raises(ConcurrentTransactions):
         hanging(at.state, "x", first, P0)  # The commit marker for this partition is still pending.
     assert hanging(at.state, "x", first, P1) == Marker(7, 0, 1, False, ANY_TRANSACTION_NUMBER), (
-        "an abort should be allowed in a partition that will get no marker"
+        "the operator should be allowed to abort in P1, because the coordinator will send no marker there"
     )
     at.complete()
     assert hanging(at.state, "x", first, P0) == Marker(7, 0, 1, False, ANY_TRANSACTION_NUMBER)

@@ -42,7 +42,9 @@ SCENARIOS: dict[str, str] = {
 }
 
 MOVES = "moves on"
-"""The coordinator logs a new decision, and responds with the next identity."""
+"""The coordinator logs a new decision, and responds with the producer id and epoch for the next
+transaction.
+"""
 AGAIN = "again"
 """The coordinator repeats its earlier response, and logs nothing."""
 Expected = str | type[RaftlogError]
@@ -209,7 +211,7 @@ def test_init_never_reuses_a_producer_identity_in_any_state(scenario: str) -> No
         assert at.transaction.identity == fence, "a repeated request should not change the identity"
         at.complete()
         assert at.init() == Identity(7, fence.epoch + 1), (
-            "the epoch that was used for fencing should be skipped"
+            "the new producer should get the epoch after the one that fenced the old producer"
         )
     else:
         assert at.init() == Identity(7, present.epoch + 1)

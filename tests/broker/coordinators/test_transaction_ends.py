@@ -134,8 +134,8 @@ def test_a_hanging_transaction_of_a_known_id_is_aborted_once_it_has_ended() -> N
 
 
 def test_a_coordinator_that_cannot_confirm_that_it_leads_aborts_nothing() -> None:
-    """The coordinator may have been replaced, so what looks orphaned to it may belong to a newer
-    transaction.
+    """A transaction that this coordinator does not know may look abandoned. However, a newer coordinator may
+    have begun it, so aborting it would not be safe.
     """
     with CoordinatedWorld() as world:
         stray = world.call(world.connection(0), InitProducerRequest())[0]
@@ -257,8 +257,8 @@ def test_a_request_waiting_for_an_end_is_told_of_a_leader_change(monkeypatch: py
 
 
 def test_an_operator_aborts_a_hanging_transaction_of_an_expired_id() -> None:
-    """The coordinator that handles the request may have a lower term than the one that wrote the producer's
-    earlier markers.
+    """The transactional id has expired, so the abort goes to a different coordinator. The partition must
+    accept that coordinator's marker, although its term is lower than that of the producer's earlier markers.
     """
     with CoordinatedWorld(config=BrokerConfig(transactional_id_expiry_ms=20_000)) as world:
         me = world.init()

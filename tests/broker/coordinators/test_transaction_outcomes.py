@@ -1,5 +1,6 @@
-"""A client that asks for the end offset gets one that includes committed transactions whose markers are
-not written yet."""
+"""The end offset that a client gets includes every committed transaction, even if the transaction's markers
+are not written yet.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +96,7 @@ def test_the_end_offset_excludes_open_transactions(world: CoordinatedWorld) -> N
     assert end(world) == 0
     assert world.loop.time() - began < AT_ONCE_S
     assert end(world, isolation=READ_UNCOMMITTED) == 3, (
-        "the uncommitted end should follow two records and one marker"
+        "the read_uncommitted end offset should count two records and one marker"
     )
     world.end(slow, name="slow")
     assert end(world) == 4
@@ -117,7 +118,9 @@ def test_the_outcomes_of_all_pending_transactions_are_checked(
 def test_a_hanging_transaction_limits_the_end_offset_but_does_not_block_the_response(
     world: CoordinatedWorld,
 ) -> None:
-    """Every coordinator confirms that the transaction does not belong to it."""
+    """No coordinator knows the open transaction, so the broker responds at once with the offset at which that
+    transaction begins.
+    """
     orphan = batch(b"whose?", producer=77_777, epoch=3, sequence=0, transactional=True)
     world.seek((world.topic_id, 0), ProduceRequest([ProducePartition(world.topic_id, 0)]), (orphan,))
     began = world.loop.time()
@@ -138,8 +141,8 @@ def test_a_new_coordinator_also_reports_the_outcome(world: CoordinatedWorld) -> 
 def test_an_unconfirmed_coordinator_is_retried_for_a_few_seconds(
     world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A newer coordinator may have committed the transaction, so the broker returns an error rather than a
-    wrong end offset.
+    """The coordinator cannot confirm that it still leads, so a newer one may have committed the transaction.
+    After a few seconds, the broker returns an error rather than an end offset that may be too low.
     """
     me = begun(world)
 
@@ -156,7 +159,10 @@ def test_an_unconfirmed_coordinator_is_retried_for_a_few_seconds(
         assert answer(world, isolation=READ_UNCOMMITTED).offset == 1
         assert answer(world, when=OFFSET_EARLIEST).offset == 0
         world.end(me)
-        assert end(world) == 2, "a decided transaction should be reported even by an unconfirmed coordinator"
+        assert end(world) == 2, (
+            "a coordinator should report a committed transaction even if it cannot confirm that it still "
+            "leads"
+        )
 
 
 def test_brokers_of_an_older_release_cannot_report_outcomes(

@@ -268,9 +268,11 @@ def test_a_retry_is_not_answered_from_uncommitted_state() -> None:
 
 @pytest.mark.parametrize("where", ["records", "offsets"])
 def test_a_marker_is_not_rejected_based_on_uncommitted_state(where: str) -> None:
-    """The coordinator treats a rejection as final, and does not resend the marker to the next leader. The
-    next abort would then also abort the committed transaction in that partition, so records would be
-    processed twice.
+    """An isolated leader must respond to a commit marker with LeadershipLost, so that the coordinator resends
+    the marker to the next leader.
+
+    A rejection would be final, and would leave the transaction open in this partition. The producer's next
+    abort would then abort it too, and its input would be processed twice.
     """
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)

@@ -63,7 +63,7 @@ class Leader(Generic[M]):
         self.uncommitted.append((entry, [answer]))
 
     def when_committed(self, answer: Answer) -> None:
-        """Respond once all currently staged entries are committed."""
+        """Respond once all entries that the leader has appended so far are committed."""
         if self.uncommitted:
             self.uncommitted[-1][1].append(answer)
         else:
@@ -146,21 +146,21 @@ class World:
         """The requests and responses in flight. Calling one delivers it."""
         self.books: dict[Identity, Book] = {}
         self.given: dict[Identity, str] = {}
-        """The name of the producer that received each identity."""
+        """Maps each (producer id, epoch) to the name of the producer that received it."""
         self.begun = 0
-        """The number of chained transactions, which began with the end of the previous one."""
+        """The number of transactions that were begun by the request that ended the previous transaction."""
         self._next_producer_id = 100
         self._coordinators: dict[int, TransactionCoordinator] = {}
         self._landed: dict[tuple[int, str, Identity], set[int]] = {}
-        """For each (term, transactional id, identity), the partitions that the leader of that term knows to
-        have the marker.
+        """The partitions that are known to have a transaction's marker. The key is (the coordinator's term,
+        transactional id, producer identity).
         """
 
     # -- messages --------------------------------------------------------------------------------------------
 
     def send(self, request: Request, leader: int = 0) -> None:
-        """Queue a request. ``leader`` is 0 for whichever leader is current on arrival, and higher for deposed
-        ones.
+        """Queue a request. With ``leader=0``, it goes to the leader that is current when it arrives. A higher
+        value selects a deposed leader.
         """
         self.messages.append(lambda: self.deliver(request, leader))
 

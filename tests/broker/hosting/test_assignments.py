@@ -81,7 +81,9 @@ def test_a_new_topic_causes_no_work_for_the_replicas_of_other_topics(monkeypatch
 
 
 def test_a_new_group_elects_a_leader_as_soon_as_its_replicas_exist(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first voter has already requested votes before the other replicas are created."""
+    """One replica is created five seconds before the others, so its first vote requests get no response. The
+    election must still finish without waiting for a timeout.
+    """
     create = ReplicaManager._create
 
     async def create_late(manager: ReplicaManager) -> None:

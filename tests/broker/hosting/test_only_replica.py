@@ -127,8 +127,10 @@ def test_a_lost_segment_does_not_affect_the_other_segments(which: int, what: str
 
 
 def test_raftlog_recover_keeps_a_damaged_replica() -> None:
-    """Two of three replicas are lost, and the third is damaged. The first recovery leaves it unchanged. After
-    the broker's next start, a second recovery treats it like any other replica.
+    """Two of three replicas are lost, and the third is damaged.
+
+    The first recovery only reports the damage, which the broker skips at its next start. After a second
+    recovery, the replica becomes the leader and serves its intact records.
     """
     host = filled(23)
     damage(host, 0, 0.3, files=slice(0, 1))

@@ -116,7 +116,7 @@ def test_a_damaged_replica_is_repaired_votes_and_leads_again() -> None:
         path: whole[path] for path in paths[:-1]
     }
     host.wait(host.is_equal)
-    # The repaired replica is first needed for a majority, and is then the only one that can lead.
+    # Kill another broker, so that the repaired replica is needed for a majority. Then make it the leader.
     others = [broker_id for broker_id in host.cluster.brokers if broker_id != victim]
     host.cluster.kill_broker(others[0])
     host.wait(lambda: host.leader_id is not None)
@@ -341,7 +341,8 @@ def test_a_leader_with_a_damaged_border_snapshot_gets_it_from_a_peer() -> None:
 
 
 def test_a_boundary_snapshot_that_no_replica_has_stays_missing_until_retention_passes_it() -> None:
-    """The replicas must not drop records in order to start at a newer, intact snapshot (simulator seed
+    """A follower needs the snapshot at the start of the log, but both other replicas have damaged copies of
+    it. They must not drop records just to start their logs at a newer, intact snapshot (simulator seed
     60048).
     """
     host, leader, other, behind = fall_behind(10)

@@ -111,7 +111,9 @@ def test_one_of_two_concurrent_creations_of_a_topic_succeeds(world: World) -> No
 
 
 def test_a_topic_is_not_reported_as_deleted_before_its_deletion_is_committed(world: World) -> None:
-    """A client that gets UnknownTopic after an unanswered attempt assumes that the topic was deleted."""
+    """The isolated leader cannot commit the deletion, so it must not respond to a retry with UnknownTopic.
+    The client would conclude that its first attempt had deleted the topic.
+    """
     leader = world.metadata_leader()
     connection = world.dial(leader)
     world.isolate(leader)
@@ -122,7 +124,9 @@ def test_a_topic_is_not_reported_as_deleted_before_its_deletion_is_committed(wor
 
 
 def test_a_topic_is_not_reported_as_existing_before_its_creation_is_committed(world: World) -> None:
-    """A client that is told that the topic exists does not retry, so the topic might never be created."""
+    """The isolated leader has appended the topic's creation, but that entry may still be lost. If the leader
+    reported that the topic exists, the client would stop retrying, and the topic might never be created.
+    """
     leader = world.metadata_leader()
     connection = world.dial(leader)
     world.isolate(leader)
@@ -374,8 +378,9 @@ def test_the_sixth_broker_is_a_learner_and_does_not_vote() -> None:
 
 
 def test_a_learner_does_not_forget_a_quiesced_leader() -> None:
-    """A learner requests no votes, so nothing would wake the leader. Without a known leader, the learner's
-    broker could not allocate producer ids.
+    """An idle (quiesced) leader sends no Raft heartbeats, and a learner sends no vote requests that would
+    wake it. A learner that forgot the leader would therefore not find it again, and its broker could not
+    allocate producer ids.
     """
     with World(brokers=METADATA_VOTERS_MAX + 1) as world:
         brokers, leader, learner = world.cluster.brokers, world.metadata_leader(), METADATA_VOTERS_MAX
@@ -386,8 +391,8 @@ def test_a_learner_does_not_forget_a_quiesced_leader() -> None:
 
 
 def test_an_isolated_learner_does_not_report_a_topic_as_unknown() -> None:
-    """Clients trust the metadata of a broker that reports a metadata leader, but an isolated broker may have
-    missed new topics.
+    """An isolated broker may have missed new topics. It must report that it knows no metadata leader, because
+    that tells clients not to trust its list of topics.
     """
     with World(brokers=METADATA_VOTERS_MAX + 1) as world:
         world.isolate(METADATA_VOTERS_MAX)

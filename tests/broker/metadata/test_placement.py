@@ -109,8 +109,8 @@ def test_no_leadership_transfer_could_improve_the_balance(
 
 
 def test_leaders_are_evened_out_over_chains_of_partitions() -> None:
-    """An overloaded broker may share no partition with one that has room, so a leadership has to move through
-    a third broker.
+    """A broker that leads too many partitions may share none with a broker that leads too few. It then has to
+    pass one leadership to a third broker, which passes on another.
     """
     brokers = [
         BrokerInfo(1, "a", leaders=1),

@@ -31,8 +31,8 @@ def holders(brokers: int, drained: list[int], down: list[int]) -> set[int]:
 
 
 def test_a_broker_that_restarts_is_preferred_to_those_that_have_left() -> None:
-    """Drained brokers hold the fewest replicas. A partition that was placed only on stopped ones would never
-    get a leader.
+    """Drained brokers hold the fewest replicas, so balancing alone would choose them. They may never run
+    again, however, and a partition that was placed only on them would never get a leader.
     """
     assert holders(6, drained=[3, 4, 5], down=[2, 3, 4, 5]) == {0, 1, 2}
 

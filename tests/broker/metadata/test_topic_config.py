@@ -78,7 +78,7 @@ def test_immutable_storage_settings_may_be_repeated_unchanged() -> None:
         "segment_bytes": 1 << 20
     }
     assert changed_config(topic(), {"flush_interval_ms": 5}) == {"flush_interval_ms": 5}, (
-        "flush_interval_ms should be changeable on a topic where it has no effect"
+        "flush_interval_ms should be changeable on a topic that does not use flush=interval"
     )
     interval = topic(flush="interval")
     with pytest.raises(ConfigError, match="flush_interval_ms of topic 't' cannot be changed from 1000"):
@@ -234,7 +234,7 @@ def test_a_broker_whose_settings_may_be_stale_applies_no_retention(
 
 def test_a_topic_that_is_only_compact_has_no_retention(host: Host) -> None:
     host.produce(100)
-    # The newest segment alone exceeds this limit, so retention could remove the volume before it.
+    # The limit is smaller than the newest segment, so retention would remove the older records if it applied.
     limit = SEGMENT_BYTES // 8
     alter(host, {"retention_bytes": limit, "cleanup.policy": "compact"})
     host.wait(lambda: limits(host) and host.leader.settings.cleanup_policy == "compact")

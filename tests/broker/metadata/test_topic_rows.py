@@ -50,8 +50,8 @@ async def told() -> Told:
 
 
 def test_only_changed_partitions_are_recomputed() -> None:
-    """Clients poll thousands of partitions during their elections, and slow responses lead to even more
-    requests.
+    """Clients request metadata repeatedly while thousands of partitions elect leaders. Recomputing every
+    partition would slow the responses, which would cause even more requests.
     """
     broker = asyncio.run(told())
     expected = [(-1, 0)] * COUNT

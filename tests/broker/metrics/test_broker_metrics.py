@@ -220,7 +220,8 @@ def test_a_stalled_follower_counts_as_missing_although_it_is_up() -> None:
         world.written(connection, batch(b"a"))
         watched.samples()
         assert watched.value(c.UNDER_REPLICATED) >= 1, (
-            "a follower that lacks what was committed at the previous sample should count as missing"
+            "the partition should be under-replicated, because the stalled follower still lacks a record "
+            "that was committed before the previous sample"
         )
         world.loop.run_for(5.0)
         assert watched.value(c.UNDER_REPLICATED) == 0
@@ -383,7 +384,7 @@ def test_partitions_that_forget_task_ids_early_are_counted(monkeypatch: pytest.M
             assert watched.values(c.QUEUE_FORGETTING_IDS) == {(TOPIC,): int(number == 2)}
         staged = world.replica(0).staged
         assert not custom_task_ids.forgets_ids_early(staged, 2**62), (
-            "forgetting expired ids should not count as early"
+            "task ids that have already expired should not be reported as forgotten too early"
         )
 
 

@@ -154,8 +154,8 @@ def test_a_lagging_follower_gets_volumes_before_its_log_start_moves_past_them() 
 
 @pytest.mark.slow
 def test_compaction_survives_the_loss_of_the_only_replica_with_the_named_volumes() -> None:
-    """The next leader still has the data that those volumes replaced, and compacts it into identical
-    volumes.
+    """The leader fails before any follower has copied its compacted files (volumes). The next leader still
+    has the uncompacted data, and compacts it into identical files.
     """
     host = Compacted(3)
     host.put(10)
@@ -181,8 +181,8 @@ def test_compaction_survives_the_loss_of_the_only_replica_with_the_named_volumes
 
 @pytest.mark.slow
 def test_compaction_survives_damage_to_the_only_replica_with_the_named_volumes() -> None:
-    """The damaged replica keeps requesting the volumes from its peers, which must not keep them from
-    compacting their own data.
+    """The only copy of a compacted file (volume) is damaged. Its replica keeps requesting the file from the
+    peers, and those requests must not prevent the peers from compacting their own data.
     """
     host = Compacted(10)
     transfers = [host.replica(each).compaction._transfer for each in host.followers()]
@@ -310,7 +310,9 @@ def test_retention_removes_whole_volumes() -> None:
 
 @pytest.mark.slow
 def test_retention_removes_old_keys_from_a_volume_with_new_ones() -> None:
-    """A small table that is updated continuously stays in one volume, which never expires as a whole."""
+    """A small compacted topic fits in one file (volume). Continuous updates keep that file from expiring, so
+    retention has to remove the old records within it.
+    """
     host = Compacted(12, cleanup_policy="compact,delete", retention_ms=120_000)
     host.send([(b"old", b"1"), (b"older", b"2")])
     for _ in range(6):

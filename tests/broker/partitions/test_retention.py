@@ -191,7 +191,9 @@ def test_idle_producers_are_forgotten_by_leader_time(monkeypatch: pytest.MonkeyP
     host.loop.run_for(17.0)
     assert len(host.leader.machine.producers) == 1, "the first producer should expire after 20 s of idleness"
     host.loop.run_for(20.0)
-    assert len(host.leader.machine.producers) == 1, "the next expiry should wait for the expiry interval"
+    assert len(host.leader.machine.producers) == 1, (
+        "the second producer should be kept until the next expiry check, 40 s after the first"
+    )
     assert host.leader.node.applied == applied + 1
     host.loop.run_for(30.0)
     assert all(not host.replica(broker_id).machine.producers for broker_id in host.cluster.brokers)

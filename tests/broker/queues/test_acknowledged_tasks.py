@@ -65,7 +65,8 @@ def test_acknowledgement_settles_all_of_its_tasks_or_none(world: World) -> None:
     with pytest.raises(TaskLost):
         ann.acknowledge(done=[1], released=[3])
     ann.acknowledge(done=[0, 2], released=[1])
-    ann.acknowledge(done=[0])  # This task is already below the start of the queue.
+    # Acknowledging task 0 again succeeds, because the queue's start offset has moved past it.
+    ann.acknowledge(done=[0])
     with pytest.raises(TaskLost):
         ann.acknowledge(done=[2])
     assert bob.take(10) == [1, 5]
@@ -77,7 +78,8 @@ def test_a_task_is_finished_with_its_last_attempt(world: World) -> None:
     ann, bob = Member(world, "ann"), Member(world, "bob")
     assert ann.take(3) == [0, 1, 2]
     ann.acknowledge(released=[0, 1])
-    ann.queue.leave("ann")  # Only task 2 is still held, so only its attempt is counted now.
+    # Ann still holds task 2, so leaving counts as a delivery attempt of that task only.
+    ann.queue.leave("ann")
     assert bob.take(3) == [0, 1, 2]
     bob.queue.leave("bob")
     cid = Member(world, "cid")

@@ -210,7 +210,7 @@ def test_silent_worker_loses_its_task_and_its_late_settlement_is_rejected(world:
 def test_silent_worker_keeps_its_task_while_its_machine_responds(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The worker may be in a library call that blocks all other threads of its process."""
+    """A healthy worker may fall silent because a library call blocks all threads of its process."""
     leader = world.leader()
     put(world, leader, 1)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
@@ -302,7 +302,8 @@ def test_replaced_worker_cannot_reclaim_its_task(world: World) -> None:
     world.hand_over(heir)
     first, second = (HeldTasks(0, [(attempt, runs(0))]) for attempt in (1, 2))
     assert Worker(world, heir, "ann").take(0, wait_ms=0, held=[first]).lost == [0], (
-        "the replaced worker's claim should be rejected even though it arrives first"
+        "ann should not get back the task that was redelivered to bob, although she reaches the new leader "
+        "first"
     )
     assert Worker(world, heir, "bob").take(0, wait_ms=0, held=[second]).lost == []
 
@@ -383,8 +384,8 @@ def test_a_transaction_finishes_tasks_if_it_commits(world: World) -> None:
 def test_tasks_settled_before_their_transaction_marker_do_not_stay_with_the_worker(
     world: World, commit: bool
 ) -> None:
-    """The coordinator confirms an abort before it writes the markers, and the worker then releases its task
-    immediately.
+    """The coordinator confirms an abort before it writes the markers. A worker can therefore release a task
+    while the partition still regards it as part of the transaction.
     """
     leader = world.leader()
     put(world, leader, 2)
@@ -392,7 +393,7 @@ def test_tasks_settled_before_their_transaction_marker_do_not_stay_with_the_work
     assert ann.take(2).taken == [0, 1]
     assert ann.settle(0, 1, producer=(7, 0)) == []
     assert ann.settle(1, returned=[(0, 1, 0)]) == [1], (
-        "a task that a transaction has staged should not be finishable outside it"
+        "a task that an open transaction has marked as done should not be finished outside that transaction"
     )
     assert bob.take(2, wait_ms=100).taken == []
     end_transaction(world, leader, 7, 0, commit=commit)
@@ -626,7 +627,9 @@ def test_tasks_lost_in_transit_are_redelivered(world: World) -> None:
     put(world, leader, 2)
     ann, bob = Worker(world, leader, "ann"), Worker(world, leader, "bob")
     assert ann.take().taken == [0]
-    assert ann.take().taken == [1], "ann should be sent task 1, whose response the test treats as lost"
+    assert ann.take().taken == [1], (
+        "ann should be sent task 1 (the test then pretends that this response was lost)"
+    )
     ann.connection.close()
     world.loop.run_for(0.2)
     back = Worker(world, leader, "ann")

@@ -216,7 +216,7 @@ def test_few_finished_tasks_in_a_backlog_are_removed_by_the_next_sweep(
         assert rewrites == []
         world.until_left(398, 260.0)
         assert max(rewrites) < 6 * SEGMENT_BYTES, (
-            "the sweep should rewrite the backlog in several small steps"
+            "the periodic compaction should rewrite the queue in several small steps"
         )
         count = len(rewrites)
         world.loop.run_for(450.0)

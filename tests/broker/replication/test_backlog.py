@@ -1,4 +1,4 @@
-"""A broker reports up to which point in time it has handled the messages that it received."""
+"""A broker reports how far behind it is, as the time before which all received messages have been handled."""
 
 from __future__ import annotations
 
@@ -56,7 +56,9 @@ def test_a_write_on_a_stalled_disk_is_not_waited_for(busy: Busy) -> None:
 
 
 def test_a_full_device_is_not_waited_for(busy: Busy) -> None:
-    """A write on a full disk waits for space, but the disk is not busy in the meantime."""
+    """A write to a full disk may wait indefinitely for space. The broker must not report that it is behind
+    with its messages because of such a write.
+    """
     busy.store.oldest_pending_since = 1.0
     assert busy.backlog.handled_until_ms(9000) == 0
     busy.store.fault = StorageFull("no room")

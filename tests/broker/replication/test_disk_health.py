@@ -104,7 +104,8 @@ def test_a_full_disk_is_not_a_stall_and_reads_continue() -> None:
     assert old is not None
     # Fill all disks, or another broker would take over the leadership.
     for disk in host.cluster.disks.values():
-        disk.capacity = disk.used_bytes - (512 << 10)  # Other files have used even the space of the reserve.
+        # Overfill the disk, so that even releasing the broker's reserved space does not help.
+        disk.capacity = disk.used_bytes - (512 << 10)
     write(host, size=20_000)  # A large entry is written directly to its segment, which must grow.
     store = host.cluster.brokers[old].store
     host.wait(lambda: isinstance(store.fault, StorageFull))

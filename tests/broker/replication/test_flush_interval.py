@@ -194,7 +194,7 @@ def test_an_amnesiac_replica_killed_before_it_caught_up_still_does_not_vote() ->
     host.cluster.start_broker(forgetful)
     host.wait(lambda: host.find(forgetful) is not None)
     assert not host.replica(forgetful).node.amnesiac, (
-        "a replica that has caught up should not become amnesiac again after a kill"
+        "a replica that has caught up should not be suspected of having lost entries after a mere kill"
     )
     host.close()
 
@@ -300,13 +300,15 @@ def test_a_leader_discards_acknowledgements_of_a_followers_former_incarnation(
     host.cluster.network.break_connections(broker_name(leader), broker_name(follower))
     host.produce(1)
     host.wait(host.is_equal)
-    assert not calls, "a reconnect of the same incarnation should not discard its acknowledgements"
+    assert not calls, (
+        "the leader should keep the acknowledgements of a follower that reconnects without having restarted"
+    )
     host.close()
 
 
 def test_unread_acknowledgements_of_the_former_incarnation_are_dropped() -> None:
-    """Such acknowledgements are in the buffers of old connections, which the leader closes before it talks to
-    the new incarnation.
+    """Acknowledgements from before a follower's restart may still be in the buffers of old connections. The
+    leader closes those connections before it talks to the new process.
     """
     host = loose_host(10)
     leader, follower = host.leader_id, host.followers()[0]

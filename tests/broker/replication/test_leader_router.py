@@ -106,7 +106,7 @@ def test_members_are_tried_in_order_and_the_one_that_responds_is_cached(brokers)
     assert brokers.send_to_leader() == [2, 3, 1]
     assert brokers.send_to_leader() == [1]
     assert brokers.leaders.find(*LOG) == (1, 2), (
-        "the leader that Kafka clients see should not be replaced by the router's guess"
+        "finding a broker that responds should not change the leader that is reported to Kafka clients"
     )
 
 

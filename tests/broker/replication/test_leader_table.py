@@ -47,7 +47,9 @@ def test_leader_changes_are_batched_and_sent_once() -> None:
 
 
 def test_a_leader_stays_cached_until_the_next_one_is_known() -> None:
-    """This includes brokers that have no replica of the partition, and brokers that start later."""
+    """Every broker caches the partition's leader, even if it has no replica of the partition or
+    starts later.
+    """
     with World(4, partitions=4, replication=3, config=BrokerConfig(kafka_port=9092)) as world:
         cluster = world.cluster
 

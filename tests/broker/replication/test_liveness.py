@@ -193,8 +193,8 @@ def test_brokers_that_stalled_cause_no_elections(world: World, monkeypatch: pyte
 
 
 def test_a_broker_that_receives_nothing_is_not_waited_for(world: World) -> None:
-    """The broker sends heartbeats and is not busy, but it will never respond. Others must not wait for ever
-    for one of its replicas to campaign.
+    """Broker 0 can send heartbeats, but receives nothing. The other brokers must not mistake it for a busy
+    broker, or they would postpone their elections for ever.
     """
     deaf, other = broker_name(0), world.broker(1)
     for sender in (1, 2):
@@ -249,9 +249,7 @@ def test_a_leading_replica_out_of_service_on_a_living_broker_is_replaced(world: 
     assert now.pop(replica.name) != leader
     assert now == {name: broker_id for name, broker_id in others.items() if name != replica.name}
     leading = world.replica(leaders(world)[replica.name])
-    assert leading.node.quiet, (
-        "the new leader should quiesce, because it can do nothing for the retired member"
-    )
+    assert leading.node.quiet, "the new leader should quiesce although one replica is out of service"
 
 
 def test_a_deleted_replica_is_not_out_of_service(world: World) -> None:

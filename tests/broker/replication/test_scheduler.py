@@ -56,7 +56,7 @@ class Member:
 
 
 class Answer:
-    """A fake response, a part of which is ready to be sent."""
+    """A fake response that is sent in several parts, and has one part ready."""
 
     def __init__(self, spy: Spy) -> None:
         self.spy = spy
@@ -66,9 +66,9 @@ class Answer:
 
 
 def carried_out(*leads: bool) -> list[str]:
-    """Mark each member twice, and return the actions of one iteration of the event loop.
+    """Schedule each fake replica twice, and return what the scheduler does in one event loop iteration.
 
-    Each argument says whether one member is a leader.
+    Each argument creates one replica: a leader for True, and a follower for False.
     """
 
     async def main() -> list[str]:
@@ -117,7 +117,7 @@ def test_partial_responses_are_sent_before_the_sync_or_without_one() -> None:
         spy.scheduler.settle(Answer(spy).send)
         await asyncio.sleep(0)
         assert spy.did.count("a part leaves") == 1, (
-            "the partial response should be sent even if no replica is marked"
+            "the partial response should be sent even if no replica has work scheduled"
         )
         spy.did.clear()
         spy.scheduler.mark(Member(spy, "leader", leads=True))  # type: ignore[arg-type]
@@ -130,7 +130,9 @@ def test_partial_responses_are_sent_before_the_sync_or_without_one() -> None:
 
 
 def test_a_failed_iteration_counts_as_processed() -> None:
-    """Otherwise the broker would never again report that it has handled the messages that it received."""
+    """The scheduler's count of processed work must catch up after an exception. Otherwise the broker would
+    report for ever that it is behind with its messages.
+    """
 
     async def main() -> None:
         spy = Spy()

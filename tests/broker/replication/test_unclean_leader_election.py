@@ -19,8 +19,8 @@ from tests.broker.host_kit import TOPIC, Host
 
 @pytest.mark.parametrize("fresh", [1, 30], ids=["its log is longer", "it is shorter"])
 def test_a_replica_that_kept_more_entries_than_the_new_leader_is_replaced(fresh: int) -> None:
-    """Such a replica used to mistake the leader's entries for its own committed ones, and acknowledge more
-    than the leader had. Every leader then halted.
+    """Regression test: the replica assumed that its committed entries matched the new leader's, and
+    acknowledged an index beyond the end of the leader's log. That acknowledgement halted every leader.
     """
     topic = {"flush": "interval", "flush_interval_ms": 2_000, "unclean_leader_election": True}
     host = Host(24, topic=topic)

@@ -55,7 +55,9 @@ def wrong_for_a_moment(world: CoordinatedWorld) -> None:
 
 
 def behind_since_the_start(world: CoordinatedWorld) -> None:
-    """Correcting clocks that were 400 days behind has the same effect as a jump of correct clocks."""
+    """Move all clocks forward by 400 days, as if they had been behind from the start and were now
+    corrected.
+    """
     shift(world, 400)
 
 
@@ -106,7 +108,9 @@ def test_log_time_advances_when_a_clock_is_set_back() -> None:
 def test_records_expire_despite_repeated_restarts_of_all_brokers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """No client writes, so the log time survives a restart only because leaders log it periodically."""
+    """Records expire by log time, a clock that is stored in log entries. No client writes here, so the leader
+    must append entries periodically, or each restart would lose the time that has passed.
+    """
     monkeypatch.setattr(replica_module, "LOG_TIME_APPEND_INTERVAL_MS", 5_000)
     with CoordinatedWorld(1, topic_config={"retention_ms": 60_000}, config=SMALL) as world:
         world.seek((world.topic_id, 0), ProduceRequest([ProducePartition(world.topic_id, 0)]), (batch(b"a"),))

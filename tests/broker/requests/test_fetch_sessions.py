@@ -66,7 +66,7 @@ def waiting(world: World) -> list[int]:
 
 
 def remembered(world: World) -> int:
-    """Return how much of the partition budget all sessions use."""
+    """Return the number of partitions that count towards the broker's limit for all fetch sessions."""
     handler: Any = world.broker(0).server.handler
     budget: PartitionBudget = handler._fetches._budget
     return budget.taken
@@ -101,7 +101,9 @@ def test_a_new_request_completes_the_previous_long_poll(world: World) -> None:
     assert not first.done()
     second = reader.ask((1, 0))
     response, payload = world.answer(first)
-    assert response.numbers == [1], "the new partition's records should complete the previous poll"
+    assert response.numbers == [1], (
+        "the waiting fetch should return the records of the partition that the second request added"
+    )
     assert values_of(payload) == [b"there"]
     world.written(world.dial(0), batch(b"later"), 0)
     assert world.answer(second)[0].numbers == [0]
@@ -214,8 +216,8 @@ def test_a_request_without_a_session_leaves_nothing_behind(world: World) -> None
 
 
 def test_lost_leadership_is_reported_even_if_the_leader_never_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The replica is the leader and has applied everything, so a consumer can wait on it. It is then deposed
-    before it starts serving.
+    """A consumer can already wait on a newly elected leader that has not begun to serve. If that leader is
+    deposed, the consumer must still be notified.
     """
     with World(brokers=3) as world:
         leader = world.leader()
@@ -247,7 +249,9 @@ def test_a_log_start_that_passes_an_open_transaction_is_reported() -> None:
 
 
 def test_deleted_records_are_reported_to_read_committed_consumers(world: World) -> None:
-    """A ``read_uncommitted`` consumer waits on the same partition, and nothing changes for it."""
+    """Two consumers wait on one partition. Only the ``read_committed`` one is positioned at the deleted
+    record, so only it gets an error.
+    """
     writer = world.dial(0)
     world.written(writer, batch(b"open", producer=7, sequence=0, transactional=True))
 
@@ -257,9 +261,8 @@ def test_deleted_records_are_reported_to_read_committed_consumers(world: World) 
 
     of_committed, of_all = poll(READ_COMMITTED, 0), poll(READ_UNCOMMITTED, 1)
     world.until(lambda: waiting(world)[0] == 2)
-    world.cluster.invariants.groups[world.topic_id, 0].starts.append(
-        1 << 62
-    )  # Tell the simulator's invariant checks to allow the deletion.
+    # Tell the simulator's invariant checks to allow the deletion.
+    world.cluster.invariants.groups[world.topic_id, 0].starts.append(1 << 62)
     world.call(writer, DeleteRecordsRequest(world.topic_id, 0, OFFSET_END))
     world.until(of_committed.done, 1.0)
     error = of_committed.result()[0].partitions[0].error

@@ -29,7 +29,9 @@ def test_a_broker_returns_topics_only_if_something_has_changed() -> None:
 
 
 def test_a_rediscovered_leader_counts_as_a_change() -> None:
-    """A client that refreshed its metadata in between was told that the partition has no leader."""
+    """A follower loses contact with its leader, and then finds the same leader again. A client that was told
+    in between that there is no leader needs the update.
+    """
     with World(brokers=3) as world:
         leader = world.leader()
         follower = next(each for each in range(3) if each != leader)

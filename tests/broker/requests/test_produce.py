@@ -221,8 +221,8 @@ def test_a_batch_above_the_topics_limit_is_refused() -> None:
 
 
 def test_an_entry_of_a_later_leader_does_not_acknowledge_the_batch_it_replaced(world: World) -> None:
-    """The first message that the old leader receives from the new one may be a committed entry at the index
-    of the batch in flight.
+    """The new leader commits a different entry at the index of the old leader's pending batch. When the old
+    leader learns that this index is committed, it must not acknowledge the batch.
     """
     old = world.leader()
     connection = world.dial(old)
@@ -242,8 +242,8 @@ def test_an_entry_of_a_later_leader_does_not_acknowledge_the_batch_it_replaced(w
 
 
 def test_a_leader_may_learn_of_its_successor_and_receive_its_entries_at_once(world: World) -> None:
-    """One message does both, so the replica still has its leader state when it appends the successor's
-    entries.
+    """A single AppendRequest both deposes the old leader and carries new entries, so the replica appends them
+    before it has cleared its leader state.
     """
     old = world.leader()
     connection = world.dial(old)
@@ -328,8 +328,8 @@ def test_a_killed_leader_breaks_the_connection_and_the_outcome_is_indeterminate(
 
 
 def test_log_time_does_not_stop_when_the_clock_is_set_back(world: World) -> None:
-    """Timeouts use the leader's log time. With simulator seed 600376, a transaction used to stay open for an
-    hour.
+    """Timeouts are measured in log time, the clock that the leader stores in entries. When that clock
+    stopped, a transaction stayed open for an hour (simulator seed 600376).
     """
     leader = world.leader()
     connection = world.dial(leader)

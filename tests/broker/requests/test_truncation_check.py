@@ -131,7 +131,9 @@ def test_a_consumer_waiting_at_a_truncated_end_is_notified_immediately() -> None
 
 
 def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records() -> None:
-    """Programs that keep their offsets in a database resume in this way, without a term."""
+    """A program that keeps its offsets in a database seeks to an offset without a leader epoch, so the broker
+    cannot detect the truncation for it.
+    """
     host, reader = shortened("none")
     reader.seek(8)
     rename(host, 10)
@@ -194,7 +196,9 @@ def test_divergence_is_found_for_every_offset_and_term_in_memory_and_on_disk() -
         for offset in (31, 45, 60, 61, 99):
             assert check(host, offset, first) == 30
             assert check(host, offset, second) == (None if offset <= 60 else 60)
-        assert check(host, 20, second) == 19, "a position below 30 should not match the second term"
+        assert check(host, 20, second) == 19, (
+            "a consumer that claims the second term at offset 20 should be told that its log has diverged"
+        )
         assert check(host, 45, first + second) == 44
     host.close()
 

@@ -52,7 +52,9 @@ def test_one_flipped_bit_leaves_every_replica_in_doubt(how: str) -> None:
             assert log.last_index == 4 or (log.amnesiac and log.is_doubtful)
             assert other.amnesiac is log.amnesiac
             again = await BrokerStore.open(after.kill(), CALM, disk_id=DISK_ID)
-            assert again.logs[1].amnesiac is log.amnesiac, "the doubt should survive another restart"
+            assert again.logs[1].amnesiac is log.amnesiac, (
+                "the replica should remember after another restart whether it may have lost entries"
+            )
             assert again.logs[1].hard_state == log.hard_state
 
     run(scenario())
@@ -115,8 +117,8 @@ class Killed(Exception):
 
 
 def test_a_start_that_truncates_the_journal_may_be_killed_at_any_step() -> None:
-    """The next start finds a journal that is shorter than what was confirmed, and must still mark the replica
-    as in doubt.
+    """Recovery is killed while it truncates a damaged write. The next start may no longer see the damage, but
+    must still report that the replica may have lost an acknowledged entry.
     """
 
     async def scenario() -> None:
@@ -140,7 +142,9 @@ def test_a_start_that_truncates_the_journal_may_be_killed_at_any_step() -> None:
             except Killed:
                 steps += 1
             again = await BrokerStore.open(after.kill(), CALM, disk_id=DISK_ID)
-            assert again.logs[1].is_doubtful, f"the replica should be in doubt after a kill at step {steps}"
+            assert again.logs[1].is_doubtful, (
+                f"the possible loss of an entry should still be known after a kill at step {steps}"
+            )
             assert (again.logs[1].hard_state.term, again.logs[1].hard_state.vote) == (5, 7)
         assert steps > 3
 

@@ -130,9 +130,10 @@ def test_one_append_larger_than_a_journal_file() -> None:
 
 
 def test_rewritten_entries_do_not_truncate_the_entries_after_them() -> None:
-    """The journal copies entries out of its oldest file, and the power may fail after only one is copied.
+    """Before its oldest file is dropped, the journal copies that file's entries to the newest one. The power
+    may fail after only one entry is copied.
 
-    The later entries were acknowledged and are still in the old file, so replay must keep them.
+    Replay must not treat that copy as a truncation, because the later entries were acknowledged.
     """
 
     async def scenario() -> None:

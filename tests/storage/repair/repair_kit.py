@@ -22,8 +22,8 @@ async def open_store(disk: SimDisk | RealDisk) -> BrokerStore:
 async def filled(
     disk: SimDisk | RealDisk, *, count: int = ENTRIES, large: tuple[int, ...] = ()
 ) -> BrokerStore:
-    """Create a store with one replica in several segments. The third segment ends early, and the last is
-    open.
+    """Create a store with one replica, whose log has several segments. The third segment is sealed before it
+    is full, and the last is still open.
     """
     store = await open_store(disk)
     log = await store.create(spec())

@@ -200,7 +200,7 @@ def test_large_frames_that_the_journal_refers_to_are_repaired() -> None:
         for number in range(30):
             await grow(store, log, 1, size=3000 if number in (20, 25) else 100, commit=number < 10)
         frames = await contents(log)
-        # The sync mark of this write shows that all earlier writes were synced.
+        # Write once more, so that the journal records that all earlier writes were synced.
         await grow(store, log, 1, commit=False)
         disk = await crashed(store, disk)
         for path in segments(disk):
@@ -246,8 +246,9 @@ def test_repair_on_a_real_disk(tmp_path: Path) -> None:
 def test_unsynced_writes_of_a_killed_process_survive_while_the_replica_is_damaged() -> None:
     """A process is killed after writing a large frame, but before syncing it.
 
-    The replica is damaged elsewhere, so it is not open when the journal's next sync mark declares everything
-    synced. Then the power fails. No peer has the entry, so it must have been synced locally.
+    The next start cannot open the replica, because another segment is damaged. It must sync the frame anyway,
+    because the journal will record all earlier writes as synced. The test then cuts the power, and no peer
+    has the entry.
     """
 
     async def main() -> None:
@@ -350,8 +351,8 @@ def test_a_frame_embedded_in_a_record_does_not_block_repair() -> None:
 
 
 def test_misdirected_frames_of_another_log_do_not_block_repair() -> None:
-    """The peer has the entries that were overwritten, but not the last ones. Those follow the misdirected
-    frames in the damaged file, and must be kept.
+    """Frames of another log overwrite the start of a segment. The peer has only the first 14 of the 20
+    entries, so the repair must keep the intact end of the local file.
     """
 
     async def main() -> None:
@@ -498,11 +499,10 @@ def test_the_journal_preserves_a_damaged_replicas_state_across_files() -> None:
 
 @pytest.mark.parametrize("damaged", ["first", "last"])
 def test_a_synced_large_frame_is_not_treated_as_torn_when_the_journal_repeats_it(damaged: str) -> None:
-    """At a start, the new journal file repeats all entries of a damaged replica, and no sync mark covers them
-    yet.
+    """At startup, a damaged replica's entries are copied to a new journal file. The broker then crashes
+    before the journal records that this write was synced.
 
-    If the broker is killed before the next mark, the next start must not truncate these entries as a torn
-    write. Simulator seed 3000026 found this bug.
+    The next start must not mistake these entries for a torn write and truncate them (simulator seed 3000026).
     """
 
     async def main() -> None:
@@ -510,7 +510,7 @@ def test_a_synced_large_frame_is_not_treated_as_torn_when_the_journal_repeats_it
         stores = [await filled(each, count=20) for each in (disk, other)]
         for store in stores:
             await grow(store, store.logs[1], 3, size=3000, commit=False)
-            # The sync mark of this write shows that all earlier writes were synced.
+            # Write once more, so that the journal records that all earlier writes were synced.
             await store.create(spec(2, partition=1))
         (store, peer), log = stores, stores[0].logs[1]
         frames = await contents(log)
@@ -528,7 +528,7 @@ def test_a_synced_large_frame_is_not_treated_as_torn_when_the_journal_repeats_it
             for _ in range(100):
                 await asyncio.sleep(0)
             assert disk.commits_done == 1, (
-                "only the first write of the new journal file should have happened, without a later sync mark"
+                "the new journal file should have had only one write, so that nothing records it as synced"
             )
             disk = await crashed(store, disk)
         store = await open_store(disk)
