@@ -78,7 +78,9 @@ NODES_TAKEN: Final = {"nodes taken": 3.0}
 
 SEGMENT_BYTES_MIN: Final = 64 << 10
 EXPIRY: Final = {"producer_expiry_ms": 60_000, "transactional_id_expiry_ms": 60_000}
-"""These expiry times are longer than any client is absent while the brokers are running."""
+"""Expiry times for runs with clock faults. No fault keeps a client away from running brokers for this long,
+so the ids of live clients should never expire.
+"""
 NEVER_MS: Final = 1 << 40
 WORK_SECONDS_MAX: Final = 0.001
 """The highest simulated cost of one unit of work, for an election timeout of one second.
@@ -88,8 +90,9 @@ when all brokers restart. At twice this cost, vote requests queue behind other m
 groups hold a second election.
 """
 SMALL_UNCOMMITTED_LIMIT: Final = {"uncommitted_bytes_max": 16 << 10}
-"""This limit is below the minimum that users may set, because a run writes too little to reach that
-minimum."""
+"""A limit that is low enough for a run's few writes to reach it. It is below the minimum that users may
+configure.
+"""
 
 
 @dataclass(frozen=True)
@@ -108,7 +111,9 @@ class Profile:
     sync_seconds: tuple[float, float] = (0.0002, 0.003)
     latency: tuple[float, float] = (0.0001, 0.002)
     clocks_ahead_ms: tuple[int, ...] = ()
-    """How far the clocks of the first brokers are ahead at the start."""
+    """The initial clock error of each broker that the cluster starts with. A positive value means that the
+    clock is ahead.
+    """
     clock_drifts: tuple[float, ...] = ()
     """The drift of each broker's clock. A drift of 0.01 means that the clock runs 1 % fast."""
     unflushed_bytes_max: int = 0
@@ -269,7 +274,9 @@ def draw(seed: int) -> Profile:
     if brokers > 2 and random.Random(f"last voters {seed}").random() < LAST_VOTERS:
         profile = replace(profile, last_voters=True)
     archive = draw_archive(seed)
-    if archive is None and pipeline is not None:  # only runs with a pipeline pause and isolate clients
+    # Testing ``log.process`` needs the faults that pause and isolate clients, which only runs with a pipeline
+    # have.
+    if archive is None and pipeline is not None:
         profile = replace(profile, processors=draw_processors(seed, brokers))
     if archive is not None:
         url, settings = archive

@@ -132,7 +132,7 @@ def _check_writes(history: History, committed: Committed) -> list[Anomaly]:
                 kind = Kind.LOST_WRITE if offset < end else Kind.UNSEEN
                 text = f"{show(value)} was committed at {place}@{offset}; {reader} read up to {end}"
                 found.append(Anomaly(kind, f"{text} without it"))
-                break  # one missing value per reader is enough
+                break  # Report only the first value that this reader is missing.
     return found
 
 
@@ -161,7 +161,8 @@ def _check_polls(history: History, committed: Committed) -> list[Anomaly]:
     for source, is_final in ((history.polls, False), (history.finals, True)):
         for (reader, place), row in source.items():
             begin = history.begins.get((reader, place), 0)
-            # Replicas drop whole segments, and some later than others.
+            # A final read may begin anywhere up to the log start offset, because replicas drop only whole
+            # segments, and do so at different times.
             starts = range(history.start(place) + 1) if is_final else {*history.starts.get(place, ())}
             passed = history.markers.get(place, set())
             if reader in history.committed_only:
@@ -256,8 +257,9 @@ def _offsets(history: History) -> dict[bytes, int]:
 
 
 def _sent_in_a_row(history: History, offsets: Container[bytes]) -> Iterable[tuple[Send, Send]]:
-    """Pairs of consecutive sends of one producer to one partition, among those whose values are in the
-    log."""
+    """Yield each pair of consecutive sends from one producer to one partition. Skip sends whose values are
+    not in the log.
+    """
     last: dict[tuple[str, Place], Send] = {}
     for value, send in history.sends.items():
         if value in offsets:

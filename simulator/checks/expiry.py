@@ -99,7 +99,8 @@ class Expiry:
             for group_id in self._staged.pop(command.producer_id, ()):
                 used[group_id] = row.created
         elif isinstance(command, groups.KeepOffsets):
-            # KeepOffsets counts as a use only if it creates the group.
+            # KeepOffsets sets the last-use time of a new group, but does not refresh that of an existing
+            # group.
             used.setdefault(command.group_id, row.created)
         else:
             used[command.group_id] = row.created
@@ -167,10 +168,10 @@ def _check_age(group: Group, row: LoggedEntry, since: float | None, what: str, s
 
 
 def _check_before(group: Group, row: LoggedEntry, before_ms: int, what: str, span_ms: int) -> None:
-    """Check a command that expires everything with a leader time below ``before_ms``.
+    """Check a command that expires everything whose leader timestamp is below ``before_ms``.
 
-    The newest such record or command must be old enough. A time in the future is not checked, because tests
-    use one to expire everything.
+    The newest entry that it expires must be at least ``span_ms`` old. A ``before_ms`` in the future is not
+    checked, because tests use such a value to expire everything.
     """
     if before_ms > row.leader_time_ms:
         return

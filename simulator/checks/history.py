@@ -28,7 +28,7 @@ class Outcome(Enum):
     FAILED = "failed"
     """The record was definitely not written, or the transaction was aborted."""
     UNKNOWN = "unknown"
-    """The producer cannot know whether it was written."""
+    """The producer cannot know whether the write took effect."""
 
 
 @dataclass(slots=True)
@@ -59,9 +59,9 @@ class Transaction:
     reader may see the records."""
     sent: list[bytes] = field(default_factory=list)
     polled: list[tuple[Place, int, bytes]] = field(default_factory=list)
-    """The (place, offset, value) of everything that it consumed."""
+    """The (partition, offset, value) of each record that the transaction consumed."""
     offsets: dict[Place, int] = field(default_factory=dict)
-    """The group's offsets that are committed with it. Everything that it consumed is below them."""
+    """The group offsets that the transaction commits. Every record that it consumed is below them."""
     committed: float | None = None
     """The time at which the producer learned that the transaction was committed."""
 

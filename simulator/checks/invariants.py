@@ -90,9 +90,11 @@ if TYPE_CHECKING:
 from raftlog.broker.replication.replica import Replica
 
 _PROPOSED: Final = (FrameKind.BATCH, FrameKind.COMMAND)
-"""The kinds of entries that a leader may reject. It always appends its own entries and configurations."""
+"""The kinds of entries that are subject to a leader's limit on uncommitted bytes. Other kinds, such as
+configuration changes, are always appended.
+"""
 EVENTS_MAX: Final = 400
-"""How many events the trace of a failure has."""
+"""The maximum number of recent events that are kept for the trace of a failed run."""
 
 
 class InvariantChecker:
@@ -119,7 +121,9 @@ class InvariantChecker:
         self._rests_since = loop.time()
         self._brokers: dict[str, tuple[Broker, SimDisk]] = {}
         self._refusals: dict[int, int] = {}
-        """For each broker, the number of syncs that its device had lost when the broker last started."""
+        """For each broker, the value of ``disk.lost_syncs`` at its last start. A different value at the next
+        start means that writes were lost in between.
+        """
         self._views: dict[int, dict[int, View]] = {}
         self._votes: dict[tuple[int, int], int] = {}
         self._handed_over: set[tuple[int, int]] = set()
@@ -140,7 +144,9 @@ class InvariantChecker:
         if disk.lost_syncs != self._refusals.get(broker.broker_id, 0):
             self._refusals[broker.broker_id] = disk.lost_syncs
             self._mark_amnesiac(broker.broker_id)
-        if self._loop.on_step is not None:  # the observer needs the views, which only _after_step maintains
+        # Observe the store only if the per-event checks are on. The observer reads ``_views``, which those
+        # checks keep up to date.
+        if self._loop.on_step is not None:
             _StoreObserver(self, broker, disk)
 
     def ends(self, broker_id: int) -> None:
@@ -161,7 +167,7 @@ class InvariantChecker:
         if running is not None and not self._brokers:
             self._rests_since = self._loop.time()
         repair = None if running is None else getattr(running[0], "replica_repair", None)
-        if repair is not None:  # a broker that ends early in its startup has none
+        if repair is not None:  # A broker that died early in its startup has no ``replica_repair`` yet.
             self.counts["repairs"] += repair.completed
         for view in self._views.pop(broker_id, {}).values():
             view.member.unsynced.clear()
@@ -176,8 +182,9 @@ class InvariantChecker:
                 member.may_be_amnesiac |= member.flushes_by_interval and member.broker_id == broker_id
 
     def rots(self, broker_id: int) -> None:
-        """Record that a fault has damaged the broker's last synced write. Its replicas may lose that write,
-        but must detect the loss."""
+        """Record that a fault has damaged the broker's last synced write. Its replicas are then allowed to
+        lose that write, provided that they detect the loss.
+        """
         for group in self.groups.values():
             for member in group.members.values():
                 member.may_be_amnesiac |= member.broker_id == broker_id
@@ -215,7 +222,9 @@ class InvariantChecker:
         self._broken = self._broken or violation
 
     def marked(self, replica: Replica[Any]) -> None:
-        """Record the creation time of new entries when a replica is marked as having work to do."""
+        """Record the creation time of the replica's new entries. This is called whenever the broker schedules
+        the replica for processing.
+        """
         view = self.view(replica.host.broker_id, replica.replica_id)
         if view is not None:
             self.expiry.proposed(view)
@@ -427,8 +436,8 @@ class InvariantChecker:
             )
 
     def check_start(self, view: View) -> None:
-        """Check that the replica has dropped no records above the highest applied log start, unless its
-        volumes hold them.
+        """Check that each record from the log start offset on is still in the replica's log or in one of its
+        volumes (files of older records).
 
         A replica that was repaired from a peer's snapshot is exempt while it knows that its volumes are
         incomplete.
@@ -446,7 +455,7 @@ class InvariantChecker:
         log, start = view.replica.log, view.group.starts[-1]
         archive = getattr(view.replica.host, "archive", None)
         if archive is None:
-            return  # its broker has just started
+            return  # The broker is still starting, and has not opened its archive yet.
         for volume in log.volumes.listed:
             is_needed = volume.end_offset > start and volume.base_offset < log.start_offset
             name = volume_name(log.spec.topic_id, log.spec.partition, volume)
@@ -574,8 +583,9 @@ class InvariantChecker:
             self._committed(view)
 
     def _check_quorum(self, view: View, conf_before: ConfState) -> None:
-        """Check that a majority has synced a newly committed entry. The majority may be of the configuration
-        before or after this event."""
+        """Check that a majority has synced a newly committed entry. The configuration may have just changed,
+        so accept a majority of either ``conf_before`` or the current one.
+        """
         core, group = view.replica.node, view.group
         self._settle(group)
         if not (group.has_quorum(conf_before, core.commit) or group.has_quorum(core.conf, core.commit)):
@@ -644,7 +654,7 @@ class InvariantChecker:
 
 
 class _StoreObserver:
-    """Observes what a broker hands to its store."""
+    """Reports a broker's writes to its storage to the invariant checker."""
 
     def __init__(self, watch: InvariantChecker, broker: Broker, disk: SimDisk) -> None:
         self._watch = watch

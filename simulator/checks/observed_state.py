@@ -48,8 +48,9 @@ class Violation(AssertionError):
 
 @dataclass(frozen=True, slots=True)
 class LoggedEntry:
-    """One entry of a log. Frames are chained by their checksums, so (index, crc) also identifies everything
-    below."""
+    """One entry of a log. Each entry's checksum covers the previous checksum, so (index, crc) identifies the
+    whole log up to this entry.
+    """
 
     index: int
     term: int
@@ -97,15 +98,15 @@ class Member:
     replica_id: int
     broker_id: int
     durable: int = 0
-    """Every entry up to here has been synced."""
+    """The index up to which all entries have been synced to disk."""
     unsynced: deque[list[int]] = field(default_factory=deque)
     """The entries that are not synced yet, as [disk commit number, last index], oldest first."""
     synced: deque[list[int]] = field(default_factory=deque)
-    """The entries that are synced but that no later commit has recorded as synced, as [disk commit number,
-    last index]."""
+    """The synced writes that ``sync_floor`` does not cover yet, as [disk commit number, last index]."""
     sync_floor: int = 0
-    """The journal itself proves that entries up to this index are synced, because a later commit wrote its
-    sync floor."""
+    """The highest index that recovery would know to be synced. It lags behind ``durable``, because a sync is
+    recorded on disk only by a later write to the journal (the write-ahead log).
+    """
     appended: int = 0
     """The last index that was handed to the disk."""
     rows: dict[int, LoggedEntry] = field(default_factory=dict)
@@ -115,7 +116,9 @@ class Member:
     trusted: bool = True
     """False after a fault that may destroy synced data: a failed sync, a wipe, or bit rot."""
     flushes_by_interval: bool = False
-    """With ``flush=interval``, written entries count as synced until the power is cut."""
+    """Whether the topic has ``flush=interval``. The checks then treat written entries as synced until the
+    power is cut.
+    """
     may_be_amnesiac: bool = False
     """Whether the replica may have lost entries since it last started, through a power cut or a lost
     write."""
@@ -152,8 +155,9 @@ class Group:
     leaders: dict[int, int] = field(default_factory=dict)
     """The replica id of each term's leader."""
     ended_term: int = 0
-    """The last term whose leader may be replaced without a fault. Either the leader's broker has ended or is
-    stopping, or a later term had begun before the leader was elected."""
+    """The latest term whose leader may be replaced even in a run without faults. This is allowed if the
+    leader's broker is stopping or has stopped, or if a later term had already begun when it was elected.
+    """
     rows: dict[tuple[int, int], LoggedEntry] = field(default_factory=dict)
     """Every entry that was passed to any disk, by (index, crc)."""
     crcs: dict[tuple[int, int], int] = field(default_factory=dict)
@@ -201,7 +205,7 @@ class Group:
         return _DECODERS.get(self.name.rpartition("/")[0], others)
 
     def log_below(self, index: int, crc: int) -> Iterator[LoggedEntry]:
-        """The recorded entries of the log that ends with this one, newest first."""
+        """Yield the entry with this index and checksum, and then its predecessors, newest first."""
         row = self.rows.get((index, crc))
         while row is not None:
             yield row
@@ -300,7 +304,9 @@ def overlap(a: ConfState, b: ConfState) -> bool:
 
 @dataclass(slots=True)
 class Window:
-    """What a leader has sent to a follower in its term. Counted here, not by the code under test."""
+    """The entries that a leader has sent to one follower in the current term. The checker tracks them itself,
+    so that it need not trust the leader's own count.
+    """
 
     term: int
     messages: int = 0

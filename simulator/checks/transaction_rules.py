@@ -98,8 +98,9 @@ def _check_early(history: History) -> Iterator[Anomaly]:
 
 
 def _check_halves(history: History, committed: Committed) -> Iterator[Anomaly]:
-    """Check that a reader that saw one value of a transaction did not skip another of its values in the same
-    partition."""
+    """Check that a reader who saw part of a transaction did not skip the transaction's other records in that
+    partition.
+    """
     offsets = _committed_offsets(history)
     parts: dict[Place, list[tuple[int, bytes, str]]] = defaultdict(list)
     for transaction in committed.transactions():
@@ -139,7 +140,7 @@ def _check_whole(history: History, committed: Committed) -> Iterator[Anomaly]:
         for value in transaction.sent:
             place = history.sends[value].place
             if history.start(place):
-                continue  # retention may have dropped it
+                continue  # The partition's log start has moved, so retention may have removed this record.
             without = [reader for (reader, _), values in rows[place] if value not in values]
             if without:
                 text = f"{show(value)} in {place} is part of {transaction.name}, which was committed"

@@ -1,4 +1,5 @@
-"""Checks that no archive cut (cluster snapshot) contains only part of a transaction that had been decided.
+"""Checks that each archive cut (cluster snapshot) contains a decided transaction either entirely or not at
+all.
 
 Each cut records how far every log had advanced. The logs of the running cluster therefore show what a restore
 from that cut would find. The exception is Kafka clients that keep their epoch, because their records do not
@@ -33,7 +34,9 @@ class Event(NamedTuple):
     at: int
     """Index of the log entry."""
     is_end: bool
-    """True for a marker or a decision, and False for a record or a staged offset."""
+    """True if the entry ends a transaction (a marker or the coordinator's decision). False if it adds a
+    record or an offset to one.
+    """
     commit: bool = False
 
 
@@ -87,7 +90,8 @@ class Transactions:
                 self.events[command.producer_id, command.epoch].append(end)
 
     def torn_in(self, ends: Mapping[Group, int]) -> str:
-        """Describe a transaction that is only partly in the cut. Return "" if there is none.
+        """Describe a transaction that is only partly in an archive cut (cluster snapshot). Return "" if there
+        is none.
 
         Args:
             ends: the index of each group's last log entry in the cut.

@@ -83,7 +83,9 @@ class SimFile:
         self._node = node
         self._closed = False
         self._heard: dict[Lane, int] = {}
-        """The number of errors that were reported to each writer, or happened before it opened the file."""
+        """For each writer, the file's error count when the writer last checked. A higher count means that
+        there is a new error to report to it.
+        """
 
     def start_write(self, lane: Lane) -> None:
         """Register a writer on its first write. All later errors will be reported to it."""
@@ -162,12 +164,13 @@ class SimDisk:
         """The number of commits that started to write data, including failed ones. A commit that is retried
         because the disk was full counts once."""
         self.commits_done = 0
-        """The last commit that was synced. It also covers earlier ones that were only written."""
+        """The number of the last commit that was synced. Its sync also made all earlier commits durable."""
         self.commits_written = 0
         """The last commit that was written, and synced if required."""
         self.commits_marked = -1
-        """The number of the last commit that a later commit has recorded as synced. A commit records this if
-        its predecessor was synced before it began."""
+        """The number of the last commit whose sync is recorded on the disk itself. Each commit records which
+        earlier commits had been synced when it began.
+        """
         self.lost_syncs = 0
         """The number of failed write-backs, including those before a kill or a crash."""
         self.boot_id = "boot 1"
@@ -316,8 +319,9 @@ class SimDisk:
         self._nodes[path] = FilePages(data)
 
     def inherit_memory(self, other: SimDisk) -> None:
-        """Take over the boot id and in-memory note of ``other``, as if this disk replaced it without a
-        reboot."""
+        """Copy the state that lasts until a reboot from ``other``: the boot id, and the bytes passed to
+        ``remember``. This simulates swapping the disk of a running machine.
+        """
         self.boot_id, self._note = other.boot_id, other._note
 
     def copy(self) -> SimDisk:
@@ -329,7 +333,7 @@ class SimDisk:
 
     @property
     def fails_soon(self) -> bool:
-        """Whether a sync failure is still pending."""
+        """Whether an injected sync failure has yet to happen."""
         return self._failing_syncs > 0 or self._rejects_syncs
 
     @property
@@ -506,7 +510,8 @@ class SimDisk:
             raise StorageFailed(f"{path}: Input/output error", path=path)
         self._room(len(data))
         self.syncs += 1
-        if self._rejects_syncs:  # the new file is discarded, and a retry creates another one
+        # A failed sync loses no data here, because the old file stays in place. The caller can simply retry.
+        if self._rejects_syncs:
             raise StorageFull(f"{path}: no room on the simulated device")
         self._nodes[path] = FilePages(data)
         self._log(Step(Op.REPLACE, path, 0, bytes(data)))

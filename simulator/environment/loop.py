@@ -81,7 +81,7 @@ class SimTask(Task[T]):
     """
 
     def __init__(self, number: int, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], **options: Any):
-        self._number = number  # the constructor already needs the hash
+        self._number = number  # Set this first, because Task.__init__ calls __hash__.
         super().__init__(coro, **options)
 
     def __hash__(self) -> int:
@@ -108,7 +108,7 @@ class SimNode:
         self.alive = True
         self.paused = False
         self.busy = False
-        """True until the virtual time that the node's last callback spent has passed."""
+        """True while the node simulates CPU work (see ``SimLoop.spend``), and therefore runs no callbacks."""
         self._queue: deque[Handle] = deque()
         self._tasks: weakref.WeakSet[Task[Any]] = weakref.WeakSet()
 

@@ -90,7 +90,7 @@ class SimNetwork:
         self._transports: dict[SimTransport, None] = {}
         self._kept = 0
         self._next_port = FIRST_FREE_PORT
-        self._context = Context()  # belongs to no node
+        self._context = Context()  # The network's own callbacks run in this context, outside any node.
         loop.on_kill.append(self._on_kill)
 
     def for_node(self, name: str, host: str) -> NodeNetwork:
@@ -121,8 +121,9 @@ class SimNetwork:
                             self.cut(a, b, both=False)
 
     def heal(self, a: str | None = None, b: str | None = None) -> None:
-        """Heal the cuts between ``a`` and ``b``. With only ``a``, heal all cuts of that node. Without
-        arguments, heal all cuts."""
+        """Restore the links between ``a`` and ``b``. With only ``a``, restore all links of that node. Without
+        arguments, restore every link.
+        """
         healed = set()
         for (source, target), link in self._links.items():
             if link.is_cut and (a is None or a in (source, target)) and (b is None or b in (source, target)):
@@ -359,7 +360,8 @@ class NodeNetwork:
         except BaseException as error:
             # This includes cancellation, after which no other code would close the transport.
             if attempt.transport is not None:
-                attempt.transport.abort()  # the caller gave up just before or after it was opened
+                # The attempt created a transport, but the caller will never receive it.
+                attempt.transport.abort()
             if isinstance(error, OSError | TimeoutError):
                 reason = str(error) or "no answer in time"
                 raise ConnectionLost(f"cannot connect to {host}:{port}: {reason}") from error

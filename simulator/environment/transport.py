@@ -30,7 +30,9 @@ CHUNK_BYTES_MAX: Final = 64 * 1024
 ODD_CHUNK_PROBABILITY: Final = 0.1
 PROBE_SECONDS: Final = 1.0
 PROBES_MAX: Final = 900
-"""A connection breaks after this many unanswered probes, which take 15 minutes."""
+"""A connection breaks after this many unanswered retransmissions. At one per second, that takes 15
+minutes.
+"""
 DEFAULT_HIGH_WATER: Final = 64 * 1024
 
 
@@ -157,7 +159,9 @@ class Pipe:
         return b"".join(parts)
 
     def signal(self, news: StreamEvent) -> None:
-        """Send an event behind the bytes in flight. Nothing follows an end or a reset."""
+        """Send a stream event, which arrives after the bytes already in flight. After an end of stream or a
+        reset, the pipe sends nothing more.
+        """
         if self.is_finished:
             return
         self._depart(news)
@@ -223,8 +227,9 @@ class Pipe:
             self.receiver._wake(even_if_paused=True)
 
     def heal(self, delay: float) -> bool:
-        """Deliver the items that a cut has held up, after ``delay`` seconds. Return whether there were
-        any."""
+        """Schedule the items that were held up while the link was down to arrive after ``delay`` seconds.
+        Return whether there were any.
+        """
         overdue, self._overdue = self._overdue, 0
         for _ in range(overdue):
             self._schedule(self._loop.time() + delay)
@@ -391,7 +396,9 @@ class SimTransport(asyncio.Transport):
             self._loop.call_soon(self._get().connection_lost, None, context=self.context)
 
     def _wake(self, *, even_if_paused: bool = False) -> None:
-        """Deliver what has arrived, soon and in this node's context."""
+        """Schedule a callback on this node that passes the received data to the protocol. If the link has a
+        read rate, delay the callback by the time that reading takes.
+        """
         self._urgent |= even_if_paused
         if not self._wake_scheduled and self._can_deliver():
             self._wake_scheduled = True
@@ -401,8 +408,9 @@ class SimTransport(asyncio.Transport):
                 self._loop.call_later(self.incoming.read_seconds, self._deliver, context=self.context)
 
     def _can_deliver(self) -> bool:
-        """Return whether there is something to deliver now. Delivery waits between the event that opens the
-        connection and the creation of its protocol."""
+        """Return whether received data or an event can be delivered now. A newly opened connection delivers
+        nothing until its protocol has been attached.
+        """
         is_ready = self._protocol is not None or (self.opened is not None and not self.opened.done())
         return is_ready and self.incoming.has_arrivals and (self._is_reading or self._urgent)
 
@@ -436,7 +444,9 @@ class SimTransport(asyncio.Transport):
                 self.opened.set_exception(news.error)
 
     def made(self, protocol: StreamProtocol) -> None:
-        """Give the connection its protocol, in this node's context."""
+        """Attach the protocol to this connection. This runs in the context of the node that owns the
+        transport.
+        """
         self._protocol = protocol
         protocol.connection_made(self)
         self._wake()

@@ -56,8 +56,9 @@ class ArchiveFaults:
         self._cluster.loop.call_later(self._nemesis.random.uniform(1.0, 30.0), self._return)
 
     def heal(self) -> None:
-        """End an outage after a random delay, because most segments are complete only after the last
-        fault."""
+        """End the store's outage, if there is one, after a random delay. Most segments become ready for
+        upload only after the last fault, and the delay lets the outage affect those uploads too.
+        """
         if self._cluster.store.is_away:
             rng = random.Random(f"store {self._nemesis.profile.seed}")
             self._cluster.loop.call_later(rng.uniform(0.0, AWAY_MAX_S), self._return)

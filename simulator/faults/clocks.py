@@ -1,5 +1,5 @@
-"""Clock faults, none of which may make anything expire: clocks go wrong and are corrected, and the whole
-cluster stays down for a while.
+"""Clock faults: clocks go wrong and are corrected, or the whole cluster stays down for a while. None of these
+faults may cause data to expire early.
 
 A broker cannot trust its wall clock. The clock may be wrong from the start, as on a machine without a clock
 battery, or only briefly. Leadership may then move to a broker that never saw the wrong time.
@@ -21,8 +21,9 @@ _DAY_MS: Final = 24 * _HOUR_MS
 _WRONG_MS: Final = (-400 * _DAY_MS, -_HOUR_MS, 90_000, 6 * _HOUR_MS, 10 * _DAY_MS)
 """The errors that a clock may have, in milliseconds. A positive value means that the clock is ahead."""
 REST_SECONDS: Final = (70.0, 900.0)
-"""The range of durations of the fault "rest". Even the minimum exceeds the expiry time of anything idle in a
-run."""
+"""The minimum and maximum time for which the fault "rest" keeps the whole cluster down. Even the minimum is
+longer than a run's expiry times for idle state, such as producer ids.
+"""
 _HOUSEKEEPING_SECONDS: Final = 6.0
 """Within this time, every leader checks at least once for expired items."""
 

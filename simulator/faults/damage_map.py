@@ -30,7 +30,9 @@ from simulator.environment.sim_cluster import SimCluster
 TRIES_MAX: Final = 20
 _SNAPSHOT: Final = -1
 _VOLUME: Final = -2
-"""The placeholder checksum for a volume, and for the file that lists a replica's volumes."""
+"""Takes the place of an entry's checksum in ``DamageMap._damaged`` if the damage is in a volume (a file of
+older records) or in the list of volumes.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,10 +119,11 @@ class DamageMap:
     def choose_in_two_partitions(
         self, broker_id: int, rng: random.Random, size: int, align: int
     ) -> tuple[Extent, Extent] | None:
-        """Choose the same byte range in segments of two partitions that start at the same index.
+        """Choose two segments with the same first index in different partitions, and return the same byte
+        range in each. Return None if no such pair is found that is safe to damage.
 
-        After a misdirected write, frames of one segment could be mistaken for those of the other. The range
-        often covers the first frames, because later frames rarely start at the same byte.
+        A write that is misdirected from one to the other leaves entries that could pass for valid ones. Half
+        of the ranges start at byte 0, where the entries of both files are most likely to line up.
         """
         files = self.extents(broker_id)
         twins = [
@@ -211,8 +214,8 @@ class DamageMap:
     def unrepairable_files(self, broker_id: int) -> list[Extent]:
         """Return the extents of the journal, manifest and identity files.
 
-        The journal above its sync floor is excluded. Damage there is indistinguishable from a torn write,
-        which recovery is right to truncate.
+        The end of the journal, whose sync is not yet recorded on disk, is excluded. Damage there looks like a
+        torn write, so recovery would correctly truncate it.
         """
         disk = self.cluster.disks[broker_id]
         scan = self.cluster.run(scan_journal(disk, None))

@@ -44,8 +44,9 @@ class DiskFaults:
             "damaged last write": self._damage_last_write,
             "older copy": self._restore_older_copy,
         }
-        """Faults that consume random numbers only in runs that enable them, so that other seeds are
-        unaffected."""
+        """Faults for which the nemesis draws a target broker only if the run enables them. Adding a fault
+        here therefore does not change the random choices of other runs.
+        """
 
     def may(self, name: str, broker_id: int) -> bool:
         """Return whether injecting this fault now stays within what the log guarantees to survive."""

@@ -1,8 +1,8 @@
-"""Tests elections with a bare quorum. As many brokers are down as a partition can tolerate, so all the others
-must agree on the next leader. The election must take no longer than with three replicas.
+"""Tests elections when only a bare majority of a partition's replicas is up, so that a candidate needs every
+remaining vote. The election must take no longer than with three replicas.
 
-This test runs before the other faults, on a separate topic with idle partitions, because only then is it
-known from which moment an election was possible.
+This test runs before the other faults, on a separate topic with idle partitions. Otherwise it could not tell
+when an election became possible, and so could not time it.
 """
 
 from __future__ import annotations

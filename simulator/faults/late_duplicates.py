@@ -245,8 +245,9 @@ def may_come_late(answer: _Answer) -> bool:
 
 
 def _is_harmless(message: Any) -> bool:
-    """Return whether a late copy of this request must have no effect. Requests to join or leave a group are
-    exempt. For example, a late join adds a member that no client runs."""
+    """Return whether brokers must tolerate a late duplicate of this request. That is true of all requests
+    except joining and leaving a group. A duplicate join, for example, adds a member that has no client.
+    """
     return not isinstance(message, GroupHeartbeatRequest) or message.member_epoch not in (
         JOIN_EPOCH,
         LEAVE_EPOCH,

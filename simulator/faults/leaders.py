@@ -70,7 +70,9 @@ class LeaderFaults:
         leader truncates them while they are still being written."""
         rng, loop = self._nemesis.random, self._cluster.loop
         ending = rng.choice(["leave", "transfer", "pause"])
-        if ending != "pause":  # a paused leader should be able to campaign as soon as it resumes
+        # Do not stall the disk if the successor will be paused: this broker must then be able to campaign as
+        # soon as it is reconnected.
+        if ending != "pause":
             loop.call_soon(self._cluster.disks[broker_id].stall, rng.uniform(0.5, 6.0))
         self._nemesis.cut_off(broker_id, both=ending == "pause" or rng.random() < 0.5)
         if ending == "leave":
@@ -83,8 +85,9 @@ class LeaderFaults:
         self._reconnect(broker_id, pause=ending == "pause")
 
     def _reconnect(self, broker_id: int, *, pause: bool) -> None:
-        """Reconnect the deposed leader just after its successor has transferred leadership or has been
-        paused."""
+        """Pause the new leaders, or make them transfer their leadership, and then reconnect the deposed
+        leader.
+        """
         rng, loop = self._nemesis.random, self._cluster.loop
         successors = [other for other in sorted(self._cluster.brokers) if self.leads(other)]
         successors = [other for other in successors if other != broker_id]

@@ -42,9 +42,9 @@ from simulator.swarm import Profile
 UNSYNCED_WAIT_SECONDS: Final = 0.3
 """How long a kill or a power cut waits for a write that is not synced yet, in order to interrupt it."""
 FALL_BEHIND_SECONDS: Final = 12.0
-"""How long retention may take to drop entries that an unavailable broker lacks."""
+"""The longest wait for retention to remove entries that an unavailable broker has not replicated yet."""
 MOVE_SECONDS: Final = 1.0
-"""How long to wait for a replica to move before the controller is killed."""
+"""The longest wait for a reassignment to begin, so that the controller can be killed in the middle of it."""
 RECOVER_WEIGHT: Final = 3.0
 BROKERS_ADDED_MAX: Final = 2
 """How many brokers may join beyond the initial ones."""
@@ -284,8 +284,9 @@ class Nemesis:
         return ended or not self.reassignments.has_controller or bool(self.reassignments.forgotten())
 
     def start(self, broker_id: int) -> None:
-        """Start a broker. If recovery rejects its data and an injected fault explains that, the broker counts
-        as lost, or as down if other brokers can repair the damage."""
+        """Start a broker. If it rejects its data because of injected damage, mark it as down if its peers can
+        repair the damage, and as lost otherwise.
+        """
         self.down.discard(broker_id)
         for _ in range(3):
             try:
@@ -485,7 +486,7 @@ class Nemesis:
         until = loop.time() + UNSYNCED_WAIT_SECONDS
         if self.random.random() < 0.3:
             for disk in disks:
-                # The stall reveals code that does not wait for its sync.
+                # Delay the sync, to expose code that continues before its write is durable.
                 loop.call_soon(disk.stall, UNSYNCED_WAIT_SECONDS)
             loop.run_for(UNSYNCED_WAIT_SECONDS * self.random.random())
         loop.run_until(

@@ -47,7 +47,9 @@ class Reassignments:
         self._controllers: dict[str, Controller] = {}
         self._draining: asyncio.Task[None] | None = None
         self.nodes: dict[int, Node] = {}
-        """The node of each broker whose node is draining or is starting the broker, by broker id."""
+        """Overrides for the nodes that ``observe`` reports, by broker id. A node is listed here while it is
+        draining, or while its broker is starting.
+        """
         self.joins: set[str] = set()
         """The nodes on which a controller wanted a new broker to join."""
 
@@ -98,8 +100,8 @@ class Reassignments:
         """Whether a reassignment is in progress."""
         return any(partition.leaving for topic in self.topics for partition in topic.partitions)
 
-    # The methods below are the controller's interface to processes. In the simulation, the nemesis starts
-    # brokers instead, when its faults allow it.
+    # The controller calls the methods below to observe and start broker processes. In the simulation they
+    # start nothing, because the nemesis decides when each broker starts.
 
     async def observe(self) -> ObservedProcesses:
         """Report one node for each running broker. Entries in ``nodes`` override this default."""
@@ -124,8 +126,8 @@ class Reassignments:
     # -- interference ----------------------------------------------------------------------------------------
 
     def move(self, rng: random.Random, brokers: list[int], through: int) -> str:
-        """Reassign a random partition, acting as a controller that then disappears. Return a description for
-        the fault log.
+        """Reassign a random partition, like a controller that crashes right after submitting the change.
+        Return a description for the fault log.
 
         Args:
             rng: chooses partition and brokers.
@@ -194,8 +196,9 @@ class Reassignments:
         )
 
     def _has_left(self, broker_id: int) -> bool:
-        """Return whether this broker is absent from every configuration that may be in force. Deleted topics
-        are ignored, because their configurations no longer change."""
+        """Return whether no Raft group may still count this broker as a member. Deleted topics are ignored,
+        because their configurations no longer change.
+        """
         there = {METADATA_TOPIC, *(topic.name for topic in self.topics)}
         return not any(
             member.broker_id == broker_id and any(member.replica_id in conf.members for conf in confs)

@@ -73,10 +73,11 @@ WORKERS: Final = 2
 LOSSES: Final = 2
 TIMES: Final[dict[str, Any]] = {"linger_ms": 0, "transaction_timeout_ms": 5_000}
 KEPT_MS: Final = 8_000
-"""How long cuts are kept."""
+"""How long the archive keeps each cut (cluster snapshot)."""
 LATE_S: Final = 0.05
-"""The longest delay with which a broker receives a request to take part in a cut. The delay simulates a busy
-broker."""
+"""The longest delay that is added to each request for an archive cut (cluster snapshot), to simulate a busy
+broker.
+"""
 PATIENCE_S: Final = 300.0
 _HASTE: Final = (
     (cut_retention, "KEPT_MS", KEPT_MS),
@@ -84,7 +85,9 @@ _HASTE: Final = (
     (cut_maker, "_RUN_TO_PAUSE_RATIO", 0),
     (housekeeping, "_INTERVAL_S", 1.0),
 )
-"""Overrides that make cuts frequent, and clean up the archive after seconds."""
+"""Overrides of raftlog's constants, so that cluster snapshots are frequent and the archive is cleaned up
+within seconds.
+"""
 
 
 @dataclass
@@ -114,7 +117,7 @@ class TotalLoss:
         self._has_kafka = random.Random(f"Kafka clients of total loss {seed}").random() < 0.5
         self._kafka: LossClients | None = None
         self._begun: tuple[SimCluster, Cut] | None = None
-        """The next cluster, and the cut from which it was restored."""
+        """The next cluster, and the archive cut (cluster snapshot) from which it was restored."""
 
     def run(self) -> None:
         """Destroy and restore the cluster ``LOSSES`` times.
@@ -151,7 +154,9 @@ class TotalLoss:
         self._counts["clusters restored"] += 1
         self._counts["tails in restored cuts"] += len(cut.tails)
         cluster.start_all()
-        cut_ms = cut.wall_ms if cut.kind == RUNNING else 0  # other kinds of cut guarantee no newer records
+        # A snapshot of a running cluster must contain everything acknowledged before its timestamp. For other
+        # kinds of snapshot, 0 turns that check off.
+        cut_ms = cut.wall_ms if cut.kind == RUNNING else 0
         self._be_late(cluster)
         # Wait until markers have been written and abandoned transactions have timed out.
         _wait(cluster, lambda: _nothing_is_open(cluster))
@@ -159,7 +164,7 @@ class TotalLoss:
         return cluster
 
     def _be_late(self, cluster: SimCluster) -> None:
-        """Delay each request that the metadata leader sends to a broker while it makes a cut."""
+        """Delay each request that the metadata leader sends to a broker while it takes a cluster snapshot."""
         for broker in cluster.brokers.values():
             part, serve = broker.cut_participant, type(broker.cut_participant).serve
 
@@ -197,9 +202,7 @@ class TotalLoss:
         )
         taking = take(bucket, cluster_id, cut, before.loop.wall_ms("store"), take_over=take_over)
         cut = before.run(taking, seconds=PATIENCE_S)
-        assert cut is not None, (
-            "the archive has no cut, although the previous cluster waited for its first one"
-        )
+        assert cut is not None, "the archive has no cut (cluster snapshot), although the run waited for one"
         if lives:
             self._counts["taken over alive"] += 1
             number, brokers = _newest(before), before.brokers.values()
@@ -277,15 +280,16 @@ class TotalLoss:
                         broker.mark(replica)
 
     def _transfer_while_held(self, cluster: SimCluster) -> None:
-        """Transfer the leadership of random groups while a cut is being made."""
+        """Transfer the leadership of random groups while a cluster snapshot is being taken."""
         brokers = cluster.brokers.values()
         with suppress(ConditionTimeout):
             cluster.loop.run_until(lambda: any(each.cut_participant.is_held for each in brokers), 2.0)
         self._transfer(cluster)
 
     def _depose(self, cluster: SimCluster) -> None:
-        """Transfer the leadership of transaction coordinators in the middle of a cut, when only some brokers
-        have marked their groups."""
+        """Transfer the leadership of transaction coordinators in the middle of a cluster snapshot, when only
+        some brokers have recorded their log positions for it.
+        """
         parts = {broker_id: broker.cut_participant for broker_id, broker in cluster.brokers.items()}
 
         def marked() -> list[int]:
@@ -483,7 +487,7 @@ def _knows_successor(broker: Broker) -> bool:
 
 
 def _newest(cluster: SimCluster) -> int:
-    """Return the number of the newest cut, or 0 if there is none."""
+    """Return the number of the newest archive cut (cluster snapshot), or 0 if there is none."""
     names = [name for name in cluster.store.objects if "/cuts/" in name]
     return max((int(name.rpartition("/")[2], 16) for name in names), default=0)
 
@@ -510,7 +514,9 @@ def _kill_clients(cluster: SimCluster) -> None:
 
 
 async def _check_whole(cluster: SimCluster) -> int:
-    """Check every remaining cut that this cluster has made, and return their number."""
+    """Check that none of this cluster's snapshots in the archive contains a partial transaction. Return the
+    number of snapshots checked.
+    """
     bucket, count = SimBucket(cluster.store, FOLDER), 0
     known = await Transactions.read(cluster)
     cuts = [each async for part in bucket.list(CUTS) for each in part]
@@ -528,7 +534,7 @@ async def _check_whole(cluster: SimCluster) -> int:
 
 
 async def _check_named(cluster: SimCluster) -> None:
-    """Check that the archive has every object that its cuts refer to."""
+    """Check that the archive has every object that its cuts (cluster snapshots) refer to."""
     bucket = SimBucket(cluster.store, FOLDER)
     for each in [each async for part in bucket.list(CUTS) for each in part]:
         try:
@@ -542,13 +548,16 @@ async def _check_named(cluster: SimCluster) -> None:
 
 
 async def _lacks(bucket: SimBucket, cut: Cut) -> str:
-    """Return the name of a volume that the cut refers to and the archive lacks, or "" if there is none.
+    """Return the name of a volume (a file of records) that this snapshot refers to but the archive lacks, or
+    "" if there is none.
 
     Raises:
         DamagedData: a tail is missing or damaged.
     """
     if cut.kind == TAKEOVER:
-        return ""  # takeover cuts are kept forever, but their tails are not
+        # The snapshot that a restore writes is kept forever, but the log files that it refers to may be
+        # removed.
+        return ""
     pieces = await CutIndex.read(bucket, cut)
     metadata = MetadataState.restore((await read_metadata(pieces)).data)
     (short,) = [topic for topic in metadata.topics.values() if topic.name == SHORT]

@@ -60,8 +60,11 @@ class KafkaAdmin:
 
     @property
     def can_alter(self) -> bool:
-        """Whether the client may change another setting. A client without IncrementalAlterConfigs changes
-        only one, because each request replaces all settings, so a late copy would undo the next change."""
+        """Whether the client may change another setting.
+
+        A client without IncrementalAlterConfigs changes only one setting. Its requests replace all settings,
+        so a delayed duplicate of one request would undo the next change.
+        """
         return self._is_incremental or not self._topic.settings
 
     @property
@@ -69,7 +72,10 @@ class KafkaAdmin:
         return "incremental_alter_configs" in self._client.kind.versions
 
     async def create(self) -> None:
-        """Create the topic, unless it exists, and repeat what an earlier client may not have finished."""
+        """Create the topic unless it exists, then request its wanted partition count and settings again.
+
+        This client may be replacing one that was killed before a broker had confirmed those changes.
+        """
         topic = self._topic
         row = {"name": topic.name, "num_partitions": 1, "replication_factor": -1, "assignments": []}
         await self._change("create_topics", "topics", ErrorCode.topic_already_exists, topics=[row])

@@ -186,8 +186,9 @@ class KafkaClients:
         sent = 0
         while sent < profile.values:
             wave = rng.randint(1, min(WAVE_MAX, profile.values - sent))
-            # Unless the producer is idempotent, a record that it gave up on may still be written later. Only
-            # the values within one wave are then ordered, so each wave gets its own producer name.
+            # A non-idempotent producer's failed record may still be written after later records. Order is
+            # thus guaranteed only within one wave (round of sends), so the history treats each wave as a
+            # separate producer.
             who = name if is_idempotent else f"{name}/{sent}"
             pending = []
             for number in range(sent, sent + wave):
@@ -272,8 +273,9 @@ class KafkaClients:
 
     @property
     def _copiers(self) -> int:
-        """The number of copiers. There is at most one if TxnOffsetCommit carries no generation, because two
-        could then process the same records."""
+        """The number of clients that copy records exactly once. Before version 3, TxnOffsetCommit cannot
+        fence a stale member, so two clients could copy the same records. At most one runs in that case.
+        """
         names_members = KINDS[self._profile.kind].versions["txn_offset_commit"] >= 3
         return self._profile.copiers if names_members else min(1, self._profile.copiers)
 
@@ -299,8 +301,9 @@ class KafkaClients:
                             await member.leave()
 
     async def _member(self, node: str, group: str) -> GroupMember:
-        """Create a member that has not joined yet. Some KIP-848 members are static, so the next client on the
-        same node replaces the previous one."""
+        """Create a group member that has not joined yet. Some KIP-848 members are static, with the node's
+        name as their instance id, so that a restarted client takes over its predecessor's membership.
+        """
         rng = self._random
         topic = self._committed_topics[0]
         client = self._client(node)

@@ -39,8 +39,9 @@ F = TypeVar("F", bound=Feed)
 
 
 class _Answers(KafkaInvariants):
-    """The subset of the Kafka invariants that needs no record of the brokers' logs, which total-loss runs do
-    not keep."""
+    """Checks responses like KafkaInvariants, but skips the checks of leaders and fetched bytes. Those need a
+    record of the brokers' logs, which total-loss runs do not keep.
+    """
 
     def __init__(self, observed: InvariantChecker) -> None:
         super().__init__(observed)

@@ -80,7 +80,9 @@ class _Batch:
     is_in_flight: bool = False
     may_be_written: bool = False
     disturbances: int = 0
-    """The partition's ``disturbances`` count when the batch was last sent."""
+    """The partition's count of failures and leader changes when this batch was last sent. Comparing it with
+    the current count shows whether any have happened since.
+    """
 
 
 @dataclass(eq=False, slots=True)
@@ -282,8 +284,9 @@ class KafkaProducer:
                 self._give_up(row, batch, code.name)
 
     def _settle(self, row: _Partition, batch: _Batch, result: int | SendFailed) -> None:
-        """Resolve a batch that counts as written, with its base offset, or with an error if the offset is
-        unknown."""
+        """Remove a written batch from the queue and complete its records' futures. ``result`` is the base
+        offset, or the error to report if that offset is unknown.
+        """
         row.batches.remove(batch)
         row.acknowledged = max(row.acknowledged, batch.sequence + len(batch.values))
         for number, future in enumerate(batch.results):

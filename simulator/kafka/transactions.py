@@ -127,7 +127,7 @@ class TransactionalProducer:
                 v3_and_below_topics=[{"name": topic, "partitions": [partition]}],
             )
         self._enlisted.add(place)
-        # Assume failure, which requires a new epoch, until every batch is written.
+        # Keep ``_needs_epoch`` set until every batch is written, so that any failure forces a new epoch.
         needed_epoch, self._needs_epoch = self._needs_epoch, True
         first = self._sequences.get(place, 0)
         self._sequences[place] = first + len(batches)
@@ -208,7 +208,8 @@ class TransactionalProducer:
         loop = asyncio.get_running_loop()
         end = loop.time() + _PATIENCE_SECONDS
         is_unknown = False
-        # Assume that a new epoch is needed, until the request succeeds without any lost response.
+        # Set ``_needs_epoch`` now, so that a failure or a lost response forces a new epoch. The old value is
+        # restored if neither happens.
         needed_epoch, self._needs_epoch = self._needs_epoch, True
         identity = (
             {}

@@ -23,8 +23,9 @@ _AHEAD_MS: Final = 2 * 3_600_000
 _SHORT_RUNS_MAX: Final = 6
 _NIGHT_S: Final = 3600.0
 _WRITTEN_AGAIN_S: Final = 3 * LOOK_S
-"""The time within which a lost object must be rewritten. A much longer limit would prove nothing, because
-later cuts merge their tails anyway."""
+"""The time within which brokers must upload a lost object again. It must be short: later snapshots eventually
+stop needing a lost log file, and the check would then pass without any repair.
+"""
 _HANGING_S: Final = 45.0
 """Extra time for runs with faults, in which requests may hang after an outage of the store."""
 _OLD: Final = "old"
@@ -69,8 +70,9 @@ class ArchiveSteps:
     def _lose_objects(self) -> None:
         """Remove or damage objects in the archive, and check that brokers write them again.
 
-        The objects are volumes whose records are still on disk, or a tail of the newest cut. Sometimes the
-        topic's local retention is set to 0 at the same moment, so that brokers want to drop their copies.
+        The objects are volumes (files of older records) that brokers can rebuild from their disks, or a tail
+        (log file) of the newest cluster snapshot. Sometimes the topic's local retention is set to 0 at the
+        same moment, so that brokers want to drop their copies.
         """
         site, rng, archive = self._site, self._site.random, self._site.archive
         site.wait("a volume", lambda: bool(self._volumes_on_disks()))
@@ -81,7 +83,8 @@ class ArchiveSteps:
         tails = set() if volumes and rng.random() < 0.5 else set(rng.sample(self._tails(), 1))
         drops = rng.random() < 0.5
         for name in (*volumes, *tails):
-            # A listing of the archive does not reveal a flipped bit.
+            # Flip a bit only if the brokers keep their local copies. They cannot see this damage in a listing
+            # of the archive, so they would drop the last good copy.
             unseen = [archive.flip_bit] if name in volumes and not drops else []
             rng.choice([archive.remove, archive.cut_short, *unseen])(name)
         site.note(f"  the store has lost {len(volumes)} volumes and {len(tails)} tails")
@@ -99,7 +102,8 @@ class ArchiveSteps:
             site.run_for(LOOK_S)
             site.ask(lambda log: log.alter_topic(ORDERS, {"local_retention_bytes": None}))
         self._trouble.wait()
-        # Until a scan is outdated, a broker may drop records because that scan found them in the archive.
+        # Wait until the brokers' cached scans of the archive have expired. If the next step damaged the
+        # archive sooner, a broker could trust an old scan and drop its local records.
         site.run_for(2 * FRESH_S)
 
     def _wait_until_whole(self, lacking: Callable[[], list[str]]) -> None:
@@ -127,8 +131,9 @@ class ArchiveSteps:
         return sorted(found)
 
     def _run_shortly(self) -> None:
-        """Delete a topic, and check that its volumes are removed even if the cluster never stays up for as
-        long as cuts are kept."""
+        """Delete a topic, and check that its files are removed from the archive despite frequent shutdowns.
+        Each uptime is only half the retention time of cluster snapshots.
+        """
         site = self._site
         self._programs.kill()
         folder = f"{VOLUMES}/{site.ask(_fill_old_topic)}"
@@ -200,8 +205,9 @@ class ArchiveSteps:
         site.wait_for_cut()
 
     def _fail_to_restore(self) -> None:
-        """Remove everything but cuts and volumes from the archive, attempt a restore, and then start the
-        cluster from its old disks."""
+        """Remove everything from the archive except cuts (cluster snapshots) and volumes (files of older
+        records). Attempt a restore, and then start the cluster from its old disks.
+        """
         site, archive = self._site, self._site.archive
         self._stop()
         for name in archive.names():
@@ -215,7 +221,7 @@ class ArchiveSteps:
 
 
 async def _fill_old_topic(log: aio.Log) -> str:
-    """Create a topic with enough records for a volume, and return its id."""
+    """Create a topic with enough records to fill a volume file in the archive, and return the topic's id."""
     await log.create_topic(_OLD, 1, config=SEGMENTS, exist_ok=True)
     async with log.producer(linger_ms=0, compression="none") as producer:
         for _ in range(4):

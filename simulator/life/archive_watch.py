@@ -37,17 +37,17 @@ class ArchiveWatch:
 
     @property
     def newest(self) -> Cut | None:
-        """The newest cut."""
+        """The newest cut (cluster snapshot) in the archive."""
         names = self.names(CUTS)
         return self._cut(names[-1]) if names else None
 
     @property
     def cuts(self) -> list[Cut]:
-        """All cuts, the newest last."""
+        """All cuts (cluster snapshots) in the archive, oldest first."""
         return [self._cut(name) for name in self.names(CUTS)]
 
     def needed_by(self, path: str) -> str:
-        """Return the name of a cut that lists this object as one of its tails, or "" if there is none."""
+        """Return the name of a cluster snapshot that needs this log file, or "" if there is none."""
         name = path.removeprefix(self.folder)
         if not name.startswith(f"{TAILS}/"):
             return ""

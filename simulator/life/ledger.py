@@ -57,7 +57,7 @@ class Ledger:
         self._time = time
         self._entries: dict[str, dict[bytes, Entry]] = {}
         self._holders: dict[str, dict[Place, bytes]] = {}
-        """The key of the record that has had each offset, by topic and place."""
+        """For each topic, the key of the record that was seen at each (partition, offset)."""
         self._deleting: set[str] = set()
         self._replaced_s: dict[str, float] = {}
         """The time at which each topic was last deleted."""
@@ -141,7 +141,8 @@ class Ledger:
         ``partitions`` partitions."""
         holders = self._holders.get(topic, {})
         for place in [each for each in holders if each.partition >= partitions]:
-            del holders[place]  # a partition that is added again starts with new offsets
+            # The restore removed this partition. If it is added again, its offsets may be reused.
+            del holders[place]
         # the restore may have brought back the deleted topic
         if self._replaced_s.get(topic, -math.inf) >= to_s:
             holders.clear()

@@ -58,7 +58,8 @@ class Maintenance:
         self._announce(broker_id, is_restarting=True)
         site.comes(lambda: not self._leads(broker_id), _HANDOVER_S)
         site.cluster.stop_broker(broker_id)
-        site.run_for(site.random.uniform(0.0, 2.0))  # other workloads delay the node's exit
+        # Simulate other programs on the node that take time to exit.
+        site.run_for(site.random.uniform(0.0, 2.0))
         self._bring_back(broker_id)
 
     def _drain_and_return(self) -> None:
@@ -74,7 +75,9 @@ class Maintenance:
         self._bring_back(broker_id)
 
     def _return_one_at_a_time(self) -> None:
-        """Kill all nodes. The metadata actor is back first, and tries to recover after each node."""
+        """Kill all nodes, and bring them back one at a time. After each one, try to start the cluster from
+        the nodes that are up, as the metadata actor would.
+        """
         site, cluster = self._site, self._site.cluster
         self._wait_until_settled()
         site.end(cluster.kill_broker)
@@ -102,7 +105,9 @@ class Maintenance:
 
     @property
     def _absence_s(self) -> float:
-        """The longest absence, which is well within the time after which a broker is replaced."""
+        """The longest time for which a node stays down. It is a quarter of ``replace_after_ms``, so that the
+        controller does not replace the node's broker.
+        """
         return self._site.profile.replace_after_ms / 1000 / 4
 
     def _announce(self, broker_id: int, *, is_restarting: bool) -> None:
@@ -124,7 +129,9 @@ class Maintenance:
         self._check_nodes()
 
     def _check_nodes(self) -> None:
-        """Check that each node has only its own broker, and that the metadata survives losing any one."""
+        """Check that the controller has not tried to add a second broker to a node, and that the metadata
+        group would keep its majority if any one node failed.
+        """
         site = self._site
         for broker_id, broker in site.cluster.brokers.items():
             site.cluster.run(broker.ready(), node=broker_name(broker_id))

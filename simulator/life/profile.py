@@ -56,7 +56,7 @@ class LifeProfile:
     """Whether one topic has ``flush="interval"``. Power cuts may then lose entries in ways that break Raft's
     invariants, so those are not checked."""
     trouble: float = 0.5
-    """The probability of a fault at each point of a step that allows one."""
+    """The probability that each call of ``Trouble.maybe`` injects a fault."""
     replace_after_ms: int = 30_000
     election_timeout_ms: int = 500
     latency: float = 0.002

@@ -73,7 +73,9 @@ class Programs:
         self._programs: dict[str, Callable[[aio.Log], Coroutine[Any, Any, None]]] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
         self._positions: dict[tuple[str, int], int] = {}
-        """The next offset of each partition that the table reads, as the table has stored it."""
+        """The next offset to read in each partition, for the consumer that stores its offsets outside the
+        log.
+        """
         self._in_table: set[bytes] = set()
         self._processed: set[bytes] = set()
         """The keys of the records that the group has processed."""
@@ -170,8 +172,9 @@ class Programs:
                 await asyncio.sleep(self._random.uniform(0.0, 2.0))
 
     async def _fill_table(self, log: aio.Log) -> None:
-        """Consume like a program that stores its offsets with its results, and therefore has no leader epochs
-        to validate them with."""
+        """Consume like a program that stores its offsets in its own database table. It resumes from bare
+        offsets, without the leader epochs that would reveal a truncated log.
+        """
         async with log.consumer(assign=list(self._positions), auto_offset_reset="none") as consumer:
             for place, offset in self._positions.items():
                 await consumer.seek(place, offset)

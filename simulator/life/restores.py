@@ -85,7 +85,7 @@ class Restores:
         self._go_on()
 
     def _own_cuts(self) -> list[Cut]:
-        """Return the cuts of the running cluster that are complete in the archive, oldest first."""
+        """Return the running cluster's cuts (snapshots) whose files are all in the archive, oldest first."""
         site = self._site
         return [
             cut

@@ -92,6 +92,7 @@ class Life:
         self._change_metadata()
 
     def _change_metadata(self) -> None:
-        """Check that the metadata can still be changed. That needs a majority of the metadata group's voters,
-        which running programs do not."""
+        """Check that the metadata group still has a quorum, by submitting a change. The clients would not
+        reveal a lost quorum, because they can read and write without one.
+        """
         self.site.ask(lambda log: log.drain(self.site.brokers, undo=True))

@@ -47,8 +47,9 @@ T = TypeVar("T")
 PATIENCE_S: Final = 90.0
 """The timeout for anything that the operator waits for."""
 CALM_PATIENCE_S: Final = 20.0
-"""The shorter timeout for runs without faults and without ``flush="interval"``, under which elections may
-have to wait after a power cut."""
+"""Replaces ``PATIENCE_S`` in runs without faults. Runs with ``flush="interval"`` keep the longer timeout,
+because their elections can be slow after a power cut.
+"""
 LET_IN_S: Final = 15.0
 """Every broker must accept clients within this time after a start of the whole cluster."""
 _LOOK_S: Final = 0.1
@@ -221,8 +222,9 @@ class Site:
             self.run_for(_LOOK_S)
 
     def wait_for_cut(self) -> None:
-        """Wait for a cut that contains everything acknowledged so far. Cuts from now on count as complete in
-        the archive."""
+        """Wait for an archive cut (cluster snapshot) that contains everything acknowledged so far. Record
+        that cuts from this time on have all their files in the archive.
+        """
         now_s = self.time()
         self.wait("a cut", lambda: self._saved_until() > now_s)
         self.whole_since_s = now_s
@@ -234,7 +236,9 @@ class Site:
         return self.saved_s
 
     def time_of(self, cut: Cut) -> float:
-        """Return the time before which every acknowledged record is in this cut."""
+        """Return the time of a cut (cluster snapshot) on the run's clock. The cut contains every record that
+        was acknowledged before that time.
+        """
         age_ms = self.cluster.loop.wall_ms() - cut.wall_ms + 2  # add 2 ms because both times are rounded
         return self.time() - age_ms / 1000
 
@@ -369,7 +373,8 @@ class Site:
         self.cluster.config = self._config
 
     def take_over(self, cluster_id: str, number: int | None = None) -> Cut:
-        """Take over the archive for a new cluster, and return the cut from which that cluster is restored.
+        """Make a new cluster the owner of the archive, and return the cut (cluster snapshot) to restore it
+        from.
 
         Args:
             number: the number of the cut to restore, or None for the newest.
@@ -379,7 +384,9 @@ class Site:
         """
         cluster = self.cluster
         newest = cluster.run(find_cut(self.bucket, cluster_id, has_data=False, take_over=True))
-        assert newest is not None, "the archive has no cut, although the run waited for its first one"
+        assert newest is not None, (
+            "the archive has no cut (cluster snapshot), although the run waited for one"
+        )
         taking = Takeover(self.bucket, cluster_id, newest, number).take(
             cluster.loop.wall_ms(), take_over=True
         )

@@ -30,8 +30,9 @@ BROKERS_MAX: Final = 6
 PARTITIONS_MAX: Final = 6
 _ASK_AGAIN_S: Final = 0.3
 _UNSYNCED_S: Final = FLUSH_INTERVAL_S + 2 * LONGEST_S
-"""With ``flush="interval"``, a record that was acknowledged longer ago than this is synced, even after a
-pause or a kill."""
+"""The longest time for which an acknowledged record can stay unsynced with ``flush="interval"``. It allows
+for delays from pauses and kills.
+"""
 
 
 class Steps:
@@ -191,7 +192,9 @@ class Steps:
         return image is not None and all(each.level == FEATURE_LEVEL_MAX for each in image.brokers.values())
 
     def use_archive(self) -> None:
-        """Add the topic that needs an archive, and wait for a cut."""
+        """Create the topic with ``flush="archive"``, start its writer, and wait for a cluster snapshot in the
+        archive.
+        """
         self._programs.add_topic(PAYMENTS)
         self._programs.start()
         self._site.wait_for_cut()

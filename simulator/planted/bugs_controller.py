@@ -11,7 +11,7 @@ _FAULTS: Final = ("move", "drain", "add broker", "kill controller", "two control
 _LOSSES: Final = ("wipe", "move", "kill controller", "two controllers")
 _FIVE: Final[Mapping[str, Any]] = {"brokers": 5, "replication": 3}
 _FIVE_FAR_APART: Final[Mapping[str, Any]] = {**_FIVE, "latency": (0.01, 0.06)}
-"""With a high latency, other faults happen during a reassignment."""
+"""Settings with a high latency, so that reassignments last long enough for other faults to hit them."""
 
 CONTROLLER: Final = (
     Mutation(

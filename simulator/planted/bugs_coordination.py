@@ -27,7 +27,9 @@ _BUSY: Final = PipelineProfile(
 
 _PROFILE: Final = {"pipeline": _BUSY, "values": 20, "liveness": False}
 _FAR_APART: Final = _PROFILE | {"latency": (0.005, 0.04), "values": 5, "compacted": None, "total_loss": False}
-"""For bugs that need something to happen between a decision and its commit."""
+"""Settings with a high latency, for bugs that show only if another event occurs while a coordinator's
+decision is being replicated.
+"""
 _ZOMBIES: Final = _FAR_APART | {
     "producers": 1,
     "queue": None,

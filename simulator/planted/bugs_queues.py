@@ -38,7 +38,8 @@ def _planted(
         "liveness": False,
         "pipeline": None,
         "compacted": None,
-        # Otherwise, a delayed task would wait for as long as its leader's clock is behind.
+        # Start with correct clocks, because a leader whose clock is behind would deliver delayed tasks too
+        # late.
         "clocks_ahead_ms": (),
     }
     return Mutation(name, module, old, new, faults, profile)

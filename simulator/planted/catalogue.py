@@ -1,7 +1,7 @@
 """The planted bugs: the simulator must find every one of them (:mod:`simulator.planted.planting`).
 
-Each mutation replaces one piece of source. It is an error if the piece is not in its module exactly once: the
-source has changed, and the mutation must follow.
+Each mutation replaces one fragment of source code, which must occur exactly once in its module. If the source
+changes so that it does not, update the mutation.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from simulator.swarm import SEGMENT_BYTES_MIN, SMALL_UNCOMMITTED_LIMIT, Profile
 
 _MOVES: Final = {"brokers": 5, "replication": 3}
 _RECORDS_ALONE: Final = {"partitions": 3, "pipeline": None, "compacted": None, "total_loss": False}
-"""Settings for short runs, for bugs that only a few seeds reveal."""
+"""Settings that keep runs short, so that many seeds can be tried for a rare bug."""
 _INTERVAL: Final = {
     "topic": {"segment_bytes": SEGMENT_BYTES_MIN, "flush": "interval", "flush_interval_ms": 5_000}
 }

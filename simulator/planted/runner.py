@@ -138,7 +138,9 @@ class Hunt:
         """For each run that fails without a bug, the command that repeats it."""
 
     def try_kept(self, bugs: Sequence[Mutation]) -> list[str]:
-        """Try each bug with its kept seed. Return the names of the bugs that were detected."""
+        """Try each bug with the saved seed that detected it before. Return the names of the bugs that were
+        detected.
+        """
         kept = self._kept
         found = []
         for trial, outcome in self._make([Trial(bug, kept[bug.name]) for bug in bugs if bug.name in kept]):
@@ -222,7 +224,8 @@ def run_all(
     chosen = [mutation for mutation in catalogue.MUTATIONS if only in mutation.name]
     if not chosen:
         raise PatchFailed(f"no planted bug has {only!r} in its name")
-    # Neighbours in the catalogue often share a run without the bug, so consecutive parts repeat fewer runs.
+    # Give each part a contiguous slice of the catalogue. Adjacent bugs often share their control run (the
+    # same seed without the bug), which then runs in only one part.
     number, parts = part
     chosen = chosen[len(chosen) * (number - 1) // parts : len(chosen) * number // parts]
     wrong = _inapplicable(chosen)
@@ -264,7 +267,7 @@ def _inapplicable(bugs: Sequence[Mutation]) -> list[str]:
 
 
 def read_kept() -> dict[str, int]:
-    """Return the kept seed of each planted bug that has one."""
+    """Return the saved seeds, which map each planted bug's name to a seed that detects it."""
     kept: dict[str, int] = json.loads(KEPT_SEEDS.read_text(encoding="utf-8"))
     return kept
 

@@ -75,8 +75,11 @@ class _Write:
     offset: int = -1
 
     def is_within(self, end: int) -> bool:
-        """Return whether this write failed or is known to be below the reader's end offset. A write beyond
-        that offset may have replaced, through compaction, the value that the reader should have seen."""
+        """Return whether this write failed, or is known to be below the reader's end offset.
+
+        If neither holds, the key cannot be checked: the reader may stop before this write, and compaction may
+        already have removed the key's previous value.
+        """
         return self.outcome is Outcome.FAILED or 0 <= self.offset < end
 
 
@@ -276,7 +279,9 @@ class CompactedTopic:
         return True
 
     def _check_value(self, key: bytes, least: int, value: bytes | None) -> None:
-        """Check that a reader has ended with a value that is not older than the acknowledged one."""
+        """Check that the reader's final value for a key comes from the acknowledged write at index ``least``,
+        or from a later write.
+        """
         newer = self._writes[key][least:]
         if not any(write.value == value and write.outcome is not Outcome.FAILED for write in newer):
             least_value, offset = newer[0].value, newer[0].offset

@@ -21,14 +21,18 @@ HANGS_EVERY: Final = 31
 
 @dataclass(frozen=True)
 class Trouble:
-    """What goes wrong with the service in one run. The workers then use the default failure policy."""
+    """Describes how the service fails in one run. Runs with such failures use the default failure policy of
+    ``log.process``.
+    """
 
     outage_s: float = 5.0
     begins_at_record: int = 30
     """The outage begins when the function is first called for a record with at least this number."""
     kind: Literal["raises", "returns an exception", "rejected output"] = "raises"
     hangs: bool = False
-    """Whether some calls hang. A function with state cannot, because it would block the simulation."""
+    """Whether some calls hang. Stateful functions never hang, because that would block the simulation's event
+    loop.
+    """
 
 
 class FailingService:
@@ -49,7 +53,9 @@ class FailingService:
         self._lone: set[int] = set()
 
     def failure(self, node: str, records: Iterable[Record]) -> Any:
-        """Return None if the service is up. Otherwise raise, or return what the function must return."""
+        """Return None if the service is up. During an outage, fail as ``trouble.kind`` specifies: raise an
+        exception, return one, or return an output for a partition that does not exist.
+        """
         trouble, now = self._trouble, asyncio.get_running_loop().time()
         numbers = [int(each.value) for each in records]
         if trouble is not None and self._down_until is None and max(numbers) >= trouble.begins_at_record:
@@ -85,10 +91,10 @@ class FailingService:
             await asyncio.Future()
 
     def excused(self, dead_letters: Iterable[Record]) -> set[int]:
-        """Return the numbers of the records that may be dead letters although they are good.
+        """Return the numbers of the valid records that the workers were justified in dead-lettering.
 
-        These are the few records that kept failing during a long outage, and records whose workers the
-        nemesis killed repeatedly, so that the record appears to have killed them.
+        A valid record looks bad if it was one of only a few that kept failing during a long outage, or if the
+        nemesis repeatedly killed the workers that were processing it.
         """
         if self._trouble is None:
             return set()

@@ -51,12 +51,12 @@ LEAVE_CHANCE: Final = 0.01
 VALUE_BYTES_MAX: Final = 12_000
 AUDIT_SECONDS: Final = 120.0
 SEEK_CHANCE: Final = 0.2
-"""Probability that a watcher seeks or pauses after a poll."""
+"""The probability that a watcher (a consumer that only reads) seeks or pauses after a poll."""
 SEEKS_MAX: Final = 100
 """The maximum number of seeks per watcher. Without a limit, rereading would take most of a long run's CPU
 time."""
 PAUSE_CHANCE: Final = 0.5
-"""The probability that a watcher that seeks or pauses chooses to pause."""
+"""The share of the actions triggered by ``SEEK_CHANCE`` that are pauses rather than seeks."""
 FETCH_BYTES_MAX: Final = 1024
 """The fetch size of watchers. It is small, so that one response cannot hold all new records."""
 
@@ -97,7 +97,7 @@ class Pipeline:
         self._names: Counter[str] = Counter()
         self._left: Counter[str] = Counter()
         self._sessions: dict[str, str] = {}
-        """The current reader name of each worker in the history."""
+        """The name under which the history currently records each worker's reads."""
         self._consumers: dict[str, Consumer] = {}
         """The consumer of each worker."""
         self._watchers: dict[str, Consumer] = {}

@@ -11,8 +11,9 @@ from raftlog.broker.coordinators.transaction_coordinator import EPOCH_MAX
 CLIENT_FAULTS: Final = {"client pause": 1.0, "client partition": 1.0, "kill coordinator": 1.0}
 """The weights of faults that occur only in runs with groups and transactions."""
 OFFSETS_RETENTION_MS: Final = 60_000
-"""This retention is longer than any fault keeps all members of a group away, and longer than a killed
-producer's transaction stays open."""
+"""The retention time of group offsets. It is long enough that an active group does not expire while a fault
+keeps its members away, or while a killed producer's transaction is still open.
+"""
 
 
 @dataclass(frozen=True)

@@ -54,14 +54,17 @@ class ProcessorsProfile:
     stalls: float = 0.02
     """The probability that a stateful worker stalls at a step of its transaction."""
     only_stalls_at: str | None = None
-    """If set, stateful workers stall only at this step. They then stall one at a time, and nothing blocks the
-    state topic, so that another worker takes over promptly."""
+    """If set, the only transaction step at which stateful workers stall. Only one worker then stalls at a
+    time, and no extra client holds transactions open, so that another worker can take over promptly.
+    """
     idle: str | None = None
     """The ``idle`` setting of stateful workers. Use it only in runs in which no fault can delay the
     feeder."""
     order: Literal["partition", "none", "key"] = "partition"
     trouble: Trouble | None = None
-    """The failures of the function's service. Without any, the workers count retries instead of waiting."""
+    """How the service that the workers call fails. If None, the service never fails, and the workers retry a
+    bad record a fixed number of times.
+    """
 
 
 def draw_processors(seed: int, brokers: int) -> ProcessorsProfile | None:
@@ -142,7 +145,8 @@ class Processors:
                     self.counts[type(error).__name__] += 1
                 if self.profile.batch_size is not None:
                     await asyncio.sleep(rng.choice([0, 0, 0, 0.05, 0.5]))
-                elif rng.random() < 0.1:  # a worker prefetches a batch only if it has a backlog
+                # Pause rarely, so that a backlog builds up. Workers prefetch only when they have one.
+                elif rng.random() < 0.1:
                     await asyncio.sleep(rng.uniform(0.2, 2.0))
             await self.despite_errors(producer.flush())
 
@@ -185,7 +189,8 @@ class Processors:
         log, profile = self.log(node), self.profile
         settings = self.settings(node) | {"order": profile.order}
         if profile.trouble is None:
-            # With this many retries, the nemesis cannot make a record look as if it killed its workers.
+            # Killing a worker uses up an attempt of its records. Allow enough retries that random kills do
+            # not get a valid record dead-lettered.
             settings["retries"] = 6
         elif profile.trouble.hangs:
             settings["time_limit"] = TIME_LIMIT_S
@@ -232,7 +237,8 @@ class Processors:
     async def _catch_up(self) -> None:
         async with self.log("processor auditor") as log:
             while True:
-                await asyncio.sleep(5.0)  # longer than an abandoned transaction can hide the last outputs
+                # Let abandoned transactions time out, because an open one hides later outputs from readers.
+                await asyncio.sleep(5.0)
                 try:
                     is_done = await self._has_caught_up(log)
                 except RaftlogError as error:

@@ -56,7 +56,9 @@ _CHANGED_SETTINGS: Final[tuple[dict[str, Any], ...]] = (
 """Each new worker draws one of these, if the settings change during the run."""
 _CUSTOM_IDS: Final = 6
 SLEEPER_S: Final = 45.0
-"""The delay of a long-delayed task. It is long enough for the finished tasks after it to be removed."""
+"""The delay of the tasks that stay pending for a long time, in seconds. Meanwhile, later tasks finish and are
+removed from the log.
+"""
 _RETRIES: Final = 2
 _LOOK_SECONDS: Final = 0.05
 LETTERS: Final = "dlq.jobs"
@@ -64,8 +66,9 @@ LETTERS: Final = "dlq.jobs"
 _ATTEMPTS_MAX: Final = 5
 """The maximum number of delivery attempts in a share group."""
 _MEMBER_FAILS_BELOW: Final = 3
-"""If the share group has no dead-letter topic, its members never release a record that has been delivered
-this many times."""
+"""Members deliberately fail a record only while its delivery count is below this, so that it does not run out
+of attempts. The limit does not apply if the group has a dead-letter topic.
+"""
 
 
 @dataclass(frozen=True)
@@ -75,7 +78,7 @@ class QueueProfile:
     partitions: int = 2
     putters: int = 2
     tasks: int = 60
-    """The number of tasks that each putter adds to the queue."""
+    """The number of tasks that each producing client puts on the queue."""
     workers: int = 3
     transactional: float = 0.5
     """The fraction of the workers that finish their tasks in transactions."""
@@ -96,8 +99,9 @@ class QueueProfile:
     is_once: bool = False
     """Whether to check that no task is started twice. Set this only for runs in which nothing fails."""
     sleeper_s: float = 0.0
-    """If not 0, each putter's first task is delayed by this many seconds, and holds back retention
-    meanwhile."""
+    """If not 0, each producing client delays its first task by this many seconds. Retention must keep that
+    task until it has run.
+    """
     has_results: bool = False
     """Whether workers without transactions finish their tasks with a result."""
     turns: dict[str, Any] = field(default_factory=dict)
@@ -311,7 +315,8 @@ class QueueClients:
         if self._profile.buries:
             await log.create_topic(LETTERS, config={"errors.deadletterqueue.group.enable": "true"})
         async with log.queue(TOPIC, group=GROUP) as queue:
-            # This creates the queue at the first task, whichever kind of worker starts first.
+            # The first request creates the queue's state. Send one now, so that the queue begins at the first
+            # task whether a native worker or a Kafka consumer connects first.
             await queue.size()
         if self._profile.has_second_group:
             async with log.queue(TOPIC, group=SECOND_GROUP) as queue:
@@ -375,7 +380,9 @@ class QueueClients:
                     await asyncio.sleep(rng.uniform(0, 0.2))
 
     async def _put_and_cancel(self, queues: list[aio.Queue], value: bytes, key: bytes) -> None:
-        """Delay a task for so long that no worker starts it before it is cancelled for every group."""
+        """Put a task with a delay of one hour, so that no worker starts it, and then cancel it in every
+        group.
+        """
         task_id = await queues[0].put(value, key, 3_600)
         for queue in queues:
             is_in_doubt = False
@@ -385,15 +392,17 @@ class QueueClients:
                         raise Violation(f"queue: {value.decode()} was finished before it was due")
                     break
                 except RaftlogError:
-                    # Retry: the cancellation may not have happened, and the run ends long before the task is
-                    # due.
+                    # The cancellation may have failed, so retry it. An uncancelled task would still be
+                    # pending at the end of the run.
                     is_in_doubt = True
                     await asyncio.sleep(0.1)
         self._forbidden.add(value)
         self.counts["tasks cancelled"] += 1
 
     async def _add_partition(self, node: str) -> None:
-        """Add a partition, and then put some ids twice. The second client does not know the partition yet."""
+        """Add a partition, and then put the same task ids through two clients. One of them has stale metadata
+        that lacks the new partition.
+        """
         async with self._log(node) as stale_log, self._log(node) as log:
             stale = self._open(stale_log)
             await asyncio.sleep(self._random.uniform(0.0, 2.0))
@@ -464,7 +473,8 @@ class QueueClients:
         settings = {"retries": _RETRIES, "retry_delay": 0.2, **turns}
         if is_worker and self._profile.changes_settings:
             settings |= self._random.choice(_CHANGED_SETTINGS)
-            if self._profile.is_ordered:  # the order is checked throughout the run
+            # Do not let the new settings turn off key order, because the whole run checks it.
+            if self._profile.is_ordered:
                 settings["order"] = "key"
             self.counts["workers with changed settings"] += 1
         return log.queue(TOPIC, group=GROUP, **settings)

@@ -68,8 +68,9 @@ each partition."""
 
 
 class _Connection(RpcConnection):
-    """A connection that keeps its methods when ``late_duplicates`` patches RpcConnection. This user's
-    requests must not be repeated by a client that has permissions."""
+    """A connection that bypasses the patches of ``late_duplicates``. That module would otherwise resend this
+    user's forbidden requests with full permissions, and they would succeed.
+    """
 
     __slots__ = ()
     request = RpcConnection.request
@@ -251,7 +252,9 @@ _FIELDS: Final = {kind: inspect.type_info(kind) for kind in (*REQUESTS.values(),
 
 
 def _make(kind: type[Any], rng: random.Random, there: _Things) -> Any:
-    """Build a message with random but plausible values, addressed to a partition that matches them."""
+    """Build a request with random but plausible field values. If it names a group or a transactional id,
+    address it to that coordinator's partition.
+    """
     names = [*there.names, *there.groups, *there.transactional_ids, ""]
     words = {
         "name": there.names,

@@ -47,11 +47,13 @@ KEYS: Final = 4
 STALL_S: Final = 2.5
 """The duration of a stall. It is longer than the session timeout and shorter than the transaction timeout."""
 VISIT_S: Final = 2.2
-"""The duration of a visit. It is long enough for the visitor to receive partitions from a worker that does
-not poll, and to commit."""
+"""How long a temporary worker stays in the group. This is long enough for it to take partitions from a
+stalled worker and to commit.
+"""
 RETURN_S: Final = 1.0
-"""The time for the partitions to return after a visit. Together with the visit, it is shorter than the
-transaction timeout."""
+"""The time allowed for partitions to return to the stalled worker after the temporary worker has left.
+``VISIT_S + RETURN_S`` is shorter than the transaction timeout.
+"""
 ABORTED_SHARE: Final = 0.15
 """The share of transactions that fail, so that the worker must roll its state back."""
 VISITOR: Final = "processor visitor"
@@ -140,8 +142,9 @@ class StatefulProcessors(Processors):
         else:
             network.cut(node, broker_name(self.random.choice(sorted(self.cluster.disks))))
             if self.profile.only_stalls_at == "sent":
-                # Let the offsets arrive, perhaps without the state. Then lose the session, but not the
-                # transaction, which can thus commit after another worker has begun to load the state.
+                # Give the transaction's offsets time to arrive, while the broken link may hold up its state
+                # records. Then pause the worker until its group session expires. Its transaction stays open,
+                # and can commit after another worker has begun to load the state.
                 await asyncio.sleep(0.2)
                 loop.pause(node)
         await asyncio.sleep(STALL_S)
@@ -172,7 +175,8 @@ class StatefulProcessors(Processors):
         async with self.log("admin") as log:
             for topic in (*INPUTS, MIDDLE, TOTALS, DEAD):
                 await log.create_topic(topic, self.profile.partitions, self._replication)
-            # The workers could create these, but would do so with fewer replicas while brokers are down.
+            # Create the state and late-record topics now. If the workers created them while brokers are down,
+            # the topics would get fewer replicas.
             for group in (FIRST, SECOND):
                 for suffix, config in ((".state", {"cleanup_policy": "compact"}), (".late", {})):
                     await log.create_topic(group + suffix, self.profile.partitions, self._replication, config)
@@ -191,7 +195,9 @@ class StatefulProcessors(Processors):
             await self.despite_errors(producer.flush())
 
     def _count_with_service(self, node: str, record: Record, state: KeyState) -> Any:
-        """Count a record, and then call the service, so that a failure has a change of state to undo."""
+        """Count a record, and then call the service. If the call fails, the worker must roll the count
+        back.
+        """
         try:
             made = _count(record, state)
         finally:
@@ -251,7 +257,8 @@ class StatefulProcessors(Processors):
     async def _lose_offsets(self) -> None:
         async with self.log("processor auditor") as log:
             while True:
-                await asyncio.sleep(5.0)  # until the sessions and transactions of the workers have ended
+                # Wait for the stopped workers' sessions and transactions to time out.
+                await asyncio.sleep(5.0)
                 try:
                     await log.delete_group(FIRST)
                 except UnknownGroup:
@@ -262,7 +269,7 @@ class StatefulProcessors(Processors):
                     return
 
     async def _until_drained(self) -> None:
-        """Wait until the state of the second stage shows that the drain has reached all of its partitions."""
+        """Wait until every partition of the second stage has stored the final watermark, ``FOREVER``."""
         while True:
             await asyncio.sleep(2.0)
             try:
@@ -276,7 +283,8 @@ class StatefulProcessors(Processors):
                 if each.key == b"p" and json.loads(each.value)["watermark"] == FOREVER
             }
             if len(drained) == self.profile.partitions:
-                await asyncio.sleep(10.0)  # the timers may take further transactions
+                # The final watermark fires timers, whose outputs may need several more transactions.
+                await asyncio.sleep(10.0)
                 return
 
     async def _audit(self) -> None:

@@ -58,7 +58,7 @@ QUIET_SECONDS: Final = 120.0
 PROGRESS_SECONDS: Final = 30.0
 """Within this time a healed quorum must acknowledge a write to every partition."""
 SETTLE_SECONDS: Final = 4.0
-"""Time for the effects of past faults to end: stalls, clogs, elections."""
+"""The time to wait for disk stalls, network delays and elections to end after the last fault."""
 RESTART_SECONDS: Final = 0.1
 """How soon a broker that ended is restarted."""
 POLL_SECONDS: Final = 0.01
@@ -188,9 +188,9 @@ class Workload:
         if self.processors is not None:
             self.processors.start()
         if self.restricted is not None:
-            # Wait until brokers have reserved their producer ids, so that the ACLs become the last command in
-            # the metadata log. After a restart, a broker does not know whether that last command is
-            # committed.
+            # Let the brokers reserve their producer ids first, so that the ACLs are the last command in the
+            # metadata log. That is the hardest case for enforcing them, because a restarted broker does not
+            # know whether its last command is committed.
             cluster.loop.run_for(POLL_SECONDS)
             self.restricted.start()
         for number in range(profile.fault_count):
@@ -263,7 +263,8 @@ class Workload:
             self._wait_until(self.queue.are_putters_done)
             loop = self.cluster.loop
             for name in map(broker_name, sorted(self.cluster.disks)):
-                if loop.wall_ms(name) < loop.wall_ms():  # delayed tasks would wait for a clock that is behind
+                # Correct a clock that is behind, because it would keep delayed tasks from becoming due.
+                if loop.wall_ms(name) < loop.wall_ms():
                     loop.set_clock(name)
             self.queue.finish(self._wait_until)
         self._wait_until(self._all_equal)
@@ -283,8 +284,9 @@ class Workload:
         self._check_replicas()
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
-        """Run until the condition holds. Meanwhile restart brokers that end by themselves, and replaced ones
-        that only now learn of their removal."""
+        """Run until the condition holds. Meanwhile, restart brokers that exit by themselves, and replace
+        those that find out that they were removed from the cluster.
+        """
         loop, nemesis = self.cluster.loop, self.nemesis
         until = loop.time() + QUIET_SECONDS
         while not condition():
@@ -302,7 +304,8 @@ class Workload:
         """Check that an idle cluster without faults holds no elections."""
         loop = self.cluster.loop
         loop.run_for(SETTLE_SECONDS)
-        self._wait_until(self._all_equal)  # leadership may still return to the preferred broker after a clog
+        # Let leadership return to the preferred brokers first, so that those elections are not counted.
+        self._wait_until(self._all_equal)
         before = self.cluster.invariants.counts["elections"]
         loop.run_for(STABLE_SECONDS)
         elections = self.cluster.invariants.counts["elections"] - before
@@ -378,7 +381,8 @@ class Workload:
             cluster.stop_broker(broker_id)
             if not together:
                 cluster.start_broker(broker_id)
-                # Otherwise, stopping the next broker could break a majority or interrupt an election.
+                # Let the cluster recover first, so that stopping the next broker neither breaks a majority
+                # nor interrupts an election.
                 self._wait_until(self._is_settled)
         for broker_id in restarted if together else ():
             cluster.start_broker(broker_id)
@@ -528,10 +532,11 @@ class Workload:
                 try:
                     row = await read_archived(replica) + await self._read(replica, first)
                 except (DamagedData, CorruptFrame):
-                    # This read was the first to find the damage. Wait for the repair.
+                    # The read hit damage that the broker had not noticed before. Retry once it has had time
+                    # to repair it.
                     await asyncio.sleep(RESTART_SECONDS)
                 except OffsetOutOfRange:
-                    pass  # retention dropped it meanwhile
+                    pass  # Retention removed the records during the read, so read again.
                 else:
                     if replica.log.first_index == first:
                         break

@@ -30,11 +30,11 @@ from raftlog.net.network import real_runtime
 from raftlog.storage.real_disk import RealDisk
 from tests.published.host import Place
 
-# This module also runs with the code of earlier releases.
+# Upgrade tests run this module with earlier releases of raftlog, where these imports have other names.
 try:
     from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
     from raftlog.broker.tuning.open_files import raise_open_file_limit
-except ModuleNotFoundError:  # These are the names up to release 1.0.
+except ModuleNotFoundError:  # Fall back to the names that release 1.0 and earlier use.
     from raftlog.broker.bootstrap.garbage import collect_rarely as raise_gc_thresholds
     from raftlog.broker.bootstrap.open_files import raise_limit as raise_open_file_limit
 
@@ -42,7 +42,7 @@ READY = "the broker is ready"
 EXIT_FAILED = 3
 EXIT_REFUSED = 4
 EXIT_REMOVED = 5
-"""The cluster has removed the broker, which must not be started again."""
+"""The exit code of a broker that was removed from the cluster, and must not be restarted."""
 
 
 def slow_down(sync: Callable[[int], None], delay_file: Path) -> Callable[[int], None]:
@@ -122,7 +122,7 @@ def main(
         address, port: Where the broker listens.
         delay_file: A file that holds the extra latency of each sync, in milliseconds.
         config: Settings of :class:`raftlog.config.BrokerConfig`.
-        epoch_max: A lower limit for the epochs of transactional producers, or None for the default.
+        epoch_max: A reduced maximum for the epochs of transactional producers, or None for the default.
     """
     host.enter()
     set_wall_clock(Path(host.clock))

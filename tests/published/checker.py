@@ -53,7 +53,9 @@ class Findings:
     gap_s: float = 0.0
     """The longest time in which a partition acknowledged nothing."""
     anomalies: Counter[str] = field(default_factory=Counter)
-    """The count of each anomaly, taken from the last read in which it occurs most often."""
+    """The count of each anomaly. A topic is read once per leader, and the highest count of those reads is
+    kept.
+    """
     examples: list[str] = field(default_factory=list)
 
     def add(self, anomaly: str, found: Sequence[object], where: str = "") -> None:
@@ -229,7 +231,7 @@ def _check_readers(
             if (partition, offset) not in read.values and not may_be_gone:
                 vanished.append(f"{value} at {partition}/{offset}, read by {who}")
             if "group" in event:
-                continue  # A member's partitions change, so _check_groups checks it instead.
+                continue  # Skip group members, whose partitions change over time. _check_groups covers them.
             before = position.get((who, partition), starts.get(partition, 0) - 1)
             position[who, partition] = offset
             if offset <= before:

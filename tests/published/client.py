@@ -24,7 +24,7 @@ from tests.published.history import History
 
 @dataclass(frozen=True)
 class Client:
-    """The context that is passed to each role function."""
+    """The context that is passed to a *role*, the function that a client process runs."""
 
     name: str
     log: Log
@@ -48,8 +48,8 @@ def main(role: str, name: str, history: Path, access: Access, arguments: Mapping
         importlib.import_module(module if "." in module else f"tests.published.{module}"), function
     )
     over = threading.Event()
-    # Set the event on another thread, because the signal may interrupt the role while it holds the event's
-    # lock.
+    # Set the event on another thread. Setting it in the handler would deadlock if the signal arrived while
+    # the main thread held the event's lock.
     signal.signal(signal.SIGTERM, lambda *_: _thread.start_new_thread(over.set, ()))
     log = Log(access) if isinstance(access, Bootstrap) else raftlog.connect(**access)  # type: ignore[arg-type]
     play(Client(name, log, History(history), over), **arguments)

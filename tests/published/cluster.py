@@ -40,7 +40,9 @@ class Cluster(Machines):
         self.random = random.Random(seed)
         self.clients: list[ClientProcess] = []
         self.failures: list[str] = []
-        """The violated guarantees that are not anomalies in the histories."""
+        """Messages for the failures that the case detects itself, rather than through the clients'
+        histories.
+        """
         self.remarks: list[str] = []
         """Further facts about the run, for the table of results."""
         self.away: set[int] = set()
@@ -267,5 +269,5 @@ class Cluster(Machines):
         return "retention_bytes" in self.log.describe_topic(topic).config
 
     def events(self) -> list[Event]:
-        """Return the merged histories of all clients except the last readers."""
+        """Return the merged histories of all clients, except those that read the topics back at the end."""
         return merge((client.name, client.events()) for client in self.clients if client.role != LAST_READER)

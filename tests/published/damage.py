@@ -12,7 +12,9 @@ DATA = frozenset({".seg", ".snap", ".idx", ".vol"})
 
 
 def files_of(data: Path) -> list[Path]:
-    """Return the files that can be damaged. Empty files, the lock and the reserve hold no data."""
+    """Return the files that are worth damaging. Skip empty files, ``LOCK`` and ``RESERVE``, which hold no
+    data.
+    """
     files = (path for path in data.rglob("*") if path.is_file() and path.name not in ("RESERVE", "LOCK"))
     return sorted(path for path in files if path.stat().st_size)
 

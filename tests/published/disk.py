@@ -142,7 +142,7 @@ class ThinDisk(Disk):
         else:
             self._make_ext4(image)
         self._attach(image)
-        # Limit the size of device writes, so that one write can fail in part.
+        # Split writes into 4 KB device requests, so that part of a write can succeed while the rest fails.
         Path("/sys/block", Path(self.device).name, "queue", "max_sectors_kb").write_text("4")
         self.mount()
         if file_system == "ext4":

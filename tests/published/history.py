@@ -5,13 +5,13 @@ share.
 =================  ===========================================================================================
 kind               fields
 =================  ===========================================================================================
-acknowledged       topic, partition, offset, value. librdkafka knows no offset (null) if it had to send again
+acknowledged       topic, partition, offset, value. The offset may be null after a retry by librdkafka
 failed             topic, partition, value, error, maybe: whether it may have been written
-opened             topic, and group if it is a member; a reader starts anew. uncommitted: it sees all records
+opened             topic, and group if it is a member; uncommitted: whether the new reader sees all records
 read               topic, records: a list of [partition, offset, value]
-end                a reader has read all that there was
-positions          group, since: when it was asked, at: "topic/partition" -> committed position
-position committed group, at: the same, as a member was told that it committed them
+end                topic: a reader has reached the end of the topic
+positions          group, since: when the query began, at: "topic/partition" -> committed offset
+position committed group, at: the offsets of a member's acknowledged commit, in the same form
 began              topic, transaction, size
 committing         topic, transaction
 committed          topic, transaction

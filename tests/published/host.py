@@ -32,7 +32,7 @@ def make_switch() -> None:
 
 @dataclass(frozen=True)
 class Place:
-    """The information that a process needs to enter a host."""
+    """The information that a process needs to use a simulated host's network, boot id and clock."""
 
     name: str
     boot_id: str
@@ -44,8 +44,10 @@ class Place:
     """Whether the host has its own network and mount namespaces."""
 
     def enter(self) -> None:
-        """Move this process to the host. It must not have other threads yet."""
-        os.setsid()  # Linux divides CPU time among sessions, so each host gets its own.
+        """Make this process run on the simulated host. Call this before the process starts any threads."""
+        # Start a new session. Linux divides CPU time among sessions, so this gives each host its own share of
+        # the CPU.
+        os.setsid()
         if not self.is_isolated:
             return
         network = os.open(f"/run/netns/{self.name}", os.O_RDONLY)
@@ -94,7 +96,7 @@ class Host:
 
     @property
     def place(self) -> Place:
-        """Where a process has to go to run on this host."""
+        """The details that a process needs to run on this host (see :meth:`Place.enter`)."""
         return Place(self.name, str(self._boot_id), str(self._clock), self.is_isolated)
 
     def reboot(self) -> None:

@@ -34,8 +34,8 @@ def writer(
             "linger.ms": 1,
             "socket.timeout.ms": 2000,
             "request.timeout.ms": 2000,
-            # After a message times out, librdkafka resends the others under a new epoch, which can duplicate
-            # them.
+            # Use a very long timeout. After one message times out, librdkafka resends the other pending
+            # messages under a new epoch, which can duplicate them.
             "message.timeout.ms": GIVES_UP_MS,
             **(settings or {}),
         }

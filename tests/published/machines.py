@@ -54,7 +54,7 @@ class Machines:
         self.releases: dict[int, Path] = {}
         """For each host that runs an older release, the folder with that release's code."""
         self.epoch_max: int | None = None
-        """A lower limit for the epochs of transactional producers, or None for the default."""
+        """A reduced maximum for the epochs of transactional producers, or None for the default."""
         self.config = config
         self._make_disk, self._clock_h = disk, clock_h
         self._make_host = IsolatedHost if isolated else Host

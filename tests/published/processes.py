@@ -36,8 +36,8 @@ def import_before(*modules: str) -> None:
 def leave_session() -> None:
     """Move this process to a different session from the processes that it starts.
 
-    Linux divides CPU time among sessions, so on a busy machine this process would otherwise share one portion
-    with dozens of clients. The caller must not be a process group leader.
+    Linux divides CPU time among sessions. Without a session of its own, this process would compete with
+    dozens of clients for one session's CPU time. The caller must not be a process group leader.
     """
     multiprocessing.forkserver.ensure_running()
     os.setsid()
@@ -99,7 +99,8 @@ def _as_json(value: object) -> object:
 
 def _run(log: Path, function: Callable[..., int], arguments: tuple[Any, ...]) -> None:
     ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)  # Die together with the fork server.
-    # The fork server exits when every copy of this pipe is closed, and each child inherits a copy.
+    # Close this child's inherited copy of the fork server's keep-alive pipe. The server exits only when all
+    # copies are closed, so this one would keep it running after the test has ended.
     server = multiprocessing.forkserver._forkserver
     os.close(server._forkserver_alive_fd)
     server._forkserver_alive_fd = None

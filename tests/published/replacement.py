@@ -73,7 +73,7 @@ class Replacement:
             thread.join()
 
     def switch_off(self, *hosts: int) -> None:
-        """Stop starting brokers on these hosts."""
+        """Mark these hosts as powered off, so that the controller starts no brokers on them."""
         with self._switching:
             self.off.update(hosts)
 
@@ -113,7 +113,8 @@ class Replacement:
             if host.number in self.off:
                 continue
             if self.broker_on[host.number] is not None and self._machines.is_removed(host.number):
-                self._empty(host.number)  # On Ray, the broker reports its removal to the metadata actor.
+                # Erase the disk of a removed broker, so that a new broker can join on this host.
+                self._empty(host.number)
                 self.broker_on[host.number] = None
             broker = self.broker_on[host.number]
             disks = frozenset() if broker is None else frozenset({broker})

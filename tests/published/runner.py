@@ -78,7 +78,7 @@ def main(given: Sequence[str]) -> int:
     if lack := missing({name: package for case in cases for name, package in case.needs.items()}):
         print(lack, file=sys.stderr)
         return EXIT_USAGE
-    # A shell makes background jobs ignore SIGINT, so set it too.
+    # Install the handler for SIGINT as well, because a shell starts background jobs with SIGINT ignored.
     for ending in (signal.SIGINT, signal.SIGTERM):
         signal.signal(ending, _interrupt)
     top = (chosen.keep or Path(tempfile.mkdtemp(prefix="raftlog-published-"))).absolute()

@@ -1,4 +1,4 @@
-"""The checker must find each anomaly in a bad history, and nothing in the good one beside it."""
+"""Tests that the checker reports each kind of anomaly in a faulty history, and none in a correct one."""
 
 from __future__ import annotations
 

@@ -25,12 +25,14 @@ def test_the_page_is_up_to_date() -> None:
 
 
 def test_the_manual_names_each_case_that_went_wrong() -> None:
-    """The manual claims that nothing was found in the cases that it does not name."""
+    """PUBLISHED.md says that every case passed except those it names, so it must name exactly the cases that
+    did not pass.
+    """
     results, summary = PAGE.read_text(), manual.read(manual.DOCS / "PUBLISHED.md")
     wrong = {name for name, text in outcomes(results).items() if not text.startswith("nothing wrong")}
     assert wrong == {name for name in CASES if f"In `{name}`" in summary}
     assert results.count("| **") + results.count(NOT_RUN) == len(wrong), (
-        "a row in the table of worlds has failed or has not been run"
+        "the README's table for tests.world has a row that failed or was not run"
     )
 
 

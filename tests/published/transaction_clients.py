@@ -25,7 +25,9 @@ def die() -> NoReturn:
 
 
 def die_soon() -> None:
-    """Kill this process within 4 ms, which is at a random point of the caller's next request."""
+    """Kill this process after a random delay of up to 4 ms, so that it dies during the caller's next
+    request.
+    """
     threading.Timer(random.uniform(0, 0.004), die).start()
 
 
@@ -102,7 +104,7 @@ def write(
             die_soon()
         commit(client, transaction, name, topic)
     except RaftlogError:
-        with suppress(RaftlogError):  # The original error is the more informative one.
+        with suppress(RaftlogError):  # Ignore a failed abort, so that the original error is raised.
             transaction.abort()
         raise
     if dies == "committed":

@@ -132,8 +132,9 @@ def test_a_good_history_has_no_anomaly() -> None:
 
 
 def test_permitted_behaviour_is_not_flagged() -> None:
-    """The history has interleaved producers, a send with an unknown outcome that was written, one that was
-    not, a failed send and an unfinished one."""
+    """None of these is an anomaly: interleaved producers, sends with an unknown outcome (written or not), a
+    failed send, and an unfinished send.
+    """
     history = good()
     history.sends[b"b"].producer = "q"
     history.sends[b"b"].outcome = Outcome.UNKNOWN

@@ -221,7 +221,9 @@ def dirty_readers_see_what_was_aborted(history: History) -> None:
 
 
 def an_end_before_what_commits_meanwhile(history: History) -> None:
-    """An end offset may also be before an aborted record, or after all records."""
+    """Add valid end offsets, including one that excludes a transaction which committed only after the offset
+    was requested.
+    """
     history.transactions["t2"].committed = 4.1
     history.ends += [(OUT, 5, 4.0), (OUT, 3, 1.0), (IN, 3, 9.0), (IN, 2, 0.5)]
 
@@ -246,7 +248,9 @@ def seen_while_the_commit_is_under_way(history: History) -> None:
 
 
 def a_reader_that_is_between_two_values(history: History) -> None:
-    """The reader would get the rest of the transaction with its next poll."""
+    """Make a reader stop after the first of a transaction's two records. This is valid, because its next poll
+    would return the second.
+    """
     history.polls["reader", OUT] = [(0, b"A")]
 
 

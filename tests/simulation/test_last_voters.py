@@ -29,8 +29,9 @@ def test_remaining_voters_elect_a_leader_in_time(brokers: int) -> None:
 
 
 def test_an_election_that_takes_too_long_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The planted bug makes every remaining replica claim priority over the other candidates once brokers are
-    down."""
+    """Plant a bug that stalls elections: each replica believes that it is a better candidate than any other.
+    The simulator must report the missing leader.
+    """
     check = LastVoters._check
 
     def check_with_bug(*arguments: Any) -> None:

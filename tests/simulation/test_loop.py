@@ -102,7 +102,9 @@ def test_same_seed_same_trace_other_seed_other_trace() -> None:
 
 
 def test_random_bytes_of_the_operating_system_come_from_the_seed() -> None:
-    """These bytes end up in messages between brokers, for example as file names."""
+    """Random bytes end up in messages between brokers, for example as file names, so a run is repeatable only
+    if the seed determines them.
+    """
 
     async def draw() -> list[object]:
         return [os.urandom(9), uuid.uuid4(), secrets.token_hex(9), random.SystemRandom().random()]
@@ -132,7 +134,7 @@ def test_garbage_collection_does_not_affect_a_run(loop: SimLoop) -> None:
     gc.collect()
     steps = loop.steps
     loop.run_until_complete(asyncio.sleep(1))
-    assert loop.steps - steps == 4, "only the callbacks of the sleep should run"
+    assert loop.steps - steps == 4, "only asyncio.sleep should run callbacks, not the garbage collector"
 
 
 def test_tasks_inherit_their_node_and_die_with_it(loop: SimLoop) -> None:

@@ -99,7 +99,7 @@ def test_sync_tracking_accounts_for_later_syncs() -> None:
     disk.commits_done = 1
     member.settle(disk)
     assert (member.durable, member.sync_floor) == (5, 0), (
-        "the sync floor should wait for a later commit to record the sync"
+        "sync_floor should stay 0 until a later disk commit records that commit 1 was synced"
     )
     disk.commits_done = 2
     member.settle(disk)
@@ -144,6 +144,8 @@ def test_damage_map_leaves_one_good_copy_of_every_entry() -> None:
         assert atlas.may_lose(0)
         assert atlas.damaged_brokers == {0, 1}
         behind = Extent(2, files[2].path, files[2].end - 1, files[2].end)
-        assert atlas.may_damage(behind), "a different entry should still have good copies"
+        assert atlas.may_damage(behind), (
+            "damaging the last entry should be allowed: its other copies are intact"
+        )
     finally:
         workload.close()

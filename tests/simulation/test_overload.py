@@ -126,7 +126,7 @@ def test_quiesced_groups_leave_the_tick_set(cluster: SimCluster) -> None:
 
 
 RUSH = Profile(3, values=5, fault_count=0, work_seconds=0.0025)
-"""A run in which brokers whose work takes time create dozens of partitions, without any fault."""
+"""A run without faults that overloads the brokers by creating dozens of partitions at once."""
 
 
 @pytest.mark.slow
@@ -135,7 +135,9 @@ def test_without_a_fault_no_leader_is_replaced() -> None:
 
 
 def test_candidate_that_wins_too_late_does_not_count_as_a_replaced_leader() -> None:
-    """A candidate can collect its votes after another replica has already campaigned in the next term."""
+    """A candidate can win term 2 after a rival has already begun term 3. The rival then replaces it without
+    any fault, which the checker must accept.
+    """
     with closing(SimCluster(1, brokers=1)) as cluster:
         invariants = cluster.invariants
         invariants.calm = True

@@ -110,8 +110,9 @@ def test_a_broker_that_the_metadata_forgot_is_replaced() -> None:
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_broker_that_lost_its_file_system_detects_possible_data_loss(seed: int) -> None:
-    """The loss once went unnoticed, because the machine had not rebooted and the record of the failure was on
-    the lost file system."""
+    """A broker once failed to notice that it had lost unsynced writes. Its boot id was unchanged, and its
+    record of the failure was lost together with those writes.
+    """
     topic = {"segment_bytes": 64 << 10, "flush": "interval", "flush_interval_ms": 5_000}
     faults = {"lost file system": 1.0}
     profile = Profile(seed, weights=faults, fault_count=4, gap_seconds=(0.02, 0.5), values=60, topic=topic)

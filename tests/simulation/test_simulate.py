@@ -343,7 +343,9 @@ def test_a_bug_whose_source_has_changed_does_not_keep_others_from_being_tried(
 def test_a_seed_that_fails_without_the_planted_bug_proves_nothing(
     planted: Planted, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Such a seed also fails the command, even if another seed detects the bug."""
+    """Seed 3 fails even without the bug, so it must not be saved. The command must exit with an error,
+    although seed 5 detects the bug.
+    """
     planted.found_by["b"] = {3, 5}
     planted.failing = {3}
     assert simulate.main(["--mutations", "--seeds", "6", "--keep"]) == 7
@@ -407,7 +409,9 @@ def test_kept_seeds_belong_to_existing_planted_bugs() -> None:
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda each: each.name)
 def test_controller_of_a_customized_run_targets_the_actual_broker_count(mutation: Mutation) -> None:
-    """Otherwise the controller never becomes idle, and the run fails even without the bug."""
+    """If the policy's broker count differed from the cluster's, the controller would never become idle, and
+    the run would fail even without the planted bug.
+    """
     profile = catalogue.shaped(mutation, draw(2))
     assert profile.policy.brokers == profile.brokers
 

@@ -1,4 +1,5 @@
-"""The clients that run throughout a world. Each is a process with its own history.
+"""The clients that run throughout a world (one randomized test of a real cluster). Each is a process with its
+own history.
 
 A killed client restarts as a new client with the next number in its name, because it does not know what it
 had sent.

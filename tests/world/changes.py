@@ -24,7 +24,7 @@ AHEAD_S: Final = 7200
 
 
 def faults_alone(world: World, epoch: Epoch) -> None:
-    """Make no change, so that the epoch has only its temporary faults."""
+    """Leave the cluster unchanged, so that this phase of the run has only temporary faults."""
 
 
 def smaller(world: World, epoch: Epoch) -> None:
@@ -116,8 +116,10 @@ def lost_volumes(world: World, epoch: Epoch) -> None:
     )
 
     def is_written_again() -> bool:
-        """Not every file has to return, because a failed leader may have left volumes that
-        nothing refers to.
+        """Return whether the brokers have uploaded the records again and freed their disks.
+
+        Do not wait for every deleted file to reappear, because some may have been unused leftovers of a
+        failed leader.
         """
         return (
             any(volumes[0].parent.glob(f"{0:016x}-*.vol"))
@@ -202,4 +204,6 @@ DO: Final[dict[str, Callable[[World, Epoch], None]]] = {
     "upgrade": upgrade,
 }
 AFTER_FAULTS: Final = frozenset({"stop and start", "power cut", "archive moved", "total loss"})
-"""These changes affect the whole cluster at once, so they start only after the epoch's temporary faults."""
+"""The changes that affect the whole cluster at once. They wait for the temporary faults to end, whereas other
+changes run concurrently with the faults.
+"""

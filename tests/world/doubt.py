@@ -1,5 +1,5 @@
-"""Marks the events that a total loss may undo: those acknowledged after the archive was last brought up to
-date. The checkers of :mod:`tests.published` do not require such doubtful events to survive.
+"""Marks events as *doubtful* if the loss of all disks may have undone them, because they had not reached the
+archive yet. The checkers of :mod:`tests.published` do not require doubtful events to survive.
 
 The world records each loss as a ``lost`` event, whose field ``saved`` is the time up to which everything was
 in the archive.

@@ -43,7 +43,7 @@ def machine_without_power(world: World, fault: Fault) -> None:
 
 def full_disk(world: World, fault: Fault) -> None:
     if not world.isolated:
-        return  # Without isolation, the disk is shared with other programs.
+        return  # Skip this fault, because it would fill the real disk, which other programs use too.
     with world.borrow(fault.victim) as machine:
         disk = world.machines.hosts[machine].disk
         disk.fill()

@@ -47,7 +47,7 @@ def run_here(play: Callable[[], int], *, isolated: bool) -> int:
 
 
 def main(seed: int, minutes: float, folder: Path, isolated: bool, only: frozenset[str]) -> int:
-    # Import this late, because child processes also run the top-level imports.
+    # Import this here, because every child process would repeat a top-level import.
     from tests.world.play import play
 
     timetable = draw(seed, minutes, only)

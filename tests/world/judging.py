@@ -83,15 +83,17 @@ def _about(topic: str, events: Iterable[Event]) -> list[Event]:
 def caught_up(
     seen: Iterable[Event], world: Iterable[Event], last: Mapping[str, Sequence[Event]]
 ) -> list[Event]:
-    """Return a synthetic commit at the end of the topic for each group that had no lag when the world ended.
-    The checker then requires that the group has processed every record.
+    """Return a synthetic offset commit, at the topic's end offsets, for each group that had caught up by the
+    end of the run. These commits make the checker require that the group has processed every record.
     """
     members = {event["group"] for event in seen if event["kind"] == "read" and "group" in event}
     events = []
     for event in world:
         if event["kind"] == "caught up":
             for group, topic in event["groups"]:
-                if group not in members:  # Such a group records no reads. Its output is compared instead.
+                # Skip a group that records no reads. It is checked by comparing its output topic with its
+                # input.
+                if group not in members:
                     continue
                 at = {f"{topic}/{each}": offsets[-1] + 1 for each, offsets in _offsets(last, topic).items()}
                 events.append(

@@ -1,4 +1,6 @@
-"""Manages the process in which a command runs its cluster: its folder and its signals."""
+"""Helpers for commands that run a cluster in a child process. They provide its working folder and handle
+signals.
+"""
 
 from __future__ import annotations
 

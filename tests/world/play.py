@@ -1,4 +1,6 @@
-"""Runs a timetable epoch by epoch, and then reads and compares everything."""
+"""Runs the scheduled changes and faults, then reads all topics and compares them with the clients'
+histories.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +84,9 @@ def note_failed_clients(world: World) -> None:
 
 
 def live(world: World, epoch: Epoch) -> None:
-    """Run one epoch, then require that all replicas catch up and that the clients make progress."""
+    """Run one epoch (a cluster change with its faults). Then require that all replicas catch up and that the
+    clients make progress.
+    """
     world.done[epoch.change] += 1
     tracks = [Track(world, faults) for faults in epoch.tracks]
     for track in tracks:
@@ -178,7 +182,7 @@ def read_all(world: World, patience_s: float) -> dict[str, list[Event]]:
             topic=name,
         )
         for name in names
-        if name != "again"  # A client keeps deleting and recreating this topic.
+        if name != "again"  # Skip the topic that a client keeps deleting and recreating.
     }
     until(lambda: not any(each.runs for each in readers.values()), patience_s)
     for reader in readers.values():

@@ -1,4 +1,4 @@
-"""Reports the result of a world."""
+"""Reports the result of a run of ``python -m tests.world``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 from tests.published.checker import SHOWN, Findings
 
 FROM_ARCHIVE: Final = " (from the archive)"
-"""The suffix for the names of findings from the read after the final restore."""
+"""Appended to a finding's name if it was found after the final restore from the archive."""
 
 
 @dataclass(frozen=True)

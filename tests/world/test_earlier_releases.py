@@ -1,4 +1,6 @@
-"""A world starts its brokers with the code of earlier releases, in which modules may have other names."""
+"""Tests that the broker script can be imported with earlier releases of raftlog, whose modules may have other
+names. Upgrade runs start their brokers with those releases.
+"""
 
 from __future__ import annotations
 

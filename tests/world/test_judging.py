@@ -1,4 +1,4 @@
-"""Each anomaly must be found in a bad history, and nothing in the good one beside it."""
+"""Tests that ``judging`` reports each kind of anomaly in a faulty history, and none in a correct one."""
 
 from __future__ import annotations
 

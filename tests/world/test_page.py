@@ -1,4 +1,4 @@
-"""tests/published/README.md lists the failures that a world currently covers."""
+"""Tests that the table for ``tests.world`` in tests/published/README.md is up to date."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A timetable depends only on its seed, and contains only events that a cluster must survive."""
+"""Tests that the schedule of changes and faults depends only on its seed, and contains only events that a
+cluster must survive.
+"""
 
 from __future__ import annotations
 

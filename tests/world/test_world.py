@@ -1,4 +1,6 @@
-"""Runs a small world on the loopback interface, and checks that it stops cleanly when terminated."""
+"""Runs a short ``python -m tests.world`` on the loopback interface, and checks that it stops cleanly when
+terminated.
+"""
 
 from __future__ import annotations
 

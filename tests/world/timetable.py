@@ -1,8 +1,9 @@
-"""The schedule of a world, which is derived from its seed alone before the world starts.
+"""The schedule of a world (one randomized test of a real cluster). It is derived in advance from the seed
+alone.
 
 A world is a sequence of *epochs*. In each epoch, the cluster undergoes one routine change or one major
-failure, while two smaller faults occur in sequence. Then everything is healed, and the clients must make
-progress. Every kind of change occurs once before any kind is repeated.
+failure, while two concurrent sequences of smaller faults (*tracks*) run. Then everything is healed, and the
+clients must make progress. Every kind of change occurs once before any kind is repeated.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ CHANGES: Final = {
 }
 """The approximate duration of each change in seconds, including its checks."""
 FIRST: Final = "upgrade"
-"""The change that comes first in a world that starts with an older release. Other worlds never have it."""
+"""A run that starts with an older release makes this change first. Other runs never make it."""
 FAULTS: Final = {
     "killed broker": 6,
     "stopped broker": 4,
@@ -48,7 +49,7 @@ FAULTS: Final = {
 TRACKS: Final = 2
 """The number of fault sequences that run concurrently with each change."""
 PAUSE_S: Final = 5.0
-"""The longest pause between two faults of a track."""
+"""The longest pause between two consecutive faults of one fault sequence."""
 END_S: Final = 150
 """The seconds reserved after the last epoch, for catching up, restarting the cluster and reading
 everything.

@@ -68,7 +68,7 @@ def go_on(world: World, count: int) -> None:
 async def _restore(hosts: Sequence[Host], plan: FoundingPlan, bucket: Bucket) -> Cut:
     """Restore the brokers' disks. As on Ray, all brokers finish each step before the next one starts."""
     newest = await find_cut(bucket, plan.cluster_id, has_data=False, take_over=True)
-    assert newest is not None, "the previous cluster should have left a cut in the archive"
+    assert newest is not None, "the previous cluster should have left a cut (snapshot) in the archive"
     takeover = Takeover(bucket, plan.cluster_id, newest)
     await takeover.prepare()
     for broker_id, host in enumerate(hosts):

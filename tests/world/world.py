@@ -88,7 +88,9 @@ class World:
         self.cast = Cast(folder, lambda: self.machines.bootstrap)
         self.history = History(folder / "world.jsonl")
         self.broken: list[str] = []
-        """The violated guarantees that are not anomalies in the histories."""
+        """Messages for the failures that the run detects itself, rather than through the clients'
+        histories.
+        """
         self.done: Counter[str] = Counter()
         """Counts the changes that have started and the faults that have finished."""
         self.is_new = True
@@ -162,8 +164,8 @@ class World:
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """Wait until no machine is borrowed, and block ``borrow`` until the end of the block. Only the thread
-        that applies the changes may call this.
+        """Wait until no fault is using a machine, and keep new faults from reserving one until the block
+        ends. Only the thread that applies the changes may call this.
         """
         with self._turn:
             self._is_alone = True
@@ -309,8 +311,8 @@ class World:
         self.insist("topics cannot be made", make)
 
     def enter(self, who: Callable[[Any], bool]) -> None:
-        """Start the selected clients. The group that starts at the latest record joins before any writer
-        starts.
+        """Start the clients for which ``who`` returns True. Start the group with
+        ``auto_offset_reset="latest"`` before the writers, so that it must receive every record.
         """
         chosen = [part for part in parts(self.servers, self.folder) if who(part)]
         early = [part for part in chosen if part.name.startswith(MEMBER_OF_LATE)]

@@ -59,7 +59,7 @@ def compacted_topic(cluster: Cluster) -> None:
         before = removed(cluster, "table")
         compacted = until(lambda before=before: removed(cluster, "table") > before)  # type: ignore[misc]
         cluster.expect(compacted, f"nothing is compacted after a broker was {fault}")
-        # Give the next compaction time to start, to be written and to be fetched.
+        # Wait for a random time, so that the next fault can hit any stage of a compaction.
         let_pass(cluster.random.uniform(0, 8))
     examine_table(cluster, "table")
 

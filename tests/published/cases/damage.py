@@ -22,7 +22,8 @@ KEPT = "nothing is lost; a broker whose identity or metadata is damaged refuses 
 def damage_brokers(cluster: Cluster, kinds: Sequence[str], damaged: int = 1) -> None:
     """Damage the data of ``damaged`` brokers in each round, and expect repair from the other replicas.
 
-    Only in the last round can any file be damaged, including the identity.
+    Earlier rounds damage only data files. The last round may damage any file, including the broker's identity
+    file, without which it cannot start.
     """
     writer = cluster.load(1500, size=1500)
     for number in range(cluster.rounds):
@@ -176,7 +177,9 @@ def damaged_end(cluster: Cluster) -> None:
         writer.resume()
         for broker in (damaged, behind):
             cluster.start(broker, wait=False)
-        writer.wait_for(1, within=8)  # Progress is optional here, because the two may need the third broker.
+        # Ignore a timeout: the damaged broker and the lagging one may be unable to commit until the third
+        # starts.
+        writer.wait_for(1, within=8)
         cluster.start(whole)
         cluster.expect_progress(writer, 50, "with all brokers")
         writer.stop()

@@ -22,8 +22,8 @@ from tests.published.host import CLIENTS
 from tests.published.waiting import let_pass
 
 GROWTH_MB = 32
-"""The memory growth that a broker is allowed in the second half of a run, when no broker is killed. It is
-measured from the second quarter of that half to the last, because the broker's cache fills before then.
+"""The limit on a broker's memory growth in the second half of a run, in which no broker is killed. The first
+quarter of those samples is ignored, because the broker's cache is still filling.
 """
 JUMPS_H = (6, -6, 30, -48)
 

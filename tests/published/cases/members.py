@@ -14,7 +14,7 @@ from tests.published.waiting import PATIENCE_S, let_pass, until
 
 IDLE_PARTITIONS = 60
 ELECTED_WITHIN_S = 10
-"""Elections take a second or two on a quiet machine."""
+"""The time limit for electing all leaders. On an idle machine, that takes a second or two."""
 
 
 @case(
@@ -132,8 +132,8 @@ def lost_disks(cluster: Cluster) -> None:
 
 
 def elect(cluster: Cluster, replicas: int) -> None:
-    """Kill as many brokers as the topic tolerates, and kill and restart one more twice. Every election then
-    needs the votes of all remaining brokers.
+    """Measure elections that need the vote of every running replica. Kill the largest possible minority of
+    the brokers, and then kill and restart one of the remaining brokers twice.
     """
     cluster.log.create_topic("idle", partitions=IDLE_PARTITIONS, replication_factor=replicas)
     cluster.is_level("idle")

@@ -30,7 +30,7 @@ def cut_and_pause(cluster: Cluster, reboot: bool = True) -> None:
         cluster.pause(*ahead)
         cluster.resume(*behind)
         cluster.start(victim, wait=False)
-        # Progress is optional here, because these brokers may need the paused ones.
+        # A timeout is not a failure: the running brokers may lack entries that only the paused ones have.
         goes_on = writer.wait_for(100, within=12)
         cluster.say(f"broker {victim} lost power; with {behind} it {'goes on' if goes_on else 'waits'}")
         cluster.resume(*ahead)
@@ -142,7 +142,7 @@ def die_slowly(cluster: Cluster) -> None:
         cluster.remount(victim)
         cluster.start(victim, wait=False)
         cluster.resume(behind)
-        # Progress is optional here, because the two may need the third broker.
+        # Ignore a timeout: the two running brokers may lack entries that only the paused one has.
         writer.wait_for(100, within=6)
         cluster.resume(ahead)
         cluster.expect_progress(writer, 300, "with all brokers")

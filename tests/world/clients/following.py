@@ -10,7 +10,7 @@ def follower(client: Client, topic: str, pause_s: float = 1.0) -> None:
     """Poll the table, and record its changes as ``rows`` events.
 
     The field ``changed`` maps each changed key to its value, or to "" if the key was deleted. The field
-    ``whole`` is true for the last event, before which the table has caught up with the topic.
+    ``whole`` is true only in the final event, which is recorded after the table has caught up with the topic.
     """
 
     def follow() -> None:

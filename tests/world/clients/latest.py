@@ -1,5 +1,7 @@
-"""A group that starts at the latest record of a topic that gains partitions. Partitions are added during a
-deployment, which briefly stops all members. Members also join and leave between deployments.
+"""Clients that test ``auto_offset_reset="latest"`` while partitions are added to a topic.
+
+At regular intervals, a simulated *deployment* briefly stops all members of the group. Meanwhile, the writer
+adds a partition and writes to it. Members also leave and rejoin between deployments.
 """
 
 from __future__ import annotations
@@ -23,8 +25,8 @@ def since_deployment(client: Client) -> float:
 
 
 def member(client: Client, topic: str, group: str) -> None:
-    """Read and commit records. Leave the group at each deployment and a few seconds after the first records
-    arrive, and then rejoin.
+    """Read records and commit their offsets. Leave and rejoin the group at each deployment, and also a few
+    seconds after each membership's first records.
     """
 
     def take_part() -> None:

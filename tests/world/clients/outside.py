@@ -1,6 +1,7 @@
-"""A program that stores the records it has read outside the log, together with its offset, as a table or
-database does. Its history file is that database, and each line is one transaction. Its successor resumes from
-there.
+"""A consumer that stores its records and offsets outside the log, as a database sink does.
+
+Its history file serves as the database, with one line per transaction. After a restart, the consumer resumes
+from the stored offsets.
 """
 
 from __future__ import annotations

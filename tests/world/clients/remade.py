@@ -1,11 +1,11 @@
 """Repeatedly deletes a topic and recreates it under the same name, as nightly jobs do. The producer stays
-open, while another program of the same client deletes the topic.
+open, while a second client deletes the topic. The history has these events:
 
 =======  =============================================================================================
 kind     fields
 =======  =============================================================================================
-made     topic, round: it is there, and empty
-wrote    topic, round, partition, value: acknowledged
+made     topic, round: the topic was created and is empty
+wrote    topic, round, partition, value: the record was acknowledged
 found    topic, round, values: all that a new reader found before the topic was deleted again
 =======  =============================================================================================
 """
