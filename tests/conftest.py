@@ -73,8 +73,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark as slow all Ray tests outside test_everyday.py, the cases that ``slow_cases`` names, and the cases
-    that ``quick_cases`` does not name.
+    """Add the ``slow`` mark to Ray tests outside test_everyday.py, and to some cases of parametrized tests.
+
+    A case is slow if its test's ``slow_cases`` mark lists it, or if its test's ``quick_cases`` mark omits it.
     """
     named, collected = set(), set()
     for item in items:
@@ -85,7 +86,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         needs_ray = item.get_closest_marker("ray") is not None
         if case in slow or (quick and case not in quick) or (needs_ray and item.path != EVERYDAY):
             item.add_marker(pytest.mark.slow)
-    # If the command line or --last-failed selects single cases, the others were never collected.
+    # Check the case names in the marks only if all cases were collected. With --last-failed or a test id on
+    # the command line, valid names would appear to be unknown.
     is_complete = not config.getoption("lf", False) and not any("::" in each for each in config.args)
     if is_complete and (unknown := named - collected):
         raise pytest.UsageError(f"slow_cases or quick_cases names cases that do not exist: {sorted(unknown)}")

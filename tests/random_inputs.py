@@ -24,7 +24,7 @@ _ATTEMPTS: Final = 20
 def examples(count: int) -> int:
     """Return ``count`` for ``settings(max_examples=…)``, or a quarter of it in ``make test``.
 
-    The profile of ``make test`` draws the same examples every time, so additional ones find little there.
+    ``make test`` draws the same examples on every run, so a larger number would rarely find a new bug.
     """
     return count // 4 if settings.default is settings.get_profile("same") else count
 

@@ -52,7 +52,9 @@ def header(section: str, data: bytes, at: int = 0, *, table: int = 0) -> dict[st
 
 
 def checked(data: bytes, magic: str, at: int = 0) -> tuple[bytes, int]:
-    """Verify the header and CRC of a checked file, and return its body and end position."""
+    """Verify a file's header and CRC against "Checked files" in FORMAT.md. Return its body and end
+    position.
+    """
     head = header("Checked files", data, at)
     end = at + head["size"] + head["length"]
     assert (head["magic"], head["reserved"]) == (magic.encode(), 0)

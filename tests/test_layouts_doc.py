@@ -296,7 +296,9 @@ def test_nothing_that_is_stored_or_sent_is_missing() -> None:
     text = page()
     for each in {*array_structs(msgspec.Struct)} - INSIDE - {*array_structs(SnapshotStruct)}:
         if each.__module__.startswith("raftlog.") and not each.__subclasses__():
-            assert layout(each, {}) in text, f"{each} is not on the page: add it here, or to INSIDE"
+            assert layout(each, {}) in text, (
+                f"{each} is missing from LAYOUTS.md: add it to page(), or exempt it in INSIDE"
+            )
 
 
 if __name__ == "__main__":

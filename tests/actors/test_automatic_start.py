@@ -1,4 +1,7 @@
-"""Tests what an automatic or recover-only start may do. The nodes' tasks run in this process, without Ray."""
+"""Tests when an automatic or recover-only start brings a cluster up, and when it leaves that to a user.
+
+The tasks that would run on the nodes run in this process, without Ray.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +75,7 @@ def test_only_a_user_starts_a_cluster_that_was_shut_down(
         await cluster_host.ClusterHost(ClusterSpec("c", None, str(tmp_path), **mode)).bootstrap()
 
     monkeypatch.setattr(RayBrokerProcesses, "start_all", start_all)
-    # The stand-in starts no process, so even a permitted start ends with an error.
+    # The fake ``start_all`` launches no broker, so even a start that is allowed ends with DataDirError.
     with pytest.raises(DataDirError if starts else NotRunning):
         asyncio.run(start())
     assert bool(started) is starts

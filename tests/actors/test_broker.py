@@ -1,5 +1,6 @@
-"""Tests, without Ray, how data directories are found and created on nodes, and a metadata actor that starts
-before its nodes.
+"""Tests how the brokers' data directories are found and created, without Ray.
+
+One test also checks that the metadata actor retries if it starts before any node is available.
 """
 
 from __future__ import annotations
@@ -55,7 +56,9 @@ def test_a_damaged_identity_file_does_not_hide_other_brokers(folders: Path) -> N
 def test_brokers_join_in_one_directory_one_after_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Joins can overlap, because two nodes may share a directory and a timed-out task may keep running."""
+    """Two brokers can try to join in the same directory at once, because two nodes may share it, and because
+    a join task that has timed out may keep running.
+    """
     plan = JoiningPlan("id", "c", b"s" * 32, ())
     ids: dict[bytes, int] = {}
     join: Any = broker.join_cluster

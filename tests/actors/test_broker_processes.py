@@ -156,10 +156,10 @@ def test_an_unscheduled_actor_is_reported_and_removed(
 def test_a_broker_counts_as_starting_until_its_start_fails(
     actors: dict[int, FakeBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ray lists a dead node as alive for a while, which delays the new actor of a broker that has returned
-    with its disk.
+    """A broker that returns with its disk must count as starting while it waits for its new actor.
 
-    Such a broker used to count as away during that delay, so on a slow machine its node got a second broker.
+    The actor is delayed because Ray lists the broker's dead node as alive for a while. The controller used to
+    treat the broker as absent during that delay, and on a slow machine started a second broker on its node.
     """
     make, loop, held_for = RayBrokerProcesses.create_actor, SimLoop(1), 20.0
     begin, fails_after = loop.time(), held_for + 2 * CALL_TIMEOUT_S
@@ -174,7 +174,7 @@ def test_a_broker_counts_as_starting_until_its_start_fails(
     monkeypatch.setattr(RayBrokerProcesses, "create_actor", place)
 
     async def look_on() -> dict[float, bool]:
-        """Poll repeatedly, and return whether the broker counted as starting, by elapsed seconds."""
+        """Keep requesting the broker's start. Return {elapsed seconds: whether it counted as starting}."""
         mine = RayBrokerProcesses(ClusterSpec("c", 1, "data"), wake=lambda: None)
         mine.record_broker_data(0, NODE.node_id)
         seen = {}

@@ -1,4 +1,7 @@
-"""Tests that a start with ``take_over`` ends an earlier start's wait for the archive's previous cluster."""
+"""Tests ``take_over`` while an earlier start is waiting for the archive's previous cluster to stop.
+
+A start with ``take_over`` must end that wait.
+"""
 
 from __future__ import annotations
 

@@ -140,9 +140,8 @@ def test_an_unmounted_volume_is_reported(node: Path, monkeypatch: pytest.MonkeyP
     run_on(node / "disk" / "data")
     shutil.rmtree(node / "disk" / "data")
     assert [each.state for each in recorded_data_dirs("c", USUAL)] == [State.GONE]
-    check_explicit_data_dir(
-        "c", recorded_data_dirs("c", str(node / "disk" / "data"))
-    )  # the user deleted the data
+    # The disk is still mounted, so raftlog assumes that the user deleted the data, and raises no error.
+    check_explicit_data_dir("c", recorded_data_dirs("c", str(node / "disk" / "data")))
     mounts.remove(str(node / "disk"))
     with pytest.raises(DataNotFound, match=f"mounted at {node}/disk is missing: mount it"):
         chosen()

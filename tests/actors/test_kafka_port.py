@@ -130,7 +130,9 @@ def test_kafka_clients_are_listed_when_a_cluster_is_in_use(launch: Any) -> None:
 
 
 def test_a_running_cluster_keeps_its_port() -> None:
-    """`raftlog.start` warns about the settings that ``differing_settings`` returns."""
+    """A start that requests another port must be reported by ``differing_settings``, so that
+    ``raftlog.start`` can warn that the running cluster's port has not changed.
+    """
 
     def spec(**config: object) -> ClusterSpec:
         return ClusterSpec("c", 1, "/usual", config=config)

@@ -44,7 +44,9 @@ def test_without_a_file_a_restart_changes_only_what_is_given():
 
 
 class Cluster:
-    """Three brokers whose controller starts a stopped broker again, with the metadata actor's settings."""
+    """A fake cluster of three brokers. A stopped broker restarts with the metadata actor's current
+    settings.
+    """
 
     def __init__(self, monkeypatch):
         self.spec = RUNNING

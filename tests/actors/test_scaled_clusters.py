@@ -223,8 +223,8 @@ def test_a_shrunken_cluster_can_restart_and_grow_again(
 def test_removed_brokers_do_not_affect_the_majority_at_start(
     scaled: Callable[[int, int], ScaledCluster],
 ) -> None:
-    """The removed brokers' disks hold an old configuration, in which they form a majority with any one
-    remaining broker.
+    """The removed brokers 3 and 4 still have the old five-voter configuration on disk. In that configuration
+    they would form a majority with any one other broker, but the start must not count them.
     """
     world = scaled(5, 3)
     world.drain([3, 4])
@@ -267,8 +267,8 @@ def test_a_power_failure_while_voters_are_removed_is_survived(
 def test_a_voter_is_listed_until_it_has_left_the_joint_configuration(
     scaled: Callable[[int, int], ScaledCluster],
 ) -> None:
-    """Stopping these brokers during the joint configuration would leave the metadata group permanently
-    without a leader.
+    """An operator stops a drained broker once it shows 0 replicas. The joint configuration still needs the
+    drained brokers' votes, so stopping them then would leave the metadata group without a leader forever.
     """
     world = scaled(3, 1)
     world.ask(lambda admin: admin.drain([1, 2]))
@@ -299,7 +299,8 @@ def test_nodes_that_vanish_are_forgotten_and_a_start_needs_only_the_others(
         world.cluster.loop.run_for(1.0)
     world.end(power_cut=False)
     assert world.start() == [1, 2, 3]
-    world.cluster.cut_power(1)  # with only two brokers left, an absent one is not removed
+    # Broker 1 is not removed from the cluster like the others, because only two brokers would remain.
+    world.cluster.cut_power(1)
     world.detach_disk(1)
     world.cluster.loop.run_for(10.0)
     world.end(power_cut=True)
@@ -309,9 +310,10 @@ def test_nodes_that_vanish_are_forgotten_and_a_start_needs_only_the_others(
 
 
 def test_a_shrunken_cluster_needs_no_forced_recovery(scaled: Callable[[int, int], ScaledCluster]) -> None:
-    """No recovery is needed even if the disks do not yet record the last configuration change as committed.
+    """The power fails before the disks record that the last configuration change was committed.
 
-    The change before it must have been committed, or the last one could not have been appended.
+    The two remaining brokers can still start. Raft appends a configuration change only after the previous one
+    is committed, so the original four-voter configuration no longer applies.
     """
     world = scaled(4, 1)
     world.ask(lambda admin: admin.drain([2, 3]))

@@ -1,4 +1,4 @@
-"""``start`` never silently puts data in the wrong place."""
+"""Tests that ``start`` uses the data directory that the caller meant, and rejects temporary ones."""
 
 from __future__ import annotations
 

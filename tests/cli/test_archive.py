@@ -125,7 +125,7 @@ def test_restore_starts_a_cluster_only_with_yes(saved: str) -> None:
 
 
 def test_a_cluster_that_has_its_disks_is_not_restored(saved: str) -> None:
-    """This happens if the user runs the restore command twice."""
+    """A user who runs the restore command twice finds the cluster already running the second time."""
     result = restore("--archive", saved, "--yes", connect=described("c", 1))
     assert result.exit_code == 1
     assert "is running with a majority of its brokers" in result.stderr
@@ -163,7 +163,10 @@ def test_status_after_a_takeover_lists_the_records_that_only_this_cluster_has(tm
     bucket = open_bucket((tmp_path / "local").as_uri())
 
     async def prepare() -> Takeover | None:
-        """Return a prepared takeover if the newest cut contains the first two records, and otherwise None."""
+        """Prepare to take over the archive as the cluster "other", and return the Takeover.
+
+        Return None if the archive's newest snapshot does not contain the first two records yet.
+        """
         newest = await newest_cut(bucket)
         takeover = Takeover(bucket, "other", newest, newest and newest.number)
         return takeover if newest and 2 in {end for *_, end in (await takeover.prepare()).ends} else None
@@ -179,7 +182,8 @@ def test_status_after_a_takeover_lists_the_records_that_only_this_cluster_has(tm
         producer.send_batch("orders", [b"only here"] * 3).result()
         asyncio.run(prepared[-1].take(0, take_over=True))
         with contextlib.suppress(ArchiveTaken):
-            log.create_topic("empty")  # This change makes the broker write to the archive again.
+            # Creating a topic makes the broker write to the archive, and so discover the takeover.
+            log.create_topic("empty")
         until(
             "the broker notices the takeover",
             lambda: log.describe_cluster().brokers[0].archive_taken_by == "other",

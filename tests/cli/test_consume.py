@@ -29,8 +29,9 @@ Run = Callable[..., Any]
 
 
 async def send_malformed(cluster: LocalCluster, topic: str) -> None:
-    """Send a batch of three records whose header says two. The request claims that the client has counted
-    them, so the broker accepts it.
+    """Send a batch of three records whose header says two.
+
+    The broker accepts the batch because ``counted=True`` tells it that the client has verified the count.
     """
     batch = bytearray(encode_batch([b"x", b"y", b"z"], None, 0))
     batch[23:27], batch[57:61] = (1).to_bytes(4, "big"), (2).to_bytes(4, "big")

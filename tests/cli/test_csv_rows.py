@@ -208,7 +208,8 @@ def test_random_valid_files_are_read_as_the_csv_module_reads_them_or_name_an_opt
         text = random_file(rng, separator)
         expected = as_python_reads(text, separator)
         assert rows(text, separator=separator, header_line=1) == expected, seed
-        # A single column shows no separator, so a header such as "c;d" rightly counts as two columns.
+        # Skip the single-column files whose separator cannot be detected, because it never occurs in them.
+        # For example, the single header "c;d" looks like two columns.
         if len(next(csv.reader([text.splitlines()[0]], delimiter=separator))) == 1 and (
             separator != "," or text.startswith("c;d")
         ):

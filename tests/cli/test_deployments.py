@@ -1,4 +1,4 @@
-"""``raftlog deploy`` and ``raftlog deployments``, against a supervisor whose responses the tests choose."""
+"""Tests ``raftlog deploy`` and ``raftlog deployments`` against a fake deployment supervisor."""
 
 import io
 import json
@@ -207,7 +207,7 @@ def test_logs_chooses_the_running_job_or_the_one_that_ended_last():
         return api.choose_job(replace(RUNNING, jobs=jobs), replica, previous=previous).job_id
 
     assert [chosen(failed, older, JOB), chosen(failed, older, JOB, previous=True)] == ["job-1", "failed"]
-    # While a crashed program waits for its restart, both show the crash.
+    # While a crashed program waits for its restart, the crashed job is chosen with or without ``previous``.
     assert [chosen(failed, older), chosen(failed, older, previous=True)] == ["failed", "failed"]
     with pytest.raises(RaftlogError, match="no run of replica 1"):
         chosen(JOB, replica=1)

@@ -107,6 +107,7 @@ def test_json_backup_is_restored_completely(run: Run, cluster: LocalCluster) -> 
         producer.send("original", None, key="grün".encode(), timestamp_ms=2)
         producer.send("original", b"\xef\xbb\xbf\r\n", headers=[("a", b"\xfe"), ("a", None), ("b", b"")])
         producer.send("original", b"", key=b"", partition=2)
+        # Other Kafka clients can write negative and huge timestamps.
         for odd in (
             -1,
             1_700_000_000_000_000,
@@ -114,7 +115,7 @@ def test_json_backup_is_restored_completely(run: Run, cluster: LocalCluster) -> 
             -1,
             2**63 - 1,
             -(2**63),
-        ):  # Other clients can write such timestamps.
+        ):
             producer.send("original", b"", timestamp_ms=odd, partition=1)
         for number in range(200):
             producer.send("original", b"%d" % number, key=b"%d" % (number % 7))

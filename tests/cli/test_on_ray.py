@@ -120,20 +120,19 @@ def test_commands_without_ray_explain_how_to_start_it(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "init", refuse)
-    # The real session saves the runner's stdout in this global. Later tests would write to the closed stream.
+    # The command saves CliRunner's stdout in this global. Restore the global after the test, or later tests
+    # would write to a closed stream.
     monkeypatch.setattr("raftlog.cli.session._real_stdout", None)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr(
-        "raftlog.actors.ray_connection._wait_for_recorded_ray_address", lambda: None
-    )  # This module's Ray cluster may still be running.
+    # Keep the commands from finding this module's Ray cluster, which may still be running.
+    monkeypatch.setattr("raftlog.actors.ray_connection._wait_for_recorded_ray_address", lambda: None)
     for command in (["start"], ["status"], ["shutdown"]):
         result = CliRunner().invoke(app, command)
         assert result.exit_code == 1
         assert result.stderr.startswith("error: no Ray cluster is running on this machine")
         assert "ray start --head" in result.stderr
-    monkeypatch.setattr(
-        "raftlog.actors.ray_connection._check_grpc", lambda _: None
-    )  # Let the plain listener below pass as a Ray head.
+    # Skip the gRPC check, so that the plain TCP listener below is accepted as a Ray head.
+    monkeypatch.setattr("raftlog.actors.ray_connection._check_grpc", lambda _: None)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         monkeypatch.setenv("RAY_ADDRESS", address)

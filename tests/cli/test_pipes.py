@@ -161,7 +161,9 @@ def test_from_end_prints_only_new_records(cluster: LocalCluster, run: Callable[.
         assert process.stdout is not None
         with cluster.log.producer() as producer:
             offset = None
-            while not readable(process):  # Keep sending, because the consumer may not have found the end yet.
+            # Keep sending, because the consumer skips the records that arrive before it looks up the end
+            # offset.
+            while not readable(process):
                 offset = producer.send(topic, b"new", key=b"k").result(PATIENCE_S).offset
         line = process.stdout.readline()
         assert end(process) == (0, b"")

@@ -41,7 +41,7 @@ def test_queues_are_listed_described_reset_and_deleted(run: Run, cluster: LocalC
         task.done()
         queue.flush()
         refused = run("queues", "delete", "videos", "--yes")
-        assert refused.exit_code == 1, "deleting the queue would redeliver all tasks to its connected worker"
+        assert refused.exit_code == 1, "deleting a queue should be rejected while a worker is connected"
     ok(run("queues", "reset", "videos", "--to", "latest", "--yes"))
     assert json.loads(ok(run("queues", "describe", "videos", "--json")))["waiting"] == 0
     ok(run("queues", "reset", "videos", "--to", "earliest", "--yes"))

@@ -1,4 +1,4 @@
-"""``raftlog health --ready`` in a pod whose volume may hold a broker."""
+"""Tests the readiness probe ``raftlog health --ready``, on pods with and without a broker's data."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ def stopped(volume) -> None:
 
 
 def probe(ray_finds, *options: str) -> tuple[int, str]:
-    """Run the probe. ``ray_finds`` is the cluster that Ray knows, or the error of looking it up."""
+    """Run the readiness probe, and return its exit code and output.
+
+    ``ray_finds`` is the cluster that a lookup through Ray returns, or the exception that the lookup raises.
+    """
 
     def connect(name: str) -> Log:
         if isinstance(ray_finds, Exception):

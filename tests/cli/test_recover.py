@@ -39,7 +39,8 @@ def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             consumer.commit()
         with cluster.log.producer(transactional_id="copy-1") as producer, producer.transaction() as txn:
             txn.send("orders", b"committed", partition=0)
-        until_level(cluster.log)  # Any broker can then be the survivor.
+        # Wait until all replicas have caught up, so that a test can keep any one broker and lose no records.
+        until_level(cluster.log)
     return tmp_path
 
 
@@ -81,7 +82,7 @@ def test_recover_without_yes_changes_nothing(three: Path, arguments: tuple[str, 
     assert "how many is unknown" in said.output
     assert "copy the directories first" in said.output
     row = next(line.split() for line in said.output.splitlines() if line.startswith("orders/0"))
-    assert row[1:3] == ["1", "1"], "the partition should remain on broker 1, with that broker's log"
+    assert row[1:3] == ["1", "1"], "broker 1 should keep the partition and be the source of its log"
     assert "Nothing was changed" in said.output
     assert digest(three) == before
 
@@ -218,8 +219,10 @@ def test_unsynced_topic_is_recovered_after_all_replicas_lose_power(
 
 @pytest.mark.slow
 def test_a_damaged_copy_is_kept(three: Path) -> None:
-    """The only remaining copy of a partition is damaged. The next start skips the damaged records, and a
-    later recovery treats the copy like any other.
+    """The only remaining replica of a partition is damaged, and recovery must not replace it with an empty
+    one.
+
+    The next start skips the damaged records. A second recovery succeeds and keeps the replica too.
     """
     lose(three, 0, 2)
     with_records = max(

@@ -104,9 +104,8 @@ def killed_runs(source: Path, scratch: Path, first: int) -> Iterator[tuple[int, 
     for step in range(first, 1000, STRIDE):
         data = scratch / f"step-{step}"
         for _ in range(ATTEMPTS):
-            subprocess.run(
-                ["cp", "-a", "--sparse=always", source, data], check=True
-            )  # Journal files are sparse.
+            # Keep the journal files sparse in the copy.
+            subprocess.run(["cp", "-a", "--sparse=always", source, data], check=True)
             process = multiprocessing.get_context("fork").Process(target=run_to_step, args=(step, data))
             process.start()
             used = -1
@@ -177,10 +176,10 @@ def move_back(data: Path, broker: int, aside: Path) -> None:
 
 
 def check_logs(data: Path, held: dict[int, int]) -> None:
-    """Check that all data is intact, that no surviving log has shrunk, and that there is an offset gap
-    wherever records may have been lost.
+    """Check that all data is intact, and that each log ends at its offset in ``held`` plus whole offset gaps.
 
-    A second recovery may add further gaps, because it cannot tell what the first one knew.
+    Recovery skips GAP_OFFSETS offsets wherever records may have been lost. A recovery that is repeated after
+    a kill may skip them again, so any number of gaps is accepted.
     """
     ends: dict[int, int] = {}
     for folder in data.glob("broker-*"):

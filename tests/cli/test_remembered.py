@@ -143,7 +143,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         raise NoRay("nobody asks the real one")
 
     monkeypatch.setattr(session, "_attach", attach)
-    # Clients keep using this function, even after the test.
+    # Patch ``_attach_quietly`` too, because clients keep it and may call it after the test has ended.
     monkeypatch.setattr(session, "_attach_quietly", attach)
     monkeypatch.setattr(
         session, "_real_stdout", sys.stdout

@@ -77,7 +77,8 @@ def test_hanging_transaction_is_listed_with_the_command_to_abort_it(
     place = ("--topic", "stray", "--partition", str(found["partition"]))
     identity = ("--producer-id", str(found["producer_id"]), "--epoch", str(found["epoch"]))
     assert run("transactions", "abort", *place, *identity, input="n\n").exit_code == 1
-    # Abort the coordinator's transaction first, because the producer could still add the partition to it.
+    # Abort by transactional id first. While the coordinator has the transaction open, the producer could
+    # still add the partition to it, so it does not count as hanging.
     ok(run("transactions", "abort", "lost-1", "--yes"))
     ok(run("transactions", "abort", *place, *identity, "--yes"))
     assert json.loads(ok(run("transactions", "list", "--topic", "stray", "--json"))) == []

@@ -133,7 +133,7 @@ def test_user_logs_in_with_a_token(cluster: LocalCluster, tmp_path: Path) -> Non
         assert log.describe_security().me.principal == "User:ann"
 
     @dataclass
-    class Provider:  # A dataclass that is not frozen is not hashable, which must not matter.
+    class Provider:  # This dataclass is not hashable, and must still be accepted as a token function.
         expires_s: float
 
         def __call__(self) -> str:
@@ -152,8 +152,8 @@ def test_user_logs_in_with_a_token(cluster: LocalCluster, tmp_path: Path) -> Non
 def test_program_in_the_ray_cluster_can_log_in_as_a_user(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A program in the Ray cluster that logs in finds the brokers by name, drops the secret, and verifies the
-    brokers' identity.
+    """The program finds the brokers by the cluster's name. After logging in, its Log must not hold the
+    cluster's secret, but must have the CA certificate with which to verify the brokers.
     """
     known = msgspec.structs.replace(cluster.bootstrap, transport="streams")
     monkeypatch.setattr(connect, "find", lambda name, timeout, transport: known)

@@ -87,7 +87,9 @@ def test_producer_writes_as_soon_as_permission_is_granted(world: AnnsWorld) -> N
 
 
 def test_producer_without_a_known_leader_also_gets_permission_denied(world: AnnsWorld) -> None:
-    """A producer that has to look up the leader gets the error when it may no longer describe the topic."""
+    """Ann loses all permissions and the leader dies, so it is the producer's metadata request that is
+    denied.
+    """
     world.permit(acl(WRITE, Resource.TOPIC, TOPIC))
     producer = world.producer()
 
@@ -195,7 +197,8 @@ def test_group_without_permission_is_denied(world: AnnsWorld) -> None:
                 return record.value
         raise AssertionError
 
-    assert world.refused(read_one(GROUP)) == ("DESCRIBE", "*")  # no group has been used yet
+    # No group has been used in this cluster yet, so the error names DESCRIBE on "*", not READ on the group.
+    assert world.refused(read_one(GROUP)) == ("DESCRIBE", "*")
     world.permit(read, acl(READ, Resource.GROUP, "mine"))
     assert world.do(read_one("mine")) == b"1"
     assert world.refused(read_one(GROUP)) == ("READ", GROUP)

@@ -1,4 +1,4 @@
-"""State that a program holds from a deleted group or topic never changes the offsets of the recreated one."""
+"""Tests that commits meant for a deleted group or topic do not affect a new one with the same name."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Tests that the API holds no surprises.
+"""Tests edge cases of the client API.
 
-Numbers have one meaning, errors name arguments of the wrong type, topics can be recreated, a timeout does not
-end an iteration, and transaction markers do not count as lag.
+The cases are negative and huge timestamps, arguments of the wrong type, recreated topics, a timeout during an
+iteration, and transaction markers, which must not count as lag.
 """
 
 from __future__ import annotations
@@ -281,7 +281,9 @@ def test_committing_after_each_transactional_record_leaves_no_lag() -> None:
                     (record,) = await poll_all(consumer, 1)
                     assert record.value == b"v"
                     await consumer.commit()
-                await asyncio.sleep(5)  # a transaction begun in advance but never used leaves a marker
+                # The producer begins its next transaction in advance. Wait for the marker that ends this
+                # unused transaction, because it must not count as lag either.
+                await asyncio.sleep(5)
                 assert set((await consumer.lag()).values()) == {0}
                 described = await log.describe_group("g")
                 assert {each.lag for each in described.offsets} == {0}

@@ -82,7 +82,9 @@ def source() -> str:
     for name, model in MODELS.items():
         fields, texts = model.model_fields, descriptions(model)
         wider = WIDER
-        if model is ProcessConfig:  # log.process returns nothing whose type depends on the values
+        # The return type of log.process does not depend on the value type, so its settings need not be
+        # generic.
+        if model is ProcessConfig:
             wider = {each: kind.replace("ValueT", "Any") for each, kind in WIDER.items()}
         generic = " Generic[ValueT]," if any("ValueT" in wider.get(each, "") for each in fields) else ""
         lines = [

@@ -64,8 +64,9 @@ ONLINE = {
     "transactions list --topic ledger": "[].first_offset",
     "users list": "",
 }
-"""The command lines, in the order in which they run. Each maps to a field that may appear late, or to an
-empty string. The command is repeated until it prints that field.
+"""Maps each command line to a JSON field to wait for, or to "" if there is none.
+
+The commands run in this order, and each is repeated until it prints its field.
 """
 OFFLINE = "verify {data}"
 IDS = {"{letter}": "dead-letters list jobs", "{task}": "tasks list jobs --state waiting"}
@@ -135,7 +136,10 @@ def one_of_everything(cluster: LocalCluster) -> Iterator[str]:
 
 
 def supervisor(_cluster: str) -> Mock:
-    """Return a stand-in for the deployment supervisor, which needs Ray, with a status that has every part."""
+    """Return a mock of the deployment supervisor, because the real one needs Ray.
+
+    Its status has a failure, a version, a job and a loop, so that the fields of each are printed.
+    """
     from raftlog.deployment.declaration import Failure, Program
     from raftlog.deployment.status import DeploymentStatus, DeployTicket, JobStatus, LoopStatus, VersionStatus
 
@@ -178,8 +182,10 @@ class Shell:
         return json.loads(done.stdout or "null")
 
     def fields(self, line: str, late: str) -> list[str]:
-        """Return the paths of the fields that a command line prints, waiting until ``late`` is among them. A
-        slow machine can cause temporary health problems, so their fields count only if ``late`` is one.
+        """Repeat a command line until it prints the field ``late``, and return the paths of all fields seen.
+
+        Fields under ``.problems[]`` are left out unless ``late`` is one of them, because a slow machine can
+        cause temporary health problems.
         """
         found: set[str] = set()
 

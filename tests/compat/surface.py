@@ -64,7 +64,7 @@ FIRST_PATHS = {
     "raftlog.data.spans": ("Offsets",),
     "raftlog.data.streaming": ("DatasetStream",),
 }
-"""Classes that programs for the first build import from other modules than today's."""
+"""The original module paths of classes that have since moved. Programs for the first build still use them."""
 RETURNED = "returned "
 """The name prefix for a class that programs receive but never import. Such a class may move to another
 module.
@@ -114,7 +114,9 @@ def api() -> Iterator[tuple[str, Any]]:
         yield name, each
         if inspect.isclass(each) and not (issubclass(each, RaftlogError) and each is not RaftlogError):
             members = members_of(each)
-            for one in members:  # Special methods get None, because callers never name their arguments.
+            # Special methods are yielded as None, so that their signatures are not recorded. Callers never
+            # pass their arguments by name.
+            for one in members:
                 yield (
                     f"{name}.{one}",
                     None if PROTOCOLS.match(one) else inspect.getattr_static(each, one, None),

@@ -27,7 +27,8 @@ RELEASES = {
     path.stem.removeprefix("surface-"): json.loads(path.read_text())
     for path in sorted(ARCHIVES.glob("surface-*.json"))
 }
-# The signature of this class could not be resolved in 1.0.0, so its record wrongly lists no arguments.
+# The surface file of 1.0.0 wrongly lists no arguments for this class, because its signature could not be
+# resolved at the time. Fill them in.
 RELEASES["1.0.0"]["api"]["raftlog.SecurityDescription"]["arguments"] = [
     {"name": name, "kind": "POSITIONAL_OR_KEYWORD"} for name in ("settings", "users", "acls", "quotas", "me")
 ]
@@ -86,7 +87,8 @@ def test_removals_are_detected_and_additions_pass(
         holder = holder[step]
     del holder[path[-1]]
     assert any(problem in each for each in broken(today, less))
-    if "arguments" not in path:  # Inserting an argument in the middle moves the later ones.
+    # Adding the item back must count as compatible, except for an argument, which shifts the later ones.
+    if "arguments" not in path:
         assert broken(less, today) == []
 
 
@@ -165,8 +167,9 @@ def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
 
 
 def also_as_returned(names: dict[str, Any]) -> dict[str, Any]:
-    """Add a "returned" alias for each name, because a class that used to be only returned may now be
-    exported.
+    """Return ``names`` with each "raftlog.X" also listed as "returned X".
+
+    An old surface uses the second form for a class that was not exported then, but may be now.
     """
     return {name.replace("raftlog.", RETURNED, 1): each for name, each in names.items()} | names
 

@@ -35,7 +35,8 @@ NOTHING_EXPIRES = BrokerConfig(
 def test_released_data_is_read_completely(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data_dir = tmp_path / "data"
     manifest = unpack(name, data_dir)
-    # Present the recorded boot id, because only the processes were killed and the machine did not reboot.
+    # Use the boot id of the machine that wrote the data, so that the brokers see a process crash, not a
+    # reboot.
     if name == "running":
         boot_id = tmp_path / "boot_id"
         boot_id.write_text(manifest["boot_id"])

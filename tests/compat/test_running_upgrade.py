@@ -153,7 +153,7 @@ def test_data_and_archive_of_each_release_can_be_reopened(before: Path, tmp_path
     sent: list[bytes] = []
 
     def archived() -> list[bytes]:
-        with suppress(RaftlogError):  # No cut contains the topic yet.
+        with suppress(RaftlogError):  # The read fails until the archive contains the topic.
             spans = io_thread().call(find_archived(archive, "upgraded", ["t"], "earliest", "latest"))
             return read_archive(spans)["value"].to_pylist()
         return []
@@ -174,7 +174,8 @@ def test_data_and_archive_of_each_release_can_be_reopened(before: Path, tmp_path
                 until("all records are archived", lambda: archived() == sent)
                 with log.consumer("t") as consumer:
                     assert [record.value for record in consumer.records(until="end")] == sent
-                # Stop all brokers, because only consecutive releases can run together.
+                # Stop all brokers before changing the release, because a rolling upgrade cannot skip
+                # releases.
                 for broker_id in range(BROKERS):
                     cluster.stop(broker_id)
     finally:

@@ -44,7 +44,9 @@ class Browser:
         return answer.status, found, json.loads(content) if is_json else content
 
     def plan(self, action: str, **fields: Any) -> dict[str, Any]:
-        """Return the plan of an action, including its hash (``seal``)."""
+        """Request a preview (plan) of what an action would do. Return it, with its hash under the key
+        ``seal``.
+        """
         status, _, content = self.ask(f"/api/plan/{action}", "POST", fields)
         assert status == 200, content
         return {**content["plan"], "seal": content["seal"]}

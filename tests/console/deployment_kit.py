@@ -17,7 +17,10 @@ NOW_MS = 1_750_000_000_000
 
 
 class FakeReader:
-    """Returns ``result`` as the statuses. An exception is raised instead, and a function is called."""
+    """A fake source of deployment statuses.
+
+    ``statuses()`` raises ``result`` if it is an exception, calls it if it is a function, and else returns it.
+    """
 
     def __init__(self, result):
         self.result = result
@@ -47,7 +50,7 @@ def version(number, command=("python", "embed.py"), **changes):
 
 
 def loop(group, kind="process", topic="texts", **changes):
-    """Return a loop that has processed some records."""
+    """Return the status of a deployed program's processing loop that has handled some records."""
     return replace(LoopStatus(kind, group, (topic,), 40, 0, 0, 7, None), **changes)
 
 

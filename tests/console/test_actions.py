@@ -1,4 +1,6 @@
-"""Tests that each action has the same effect as its shell command, and does only what its plan showed."""
+"""Tests that each console action has the same effect as its shell command, and does only what its preview
+showed.
+"""
 
 from __future__ import annotations
 

@@ -159,9 +159,8 @@ def test_every_route_is_listed_here(cluster: LocalCluster) -> None:
     routes = make_app(aio.Log(cluster.bootstrap), "", True).router.routes()
     found = {(each.method, each.resource.canonical) for each in routes if each.resource is not None}
     api = {(method, path) for method, path in found if path.startswith("/api/") and method != "HEAD"}
-    posts = {re.sub("(?<=/plan/).*", "{action}", path) for path in BAD_POST_FIELDS} | {
-        "/api/do/{action}"
-    }  # /api/do is covered by the tests of /api/plan, because it plans the action before running it.
+    # /api/do validates its fields by planning the action first, so the cases for /api/plan cover it too.
+    posts = {re.sub("(?<=/plan/).*", "{action}", path) for path in BAD_POST_FIELDS} | {"/api/do/{action}"}
     assert api == {("GET", path) for path in BAD_GET_PARAMETERS} | {("POST", path) for path in posts}
 
 

@@ -58,7 +58,7 @@ def test_dead_letters_are_counted_wherever_their_queue_is_shown(
     assert writer.get(f"task?topic=clips&id={failed[1]}")["letter"] == listed["id"]
 
     assert writer.act("revive-letters", topic="clips", letter=listed["id"]) == "1 dead letter was revived."
-    assert counts() == [2] * 5, "the counts must update at once, and omit the queue that tracks revivals"
+    assert counts() == [2] * 5, "every page should count 2 dead letters as soon as one of the 3 is revived"
     assert writer.get("topics?search=clips")["rows"][0]["lag"] == 1
     assert (
         writer.ask("/api/plan/revive-letters", "POST", {"topic": "clips", "letter": listed["id"]})[0] == 404

@@ -19,7 +19,7 @@ from simulator.environment.bucket import SimBucket, SimStore
 from simulator.environment.sim_cluster import SimCluster, broker_name
 
 SMALL: Any = {"segment_bytes": 64 << 10}
-"""Topic settings with segments so small that a few hundred records fill several archive volumes."""
+"""Topic settings with segments so small that a few hundred records fill several files in the archive."""
 
 
 def leave_archive(

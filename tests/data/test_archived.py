@@ -85,7 +85,9 @@ def test_all_records_of_a_stopped_cluster(archive: str) -> None:
 
 @pytest.mark.slow
 def test_all_committed_records_of_a_lost_cluster(tmp_path: Path) -> None:
-    """The newest records, including aborted ones, have not been moved to volumes yet."""
+    """The cluster is lost while its newest records, some of them aborted, are only in tails. A tail is an
+    archive file for recent records, which later move to per-partition files (volumes).
+    """
 
     async def write(log: aio.Log) -> None:
         await log.create_topic("orders", config=SMALL)
@@ -113,10 +115,10 @@ def test_all_committed_records_of_a_lost_cluster(tmp_path: Path) -> None:
 
 
 def test_uncommitted_records_are_visible_only_until_they_move_to_a_volume(tmp_path: Path) -> None:
-    """With "read_uncommitted", aborted records are visible until a volume covers their offsets.
+    """The archive keeps recent records in files called tails, and later moves the committed ones to volumes.
 
-    With "read_committed", a lookup by time never finds them, even if a tail still holds records that are also
-    in a volume.
+    With "read_uncommitted", aborted records are visible until a volume covers their offsets. With
+    "read_committed", a lookup by time never finds them, even where a tail and a volume overlap.
     """
 
     async def write(log: aio.Log) -> None:

@@ -80,8 +80,8 @@ def test_reader_ahead_of_a_topic_learns_which_offsets_were_lost() -> None:
 
 
 def test_archive_reads_skip_gaps(tmp_path: Path) -> None:
-    """The gap comes from restoring a lost cluster. The archive is read both as if the restored cluster were
-    lost too, and after its clean shutdown.
+    """Restoring a lost cluster leaves a gap in its offsets. The test reads the restored cluster's archive
+    twice: before and after a clean shutdown.
     """
     first = Archived(1, 1)
 

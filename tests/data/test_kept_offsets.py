@@ -1,4 +1,4 @@
-"""Every way in which a pipeline uses a group exempts the group's offsets from expiry."""
+"""Tests that a group's offsets never expire once a pipeline has read or committed them."""
 
 from __future__ import annotations
 

@@ -168,7 +168,8 @@ def test_the_same_records_are_committed_once(log: raftlog.Log) -> None:
     for again in (first, second):
         with pytest.raises(StaleOffsets, match="offset 100 of"):
             copy(again, "twice-out", log, "twins")
-        # A plain dict has no start offsets, but the Dataset still provides them.
+        # A plain dict lacks the start offsets that reveal a stale commit, so ``write_topic`` must get them
+        # from the Dataset.
         plain = dict(raftlog.offsets_of(again))
         with pytest.raises(StaleOffsets, match="offset 100 of"):
             raftlog.write_topic(again, "twice-out", value="value", commit=("twins", plain), log=log)

@@ -49,8 +49,8 @@ def test_several_tasks_share_a_partition(log: raftlog.Log) -> None:
 
 
 def test_number_of_tasks_depends_on_the_amount_of_data(log: raftlog.Log) -> None:
-    """By default Ray would ask for 200 blocks. It would then split the blocks, and not fuse the read with the
-    next operator.
+    """By default Ray would ask for 200 blocks, and split the read tasks' output to get them. That split would
+    prevent Ray from fusing the read with the next operator.
     """
     log.create_topic("worth", partitions=2)
     with log.producer() as producer:

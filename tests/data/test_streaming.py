@@ -67,7 +67,7 @@ class TestStream:
             self.write(batch, "endless-out", "e", log)
             break
         left = next(raftlog.stream("endless", group="e", log=log))
-        assert left.count() > 0, "records should be left for this batch, which the test does not commit"
+        assert left.count() > 0, "the stopped streams should have left some records unread"
         fill(log, "endless", range(1000, 1100))
         for batch in raftlog.stream("endless", group="e", until="end", log=log):
             self.write(batch, "endless-out", "e", log)

@@ -100,7 +100,8 @@ def run_sink(log: raftlog.Log, database: sqlite3.Connection) -> dict:
 def test_sink_that_has_lost_its_partitions_stores_nothing_twice(log: raftlog.Log) -> None:
     with log.consumer("payments") as stalled, closing(sqlite3.connect(":memory:")) as database:
         polled = list(stalled.records(until="end"))
-        store = run_sink(log, database)["store"]  # the successor stores everything
+        # A second sink takes over from the stalled consumer, and stores all ten records.
+        store = run_sink(log, database)["store"]
         for record in polled:
             store(record)
         assert database.execute("select count(*) from bills").fetchone() == (10,)

@@ -1,6 +1,7 @@
-"""Runs Jepsen's clients alongside those of a world (:mod:`tests.world`), through all its epochs. The world
-requires progress after each epoch. The histories of its own clients are checked only by
-``python -m tests.world``.
+"""Runs Jepsen's clients against a cluster of :mod:`tests.world`, alongside that package's own clients.
+
+The cluster must make progress after each phase of faults (epoch). Only Jepsen's history is checked here. To
+check the other clients' histories, run ``python -m tests.world``.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from tests.world.timetable import CHANGES, END_S, draw
 from tests.world.world import Stuck, World
 
 JUDGED: Final = frozenset(CHANGES) - {"total loss"}
-"""A total loss is excluded, because it may lose the last seconds of data and Jepsen allows no loss."""
+"""The cluster changes that a Jepsen run may include. The loss of all disks is excluded, because it may lose
+the last seconds of data, and Jepsen allows no loss.
+"""
 
 
 def play(folder: Path, options: Options) -> Outcome:

@@ -12,7 +12,8 @@ from tests.world.inside import run_here
 
 
 def play(folder: Path, options: Options) -> int:
-    # Import these late, because child processes also run the top-level imports.
+    # Import these modules here, because every child process would load them if they were at the top of the
+    # file.
     from tests.jepsen import in_a_world, on_five_brokers
     from tests.jepsen.verdict import write
 

@@ -25,7 +25,9 @@ from tests.published.waiting import let_pass
 
 BROKERS: Final = 5
 AT_ONCE_MAX: Final = 3
-"""The maximum number of brokers that are killed or paused together. This can be a partition's majority."""
+"""The maximum number of brokers that are killed or paused at once. Three can cost a partition its
+majority.
+"""
 
 
 def kill(machines: Machines, random: Random) -> None:

@@ -57,7 +57,7 @@ class Workload:
             "subscribe": options.subscribe,
             "settings": settings,
         }
-        # Without its colons this is EDN, which Clojure reads.
+        # With spaces in place of commas and colons, this JSON is valid EDN, the data format of Clojure.
         edn = json.dumps(told, separators=(" ", " "))
         classes = os.pathsep.join([str(Path(__file__).parent), os.path.join(options.jars, "*")])
         command = [*JAVA, "-cp", classes, "clojure.main", "--report", "stderr", "-m", "judge.run", edn]
@@ -101,7 +101,8 @@ class Workload:
 
 
 def _become(folder: Path, command: list[str]) -> NoReturn:
-    # Linux divides CPU time among sessions, and a world has two dozen clients in the current one.
+    # Give Jepsen its own session, because Linux divides CPU time among sessions. In the current session, it
+    # could be competing with two dozen clients of tests.world.
     os.setsid()
     os.chdir(folder)
     os.execvp(command[0], command)

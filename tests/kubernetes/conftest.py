@@ -37,7 +37,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 @pytest.fixture(scope="session")
 def running_rig() -> Iterator[None]:
-    """Start the rig with the working tree's image. A rig that was already up stays up afterwards."""
+    """Start the test Kubernetes cluster with the working tree's image. If it was already up, leave it
+    running.
+    """
     was_up = machines.is_up()
     try:
         rig.up()
@@ -59,7 +61,7 @@ def nothing_installed(running_rig: None) -> None:
 
 @pytest.fixture
 def installed(running_rig: None, request: pytest.FixtureRequest) -> Iterator[None]:
-    """Provide a healthy installation with running producers, which is the previous scenario's if possible."""
+    """Provide a healthy installation with running producers. Reuse the previous scenario's if possible."""
     if not installation.is_as_installed() or installation.why_not_healthy():
         installation.remove_everything()
         installation.install()

@@ -19,7 +19,7 @@ _START = ("start", "--data-dir", "/data/raftlog", "--replace-after", "10m")
 def install() -> None:
     """Install the earlier release, open its Kafka port, and start the producers."""
     manifest = images.read_earlier_release(_MANIFEST)[_MANIFEST].decode()
-    # The only change is to the requests, which the rig's nodes could not meet.
+    # Lower the manifest's CPU and memory requests, which are too large for the test nodes.
     manifest = re.sub(r"requests: \{ cpu: .*\}", "requests: { cpu: 100m, memory: 256Mi }", manifest)
     kubectl(
         "create", "secret", "generic", "raftlog-redis", f"--from-literal=password={secrets.token_hex(16)}"

@@ -39,7 +39,7 @@ def deploy() -> None:
     code.mkdir()
     for name in _PROGRAMS:
         shutil.copy(Path(__file__).parent / "programs" / f"{name}.py", code)
-    send(range(1))  # A deploy is confirmed by its first record.
+    send(range(1))  # `raftlog deploy` waits until the program has processed a record, so send one first.
     for name, arguments in _PROGRAMS.items():
         raftlog("deploy", name, "--working-dir", f"{_MOUNT}/code", "--", "python", f"{name}.py", *arguments)
     shutil.rmtree(code)

@@ -52,7 +52,7 @@ def are_running() -> bool:
 
 
 def wait_for_progress() -> None:
-    """Wait until, for each producer, every partition has acknowledged a record that was sent after now."""
+    """Wait until each producer has sent a new record to every partition, and has had it acknowledged."""
     now = time.time()
 
     def have_progressed() -> bool:

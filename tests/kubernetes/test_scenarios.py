@@ -1,8 +1,8 @@
-"""What operators and outages do to raftlog on a real Kubernetes, while two producers write.
+"""Tests maintenance operations and outages on a real Kubernetes, while two producers write.
 
 After each ``step``, the cluster must become healthy without further help, and must have every acknowledged
-record once. Unless the step has an outage, no write may fail either. A scenario continues with the
-installation of the one before it, but can also run alone.
+record once. Unless the step has an outage, no write may fail either. A scenario reuses the installation of
+the one before it, but can also run alone.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ def test_2_deleted_pods(installed):
     with step("delete Redis with its data", has_outage=True):
         kubectl("delete", "pvc/data-raftlog-redis-0", "pod/raftlog-redis-0")
         until("a new Redis is ready", lambda: any(pod.is_ready for pod in pods("app=raftlog-redis")))
-    # A head that has outlived Redis still has its state in memory. Only the next head finds out what is lost.
+    # The running head still has Ray's state in memory, so the loss of Redis's data shows only after it
+    # restarts.
     with step("delete the head's pod after the loss of Redis's data", has_outage=True):
         kubectl("delete", "pod", head_pod().name)
 
@@ -141,7 +142,9 @@ def test_7_an_autoscaled_pool(installed):
 
 
 def test_6_upgrades_of_raftlog_and_ray(nothing_installed):
-    """This scenario follows the seventh, because it cannot use the others' installation."""
+    """Scenario 6 runs after scenario 7, because it removes the installation that scenarios 1 to 5 and 7
+    share.
+    """
     rig.load(for_upgrades=True)
     earlier_release.install()
 
@@ -166,7 +169,9 @@ def test_8_deployed_programs_return(nothing_installed):
         pipeline.check_results(105)
     with step("delete and recreate the RayCluster", has_outage=True):
         manifest = machines.run("helm", "get", "manifest", "raftlog")
-        pipeline.send(range(105, 2005))  # The programs may still be working on these, and a window is open.
+        # Send more readings, so that the cluster is deleted with a window open and possibly with work in
+        # flight.
+        pipeline.send(range(105, 2005))
         delete_ray_cluster()
         kubectl("apply", "-f", "-", input=manifest)
         installation.wait_until_healthy()
@@ -175,7 +180,9 @@ def test_8_deployed_programs_return(nothing_installed):
 
 
 def test_rocksdb_and_drains_by_ray(nothing_installed):
-    """Covers the other store for the head's state, and the drains that Ray itself announces."""
+    """Ray's head keeps its state in RocksDB instead of Redis, and nodes are drained through Ray, not
+    kubectl.
+    """
     installation.install(head={"faultTolerance": "rocksdb"})
     with step("delete the head's pod"):
         kubectl("delete", "pod", head_pod().name)

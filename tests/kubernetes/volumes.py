@@ -22,7 +22,7 @@ def _broker_folders() -> list[Path]:
     found = []
     for claim, volume in volume_folders().items():
         folders = list(volume.glob("raftlog/broker-*"))
-        # A second folder would mean that a broker's data was set aside, or that a pod got another broker.
+        # A second folder would mean that a new broker had replaced the original one on this volume.
         assert len(folders) <= 1, f"{claim} has the folders of several brokers: {folders}"
         found += folders
     return [folder for folder in found if (folder / manifest.MANIFEST_PATH).exists()]

@@ -1,5 +1,6 @@
-"""Causes the failures that the manual shows in a LocalCluster. The pages' ``before`` comments call these
-functions.
+"""Functions that reproduce the manual's example failures in a LocalCluster.
+
+The pages call them from their ``<!-- before: … -->`` comments.
 """
 
 from __future__ import annotations

@@ -203,7 +203,7 @@ def _marked(commands: list[Command], comment: str) -> list[Command]:
 
 
 def lacking(shown: tuple[str, ...], printed: str, *, any_numbers: bool = True) -> str | None:
-    """Return the first shown line that was not printed in that order, or None if all were."""
+    """Look for the lines of ``shown`` in ``printed``, in order. Return the first missing line, or None."""
 
     def loosely(text: str) -> str:
         text = re.sub("[─-╿]", " ", text)

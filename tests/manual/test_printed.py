@@ -41,10 +41,11 @@ def test_the_page_runs(page, tmp_path):
 @pytest.mark.ray
 @pytest.mark.filterwarnings("ignore")
 def test_all_programs_run_in_reading_order_on_one_cluster(tmp_path, monkeypatch):
-    """A reader keeps the topics and groups of earlier pages, and uses the real ``raftlog.start()``.
+    """Run the pages as someone working through the manual would: with the real ``raftlog.start()``, and with
+    the topics and groups of earlier pages still present.
 
-    Pages that need a cluster with other settings are left out. Only exceptions count here, because a page's
-    output may include records that an earlier page wrote.
+    Pages that need a cluster with other settings are left out. The output is not compared, because it may
+    include records that an earlier page wrote. The test fails only on an exception.
     """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAFTLOG_DATA_DIR", str(tmp_path / "data"))

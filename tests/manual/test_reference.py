@@ -29,7 +29,7 @@ def test_the_reference_and_the_figures_are_those_of_the_source():
 def test_each_error_has_a_cause_and_a_remedy():
     classes = [cls for cls in errors.classes().values() if cls is not RaftlogError]
     lacking = [cls.__name__ for cls in classes if not all(errors.cause_and_remedy(cls))]
-    assert not lacking, 'each needs a docstring, and a hint or a last paragraph "Remedy: …"'
+    assert not lacking, 'these error classes need a docstring, plus a hint or a final "Remedy: …" paragraph'
 
 
 def test_causes_and_remedies_are_not_inherited():
@@ -52,7 +52,7 @@ def test_the_page_has_each_variable_that_the_source_reads_and_no_other():
     read = {name for path in sources for name in variables_in(path.read_text(encoding="utf-8"))}
     rows = re.findall(r"^\| (`.*?) \|", environment.page(), re.MULTILINE)
     shown = set(re.findall(r"\w+", " ".join(rows)))
-    assert read == shown, "see tools/reference/environment.py"
+    assert read == shown, "tools/reference/environment.py must list exactly the variables that raftlog reads"
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,8 @@ def environment(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[dict
     settings = {**os.environ, **SECRET, **PATIENT, **LOOPBACK, **keep_to_itself(tmp_path / "home")}
     settings |= {"PYTHONPATH": str(ROOT), "RAFTLOG_STATE_DIR": str(tmp_path / "state")}
     config = tmp_path / "home/ray_bootstrap_config.yaml"
-    # Like the file that it replaces, this one names a provider, so Ray asks no cloud where it is running.
+    # This overwrites the file from ``keep_to_itself``. The new file also names a provider, which keeps Ray
+    # from querying cloud metadata addresses.
     config.write_text(json.dumps(autoscaling_config(address)))
     autoscaler = {
         "RAY_FAKE_CLUSTER": "1",

@@ -20,7 +20,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         # Comparing strings is faster than pathlib for thousands of items.
         if str(item.path).startswith(here):
             item.add_marker(pytest.mark.ray)
-            # Ray warns about itself (unclosed files, deprecations); our own warnings are errors elsewhere.
+            # Ignore Ray's warnings about its own unclosed files and deprecations. raftlog's warnings are
+            # still errors in the other test folders.
             item.add_marker(pytest.mark.filterwarnings("ignore"))
 
 

@@ -130,7 +130,7 @@ def main(address: str) -> None:
     expected = [*orders, *late, b"after"]
     copies = values(log, "copies", len(expected))
     assert sorted(copies) == sorted(expected), (
-        f"the copies are not exactly once, or the open transaction is torn: {set(copies) ^ set(expected)}"
+        f"copies were lost, duplicated or only partly committed: {set(copies) ^ set(expected)}"
     )
     with log.producer() as anew:
         anew.send("orders", b"more").result(PATIENCE_S)

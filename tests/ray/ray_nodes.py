@@ -47,7 +47,7 @@ PATIENT = {
     "RAY_worker_niceness": "0",  # At the default niceness of 15, workers starve on a busy machine.
     "RAY_agent_register_timeout_ms": "600000",
     "RAY_worker_register_timeout_seconds": "600",
-    # This affects only slow nodes, because a dead node refuses connections immediately.
+    # A long timeout does not delay the detection of a dead node, which refuses connections immediately.
     "RAY_health_check_timeout_ms": "60000",
 }
 SECRET = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "cd" * 32}
@@ -188,7 +188,7 @@ def kill_tree(*nodes: subprocess.Popen[bytes]) -> None:
     """Send SIGKILL to these processes and all their descendants, and wait until they are gone."""
     pids = [pid for node in nodes if node.poll() is None for pid in (node.pid, *descendants(node.pid))]
     for pid in pids:
-        # The process has already exited along with another one.
+        # The process may already have exited because an earlier one in the list was killed.
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     for node in nodes:
@@ -237,7 +237,8 @@ class RayNodes:
             f"--include-dashboard={str(dashboard).lower()}",
             *([f"--dashboard-port={free_port()}"] if dashboard else []),
             f"--temp-dir={sessions}",
-            # With fewer processes, the agents are more likely to start within their 15 seconds.
+            # Leave out the autoscaler's monitor to save CPU time, because Ray's agents must start within 15
+            # seconds.
             *([] if count > 1 else ["--no-monitor"]),
         ]
         try:

@@ -46,7 +46,7 @@ def test_unmounted_archive_is_not_recreated(ray_session: None, tmp_path: Path) -
     options = {"brokers": 1, "data_dir": str(tmp_path / "data")}
     raftlog.start("unmounted", **options).close()
     raftlog.shutdown("unmounted")
-    # The cluster had no archive before.
+    # The first start with an archive is allowed to create the archive's folder.
     raftlog.start("unmounted", **options, archive=share.as_uri()).close()
     raftlog.shutdown("unmounted")
 

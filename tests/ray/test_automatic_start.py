@@ -96,7 +96,8 @@ def test_a_cluster_returns_by_itself_unless_it_was_shut_down(nodes, options, tmp
     assert nodes.values("numbers") == [1, 2]
 
     nodes.raftlog("shutdown")
-    shutil.rmtree(tmp_path / "state")  # The nodes share this folder, whereas real ones do not.
+    # Delete the nodes' records of data directories. Here all nodes share them, which real nodes would not.
+    shutil.rmtree(tmp_path / "state")
     hidden = nodes.run("raftlog", "start", "--label-selector", "role=!broker")
     assert "has broker data" in hidden.stderr, hidden
     options.write_text(OPTIONS.replace("replace_after: 10m", ""))

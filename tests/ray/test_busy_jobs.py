@@ -117,7 +117,8 @@ def test_a_broker_outlasts_a_job_that_takes_all_cpus_and_memory(tmp_path):
             ray.get(leaking)
         assert broker_pid() == broker, "Ray must kill the newer process first"
 
-        # An actor that Ray does not restart, and that is older than the broker, is the worst neighbour.
+        # The worst case is a leaking actor that is older than the broker and cannot be restarted, because
+        # Ray's memory monitor may then kill the broker first.
         actor = ray.remote(Leaker).remote()
         ray.get(actor.ping.remote())
         restart_broker()

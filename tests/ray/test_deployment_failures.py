@@ -1,4 +1,4 @@
-"""Deploys that fail, tampering with the stored code, and the ways in which a program can run its loops.
+"""Tests failed deploys, tampering with the stored code, and upgrades of differently structured programs.
 
 All tests share one Ray cluster of three nodes, which cannot reach a package index.
 """
@@ -250,7 +250,8 @@ def test_a_new_version_takes_over_wherever_its_loop_runs(pipeline, kind):
 
 
 def test_arguments_reach_a_script_unchanged_and_a_huge_log_is_not_read(pipeline):
-    # The only entry is a folder, which Ray strips from some zip files.
+    # The working directory contains only bin/. Ray strips a single top-level folder from some zip files,
+    # which would break the script's path.
     script = pipeline.folder / "bin" / "run.sh"
     script.parent.mkdir()
     script.write_text(
@@ -372,7 +373,8 @@ def test_a_super_user_cannot_make_other_code_run(pipeline, log, root, tmp_path_f
         assert label == "v2"  # the running program is not affected
         os.kill(pid, signal.SIGKILL)
 
-    # Records that are only appended do not hide the original, until compaction removes it.
+    # Appending forged records under the same key has no effect while the original record is still in the
+    # topic.
     key = root.parts()[-1][0]
     root.write(TOPIC, key, plaintext)
     dead_letter(log, root, f"{pipeline.name}-tasks", key, old_value)
@@ -386,7 +388,8 @@ def test_a_super_user_cannot_make_other_code_run(pipeline, log, root, tmp_path_f
         encrypted = AESGCM(bytes(32)).encrypt(bytes(12), plaintext, package_id)
         if attack == "recreate":
             root.recreate()
-            for _ in range(original.offset):  # the forgery gets the offset of the original
+            # Pad the new topic, so that the forged record gets the offset of the original.
+            for _ in range(original.offset):
                 root.write(TOPIC, b"padding", b"")
         else:
             root.delete_records()
@@ -400,7 +403,7 @@ def test_a_super_user_cannot_make_other_code_run(pipeline, log, root, tmp_path_f
 
         until(f"the package is rejected after the attack {attack}", is_rejected)
         pipeline.send()
-        done = pipeline.deploy()  # the same code again
+        done = pipeline.deploy()  # Deploying the same code again must repair the deployment.
         assert done.returncode == 0, (done.stdout, done.stderr)
         pipeline.results()
         key = root.parts()[-1][0]

@@ -74,7 +74,10 @@ print(ray.get(ray.get_actor("default:{actor}", namespace="raftlog").pid.remote()
 
 
 def poll(what, read, is_done):
-    """Return the first value that is done. Each read is a process, which takes a CPU from the programs."""
+    """Call ``read`` until ``is_done`` accepts its result, and return that result.
+
+    The calls are a second apart, because each may start a process that competes with the deployed programs.
+    """
     value = None
 
     def has_finished():
@@ -154,7 +157,7 @@ class Site:
         found = {}
         for number in range(3):
             for pid in self.nodes.processes(number):
-                with contextlib.suppress(OSError):  # it has just ended
+                with contextlib.suppress(OSError):  # The process may have just exited.
                     arguments = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
                     if {"count.py", "jobs:double", "load.py"} & set(arguments):
                         found[pid] = number
@@ -193,7 +196,9 @@ class Site:
         )
 
     def check_results(self):
-        """Wait until each input has a result in all three places, and check that it has only one."""
+        """Wait until each input has a result in both output topics and in the table, and check for
+        duplicates.
+        """
         from deltalake import DeltaTable
 
         def rows():
@@ -228,7 +233,9 @@ def test_programs_survive_the_death_of_their_node(make_site):
     site.start("--brokers", "1")
     site.start_worker(2)
     site.deploy_pipelines()
-    assert set(site.drivers().values()) == {1, 2}, "spread over the workers, and none on the head"
+    assert set(site.drivers().values()) == {1, 2}, (
+        "the programs should run on both workers, and not on the head"
+    )
     site.nodes.kill(2)
     site.send()
     site.check_results()
@@ -245,7 +252,7 @@ def test_programs_survive_the_death_of_their_process_and_of_their_supervisor(mak
     site.kill_actor("metadata")
     site.send()
     site.until_all("running")
-    assert site.running_jobs().keys() == jobs, "the new supervisor adopts the jobs"
+    assert site.running_jobs().keys() == jobs, "the new supervisor should adopt the running jobs"
 
     site.send()
     for pid in site.drivers():
@@ -293,7 +300,7 @@ def test_deployments_return_after_a_total_restart_and_are_held_after_a_restore(m
     site.new_ray()
     site.start(*archive)
     site.send()
-    site.check_results()  # no command about deployments has been given
+    site.check_results()  # The programs must resume without being deployed again.
 
     site.raftlog("shutdown")
     assert site.drivers() == {}
@@ -369,7 +376,7 @@ def test_outputs_never_return_to_an_older_version_during_twenty_deploys(ticking,
     versions = [version for _, version, _ in found]
     assert versions == sorted(versions)
     pauses = [after[2] - before[2] for before, after in itertools.pairwise(found) if before[1] != after[1]]
-    assert min(pauses) > 0, "the versions' calls never overlap"
+    assert min(pauses) > 0, "each version should start processing only after the previous one has stopped"
     # The pause depends on the machine, so it is only reported. It is about a second on an idle one.
     record_property("median_pause_s", statistics.median(pauses))
     print(f"pauses: median {statistics.median(pauses):.2f} s, longest {max(pauses):.2f} s")

@@ -22,13 +22,15 @@ from tests.event_time_cases import CASES, HOUR, Case, results_in
 
 PARTITIONS = 4
 PIPELINES = {name: CASES[name] for name in ("tumbling-hour", "hopping")} | {
-    # Which records of a join are late depends on timing, and SQL cannot express lateness for sessions. With
-    # 24 hours of lateness no record is late, because no flight was delayed by a whole day.
+    # Allow 24 hours of lateness, so that no record is late: no flight was delayed by a whole day. The SQL
+    # queries could not predict late records, which depend on timing in joins and cannot be expressed for
+    # sessions.
     name: replace(CASES[name], lateness_ms=24 * HOUR)
     for name in ("session", "interval-inner", "interval-left", "as-of-weather")
 }
 
-# A record counts in each window that ends after the watermark set by its partition's earlier records.
+# A record is counted in one of its windows only if that window ends after the watermark. The watermark is the
+# latest time among the partition's earlier records, minus the allowed lateness.
 FIXED = """
     WITH marked AS (
         SELECT *, max(time) OVER earlier - {lateness} AS watermark FROM input0
@@ -93,7 +95,9 @@ def check(log: raftlog.Log, name: str, case: Case) -> None:
 def test_results_equal_those_of_duckdb(log: raftlog.Log, cluster_name: str) -> None:
     @ray.remote(num_cpus=0)
     class Workers:
-        """Runs one worker of every pipeline, because starting a process takes longer than the work."""
+        """Runs one worker of each pipeline in a single process, because starting a process takes longer than
+        the work.
+        """
 
         def start(self, log, pipelines):
             self.running = [log.process(*arguments, **settings) for arguments, settings in pipelines]
@@ -158,7 +162,7 @@ def test_results_equal_those_of_duckdb(log: raftlog.Log, cluster_name: str) -> N
                     event.send(producer, topics)
         until("the workers are busy", lambda before=before: committed() > before)
         change()
-    assert not actors, "the drains must follow a crash of the last worker"
+    assert not actors, "the last worker should have been killed before the pipelines are drained"
     drains = [
         log.process(*arguments, 2 if arguments[2] == "interval-left" else 1, "drain", **settings)
         for arguments, settings in pipelines

@@ -88,7 +88,7 @@ def test_a_killed_promises_actor_leaves_the_deliveries_alone(log: raftlog.Log) -
         with pytest.raises(ray.exceptions.RayActorError):
             ray.get(lost, timeout=PATIENCE_S)
         assert ray.get(producer.send("promises", b"b").ref, timeout=PATIENCE_S).offset == 1, (
-            "a new promises actor should have taken over"
+            "the killed actor that resolves delivery refs should have been replaced"
         )
 
 

@@ -174,7 +174,8 @@ def test_processing_survives_twenty_kills_of_workers_and_brokers(
             until(
                 "the workers have made progress", lambda before=before: processing.stats.records_in > before
             )
-            fill(log, "kills", kill * 400 + 100, (kill + 1) * 400)  # the kill interrupts the work on these
+            # Send more records, so that the workers are busy at the time of the kill.
+            fill(log, "kills", kill * 400 + 100, (kill + 1) * 400)
             if kill % 4 == 3:
                 until(
                     "the cluster is healthy",

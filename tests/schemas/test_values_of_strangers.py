@@ -48,7 +48,8 @@ def test_values_cannot_forge_the_separators_between_them(subject) -> None:
 
     anns = payment("ann", 5)
     first = payment("eve", 1) + struct.pack("<q", 0) + payment("ann", 999) + struct.pack("<q", 1)
-    # The first value ends with a string length that would swallow ann's value.
+    # The first value ends with a forged string length. If the values were decoded as one buffer, that string
+    # would include all of Ann's value.
     bodies = first + varint(8 + len(anns) + 8), anns, varint(7)
     columns, reasons = decode(subject.of_topic(), *(named(number, each) for each in bodies))
     assert (columns.to_pylist(), [*reasons]) == ([None, {"user": "ann", "amount": 5}, None], [0, 2])
@@ -118,7 +119,7 @@ def test_unknown_ids_cost_few_requests_and_hide_no_version(subject, monkeypatch)
     assert "has no schema" in reasons[0]
     assert "is not a version of subject 't-value'" in reasons[499]
     newer = subject.register(PAYMENT | {"doc": "newer"})
-    assert newer in asked, "the new schema's id should have been looked up before it existed"
+    assert newer in asked, "the test needs a schema id whose lookup has already failed once"
     others = [named(each) for each in range(1000, 1500)]
     columns, reasons = decode(schema, *others, written(newer, PAYMENT, value))
     assert (columns[500].as_py(), len(asked)) == (value, MISSES_MAX)

@@ -61,8 +61,8 @@ def files_that_name_the_broker() -> list[str]:
 def largest_circle() -> list[str]:
     """Return the largest set of modules that all import each other, counting imports for types.
 
-    Imports of the package's front page (``from raftlog import Log``) are left out, because that page names
-    every public class, and would connect all packages.
+    The imports in ``raftlog/__init__.py`` are left out, because that file imports every public class, and
+    would connect all packages.
     """
     graph = grimp.build_graph("raftlog", cache_dir=None)
     for imported in graph.find_modules_directly_imported_by("raftlog"):

@@ -33,7 +33,7 @@ PUBLIC = (
     "actors/launch.py",
     "storage/verify.py",
 )
-"""The modules that users import, or whose source they read as a result."""
+"""The modules whose public names must have docstrings, because users import them or read their source."""
 
 LEFT_OVER = re.compile(r"\b(TODO|FIXME|XXX|HACK|NotImplementedError|breakpoint\(\))")
 MACHINE_PATH = re.compile(r"(?<![\w.~}/])/(work|root|home(?!/ray/)|Users|mnt)/\w")

@@ -16,7 +16,9 @@ KNOWN_CYCLES = (
     ("kafka.connection", "kafka.listener"),
     ("storage.replica_log", "storage.store"),
 )
-"""One import from each permitted cycle. In each cycle, a component names its owner's class in annotations."""
+"""One import from each permitted cycle. Each cycle exists because a component imports the class that owns it,
+for type annotations.
+"""
 
 
 def circles(graph: ImportGraph) -> list[str]:
@@ -44,7 +46,8 @@ def test_there_are_no_import_cycles(package: str) -> None:
 
 def test_imports_for_types_close_only_the_known_cycles() -> None:
     graph = grimp.build_graph("raftlog", cache_dir=None)
-    # The package's front page names every public class, and other modules import these classes from it.
+    # Ignore the imports in raftlog/__init__.py. That file imports every public class, so ``from raftlog
+    # import Log`` in another module would look like a cycle.
     for imported in graph.find_modules_directly_imported_by("raftlog"):
         graph.remove_import(importer="raftlog", imported=imported)
     for importer, imported in KNOWN_CYCLES:

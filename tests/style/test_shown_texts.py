@@ -83,7 +83,8 @@ def open_secrets(tree: ast.AST) -> Iterator[ast.AST]:
 
 
 RULES = {
-    # Ray runs a job's command in /bin/sh, which lacks the $'…' quoting of commands that users copy.
+    # ray_jobs.py is exempt, because Ray runs a job's command in /bin/sh. That shell does not support the $'…'
+    # syntax that raftlog's own quoting function produces.
     own_quoting: (r"shlex|`(raftlog|ray|pip) [^`\n]*[{%\"]|f\"raftlog ", (VISIBLE, "actors/ray_jobs.py")),
     bare_addresses: (r"(url|uri|endpoint|servers|oauth_keys)(!r)?[},)]", OWN_URLS),
     open_secrets: (rf"(?m)^ +({'|'.join(SECRETS)}):.*[^,]$", ()),

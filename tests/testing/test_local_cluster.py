@@ -29,7 +29,8 @@ def test_code_under_test_can_connect_by_itself(
 ) -> None:
     raftlog.connect("any").create_topic(raftlog_topic)
     with raftlog.start(ephemeral=True).producer() as producer:
-        raftlog.connect().close()  # A helper in the code under test might do this.
+        # Closing a Log elsewhere in the code under test must not break this producer.
+        raftlog.connect().close()
         producer.send(raftlog_topic, b"").result()
 
     async def names() -> list[str]:

@@ -49,7 +49,7 @@ def piece(name: str, script: str = "true") -> Piece:
 
 
 def run(root: Path, pieces: list[Piece], *, keep: bool = False) -> tuple[int, list[str]]:
-    """Return the exit code, and the names of the pieces that ran."""
+    """Run these pieces (steps of ``make test-all``). Return the exit code and the names of those that ran."""
     (root / "build").mkdir(exist_ok=True)
     (root / "build/ran").write_text("")
     return Runner(root, keep=keep).run(pieces), (root / "build/ran").read_text().split()
@@ -68,7 +68,7 @@ def test_a_failure_does_not_stop_the_run_and_is_the_only_piece_repeated(root: Pa
 
 
 def test_an_interrupted_run_continues_with_the_piece_that_was_running(root: Path, capsys) -> None:
-    # The first time, this piece ends only if the runner passes the interrupt on to it.
+    # On its first run, this command blocks until the runner forwards the interrupt to it. Later runs succeed.
     interrupt = "test -e build/once || { touch build/once; exec tail -f /dev/null; }"
     pieces = [piece("a"), piece("b", "false"), piece("c", interrupt), piece("d")]
     wait = subprocess.Popen.wait
@@ -168,7 +168,8 @@ def test_the_release_check_has_every_kind_of_test() -> None:
 
     pieces = list_release_pieces(SETTINGS, "digest")
     assert len({each.name for each in pieces}) == len(pieces)
-    # `make test` includes the static checks, and one run of Jepsen stands for all three.
+    # The two lists differ in four targets. The release check runs `make test`, which includes the static
+    # checks, and it runs only one of the three Jepsen variants.
     assert targets(list_pieces(SETTINGS, ESTIMATES)) ^ targets(pieces) == {
         *("static", "test", "jepsen-tls", "jepsen-world")
     }

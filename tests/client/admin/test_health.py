@@ -185,7 +185,7 @@ def test_a_full_disk_is_reported_with_its_free_space() -> None:
 
 
 def test_internal_topics_do_not_block_a_drain() -> None:
-    """Internal topics move together with the users' topics, with fewer replicas if necessary."""
+    """A drain lowers the replica count of internal topics if too few brokers remain for them."""
     groups = msgspec.structs.replace(topic(), name="__groups")
     draining = {"state": "draining"}
     described = msgspec.structs.replace(cluster(b1=draining, b2=draining), internal=[groups])
@@ -297,9 +297,8 @@ def test_unarchived_data_is_reported() -> None:
         return judge(cluster(b0=changes, b1=changes, b2=changes), [topic()])
 
     assert of_all(unsaved_s=20).state == "well"
-    assert (
-        judge(cluster(b0={"unsaved_s": 900}, b1={"unsaved_s": 9}), []).state == "well"
-    )  # Broker 0 has not yet learned of the newest archive snapshot.
+    # Broker 0 reports 900 s only because it has not yet learned of the newest archive snapshot.
+    assert judge(cluster(b0={"unsaved_s": 900}, b1={"unsaved_s": 9}), []).state == "well"
     late = of_all(unsaved_s=70)
     assert (late.state, kinds(late)) == ("attention", ["archive"])
     assert str(late).startswith("the archive lacks the records acknowledged in the last 1.2m, and another ")

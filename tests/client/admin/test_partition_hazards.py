@@ -1,4 +1,7 @@
-"""Adding partitions is rejected where it would make results wrong, and the manual's alternatives work."""
+"""Tests that adding partitions is rejected if it would corrupt results, as in a compacted topic.
+
+The tests also cover the workarounds that the manual suggests, such as copying the topic.
+"""
 
 from __future__ import annotations
 
@@ -53,8 +56,8 @@ def test_a_copy_of_a_compacted_topic_has_no_old_values(world):
 def test_the_source_of_a_pipeline_with_state_does_not_grow(world):
     world.add("aab")
     world.count()
-    # The state must still block the change when the group is gone, as after its offsets expired in release
-    # 1.1.
+    # Delete the group, as release 1.1 did when its offsets expired. The pipeline's state topic remains, so
+    # adding partitions to the source must still be rejected.
     world.ask(lambda log: log.delete_group("g"))
     with pytest.raises(ConfigError, match=r"pipeline with state.*'g\.state'"):
         grow(world, "in")

@@ -14,8 +14,8 @@ from tests.client.transaction_kit import OTHER, TXN, TransactionWorld
 def test_committing_transaction_with_an_exhausted_epoch_is_not_treated_as_hanging(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The transactional id already has a new producer id, but an operator must not abort its committed
-    transaction.
+    """When the epoch is exhausted, the transactional id gets a new producer id. The committed transaction
+    still has the old producer id and so looks abandoned, but an operator must not be able to abort it.
     """
     with TransactionWorld() as world:
         monkeypatch.setattr("raftlog.broker.coordinators.transaction_coordinator.EPOCH_MAX", 0)

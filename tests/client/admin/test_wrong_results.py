@@ -1,4 +1,8 @@
-"""Health and the metrics report wrong values in tables, expiring tombstones and forgotten task ids."""
+"""Tests that the health check and the metrics report three causes of wrong results.
+
+The causes are wrong values in a table, tombstones that may expire before a pipeline has read them, and a
+queue that forgets task ids too early.
+"""
 
 from __future__ import annotations
 

@@ -80,7 +80,10 @@ def test_cached_leader_is_cleared_only_by_its_own_not_leader_response() -> None:
 
 
 def test_leaderless_term_does_not_hide_a_known_leader() -> None:
-    """A candidate may report its term, and die before persisting it (simulator seed 3104516)."""
+    """A client must accept a leader whose term is lower than a leaderless term that it has seen.
+
+    A candidate may report the higher term, and die before persisting it (simulator seed 3104516).
+    """
     partition = view(0, 3)
     partition.deny(0, 9)
     assert not partition.learn(0, 3), "broker 0 has already denied being the leader of term 3"

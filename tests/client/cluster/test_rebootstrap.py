@@ -113,7 +113,9 @@ def test_closing_ends_the_search_for_new_addresses(world: SimWorld) -> None:
 def test_address_that_now_belongs_to_another_broker_is_redialed_with_backoff(
     world: SimWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With a fixed port, a dead leader's address may lead to another broker. Each dial costs a login."""
+    """If all brokers use the same port, another broker may take over a dead leader's address. The client must
+    not reconnect to it in a tight loop, because each connection requires a login.
+    """
     world.cluster.create(TOPIC)
 
     async def work() -> int:

@@ -133,8 +133,9 @@ def test_seek_to_time_finds_the_next_remaining_record(world: SimWorld) -> None:
 
 
 def test_the_term_of_a_removed_record_is_not_known(world: SimWorld) -> None:
-    """If the consumer sent the term of an earlier record, the leader would report that the log was
-    truncated.
+    """If compaction has removed the record before the consumer's position, the term there must be unknown.
+
+    If the consumer sent an earlier record's term instead, the leader would report that the log was truncated.
     """
     (partition,) = world.cluster.create(TOPIC)
     for start in range(0, 40, 10):

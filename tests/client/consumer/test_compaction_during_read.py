@@ -16,7 +16,11 @@ KEYS = [b"%d" % number for number in range(5)]
 
 @pytest.fixture
 def world(monkeypatch):
-    """Provide a world in which compaction replaces the first key after a reader has looked up the end."""
+    """Provide a simulated cluster with a compacted topic whose first key has been overwritten.
+
+    Readers get the end offset from before that write, as if the write and compaction happened during the
+    read.
+    """
     with GroupWorld(1, brokers=1) as world:
         config = {"cleanup_policy": "compact", "segment_ms": 50, "min_cleanable_dirty_ratio": 0.0}
         world.run(world.admin.create_topic("users", config=config))

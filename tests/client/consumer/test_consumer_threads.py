@@ -114,8 +114,8 @@ def test_closing_from_another_thread_leaves_the_group(log: Log) -> None:
 
 @pytest.mark.parametrize("semantics", ["at-least-once", "at-most-once"])
 def test_an_iteration_ends_at_a_close_from_another_thread_and_loses_nothing(log: Log, semantics: str) -> None:
-    """Records that were committed in advance must still be returned, because no other consumer will read
-    them.
+    """With at-most-once, records are committed before they are returned. The iteration must return those
+    records even after the close, because no other consumer will read them.
     """
     got = 0
     consumer = log.consumer(TOPIC, group=GROUP, semantics=semantics)

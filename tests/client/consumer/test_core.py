@@ -247,7 +247,9 @@ def test_out_of_range_offset_follows_auto_offset_reset(
 
 
 def test_seek_to_zero_starts_at_the_first_retained_record(world: SimWorld) -> None:
-    """A group starts this way in newly added partitions, regardless of ``auto_offset_reset``."""
+    """A group relies on a seek to 0 to read added partitions from the start, whatever ``auto_offset_reset``
+    is.
+    """
     (partition,) = world.cluster.create(TOPIC)
     fill(partition, 0, 50)
     partition.state.log_start = 20

@@ -550,8 +550,8 @@ def test_joining_a_full_group_raises_in_poll(monkeypatch: pytest.MonkeyPatch) ->
 def test_assignment_is_ignored_if_the_member_is_fenced_while_applying_it(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A commit discovers that the member was fenced while the topics of its new assignment are being looked
-    up.
+    """While the member looks up the topics of its new assignment, one of its commits fails with
+    StaleMember.
     """
     with GroupWorld(2) as world:
         reader = world.reader("a")

@@ -20,7 +20,9 @@ def until_the_end(world: GroupWorld, node: str) -> tuple[list[int], asyncio.Task
             async for record in consumer.records(until="end"):
                 found.append(int(record.value))
                 await asyncio.sleep(0.01)
-                with contextlib.suppress(StaleMember):  # the record is delivered again
+                # If the commit is rejected after a rebalance, the partition's next owner reads the record
+                # again.
+                with contextlib.suppress(StaleMember):
                     await consumer.commit()
 
     return found, world.loop.run_as(node, work())

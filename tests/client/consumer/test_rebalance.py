@@ -151,7 +151,7 @@ def test_positions_are_not_committed_for_a_partition_that_was_reassigned_meanwhi
             "the second member should have committed all records of its partition"
         )
         world.until(lambda: world.members() == [member.member_id])
-        world.loop.run_for(1.0)  # the member owns the partition again
+        world.loop.run_for(1.0)  # Give the first member time to get the partition back.
         with pytest.raises(TransactionAborted):
             world.run(commit_late(producer, member, positions), node="one")
         assert world.offsets() == committed

@@ -212,7 +212,7 @@ def test_a_new_leader_distinguishes_lost_workers_from_other_failures(world):
     world.start("victim", hold())
     world.until(lambda: len(held) == 4)
     world.kill("victim")
-    held[2]._lose()  # otherwise its finalizer would call into the dead process
+    held[2]._lose()  # Mark the task as lost, or its finalizer would call into the killed process.
     world.loop.run_for(3)
     change_leader(world)
     world.loop.run_for(20)

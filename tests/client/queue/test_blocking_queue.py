@@ -138,8 +138,8 @@ def test_interrupt_at_any_point_loses_no_task(log: Log) -> None:
 
 
 def test_tasks_of_several_partitions_end_while_a_thread_waits(log: Log) -> None:
-    """The outcomes are then sent without delay, and uvloop's handle for a timer without delay has no ``when``
-    method.
+    """While a thread waits for tasks, outcomes are sent by a timer with zero delay. On uvloop, the handle of
+    such a timer has no ``when`` method, so the queue must not call that method.
     """
     log.create_topic("ends", partitions=3)
     with log.queue("ends") as queue:
@@ -176,7 +176,7 @@ class Together(deque[Any]):
 
 
 def settler_of(topic: str, call_soon: Any) -> Settler:
-    """Return a settler that has neither a worker nor a connection."""
+    """Return a Settler, which reports task outcomes, with a mock worker and no connection."""
     with patch.multiple("raftlog.client.queue.settling", Worker=MagicMock(), OutcomeWriter=MagicMock()):
         return Settler(QueueContext(cast(Any, None), topic, QueueConfig(), call_soon), cast(Any, None))
 
@@ -239,7 +239,9 @@ def test_invalid_arguments_are_named_in_the_error(log: Log) -> None:
 
 
 def test_a_leader_is_told_the_term_of_the_newest_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tasks may finish in any order. Given an older term, the leader would consider the newest task lost."""
+    """Tasks from terms 1 and 3 are acknowledged together. The acknowledgement must carry term 3, even though
+    a task from term 1 finished last. Otherwise the leader would consider the task from term 3 lost.
+    """
     told: list[Any] = []
     core = settler_of("terms", lambda _: None)
     monkeypatch.setattr(

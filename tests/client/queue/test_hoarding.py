@@ -124,7 +124,7 @@ def test_prefetched_tasks_of_a_killed_worker_do_not_lose_an_attempt(world):
     world.kill("ann")
     world.loop.run_for(2)
     assert 1 <= len(attempts(world)) <= 6, (
-        "only the running task and unreported ones (20 ms) should lose an attempt"
+        "only the running task and those finished in the last 20 ms should use up an attempt"
     )
 
 
@@ -152,8 +152,8 @@ def test_pool_holds_only_its_running_tasks_and_a_small_backlog(world, size):
     done = start_pool(world, size, 5.0)
     for _ in range(4):
         world.loop.run_for(4)
-        # All running tasks end at the same instant. A check that falls right after it finds the backlog
-        # empty, and doubles its limit.
+        # The upper bound allows for a doubled backlog. All running tasks end at the same instant, which
+        # empties the backlog. If the worker checks the backlog right then, it doubles the backlog's limit.
         assert size <= deliveries(world).held <= 3 * size + 2 * BACKLOG_MIN
     assert len(done) == 3 * size, "no slot of the pool should have been idle"
 

@@ -92,9 +92,8 @@ def blocked_loop(cluster):
 def test_hung_workers_unstarted_tasks_are_redelivered_and_none_is_done_twice(
     monkeypatch, hanging, brokers, tls
 ):
-    monkeypatch.setattr(
-        receiver.TaskReceiver, "chunk_size", property(lambda self: self.wanted)
-    )  # This patch makes the chunk size independent of the machine's speed.
+    # Make the number of tasks per chunk independent of the machine's speed.
+    monkeypatch.setattr(receiver.TaskReceiver, "chunk_size", property(lambda self: self.wanted))
     monkeypatch.setattr(receiver, "PREFETCH_S", 60.0)
     values, others = [b"%d" % each for each in range(COUNT)], []
     with LocalCluster(brokers, tls=tls) as cluster:

@@ -44,8 +44,8 @@ def test_a_timeout_or_a_close_ends_the_wait_for_the_brokers(world: QueueWorld) -
             queue, began = log.queue(TOPIC), world.loop.time()
             assert await queue.take(timeout=7.0) == []
             assert world.loop.time() - began == pytest.approx(7.0, abs=0.5)
-            # The request that the timed-out call left behind fails during this time, with no caller waiting
-            # for it.
+            # ``take`` has timed out, but its request is still pending. Let that request fail while no caller
+            # awaits it.
             await asyncio.sleep(OUTAGE_S)
             iterating = asyncio.ensure_future(iterate(queue))
             await asyncio.sleep(1.0)

@@ -107,8 +107,8 @@ def test_short_tasks_do_not_wait_behind_a_long_one(world: QueueWorld) -> None:
 
 
 def test_idle_worker_reports_its_last_outcome_immediately(world: QueueWorld) -> None:
-    """Otherwise, the acknowledgement would be written when the next task arrives, and that task would have to
-    wait for the disk.
+    """If the worker delayed the acknowledgement until its next task arrived, that task would have to wait for
+    the acknowledgement's disk write.
     """
     done: list[float] = []
 
@@ -526,7 +526,10 @@ def test_work_continues_when_leaders_change(world: QueueWorld) -> None:
 
 
 def test_worker_does_not_claim_a_task_that_it_has_released(world: QueueWorld) -> None:
-    """Otherwise, the leader could assume that the claim is newer than the release, and undo the release."""
+    """A worker must leave a released task out when it tells the leader which tasks it holds.
+
+    Otherwise the leader could assume that this list is newer than the release, and undo the release.
+    """
     world.put(*(b"%d" % each for each in range(9)))
 
     async def use() -> None:

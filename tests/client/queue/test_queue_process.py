@@ -103,7 +103,7 @@ def test_each_result_is_there_once_when_workers_are_killed(world: QueueWorld) ->
         world.loop.run_for(0.15)
         world.kill(f"worker-{number}")
     world.until(world.is_over, 60)
-    world.loop.run_for(15)  # readers wait for the end of a transaction that a killed worker had open
+    world.loop.run_for(15)  # Let the killed workers' open transactions time out, because they block readers.
     assert sorted(each.value for each in world.read(OUT)) == sorted(b"%d" % each * 2 for each in range(count))
 
 

@@ -58,7 +58,9 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[
 def test_sequential_lookups_of_tasks_without_results_need_few_seeks(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some tasks do have a result, so the client must read the results topic to find out which."""
+    """Every 50th task has a result, so the client must read the results topic to learn that the others have
+    none.
+    """
     ids = done(world, lambda number: b"r" if number % 50 == 0 else None)
     sought = count_calls(monkeypatch, Consumer, "seek_to_time")
 

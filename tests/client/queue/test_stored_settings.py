@@ -1,6 +1,6 @@
-"""Tests that a queue has one set of settings, and that each outcome belongs to one group and one life.
+"""Tests that all workers of a queue share its stored settings, and that task outcomes are kept apart.
 
-A queue's life lasts from its creation to its deletion.
+An outcome is visible only to the group that produced it, and only until the queue is reset or deleted.
 """
 
 from __future__ import annotations

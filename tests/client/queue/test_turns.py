@@ -168,7 +168,7 @@ def test_rate_limit_allows_no_burst_after_idling_or_a_leader_change(wide):
     wide.cluster.kill_broker(wide.leader(0))
     wide.until(lambda: len(begun) >= 30)
     assert most_within(begun, 1.0) <= 7, (
-        "the rate may exceed its limit only by what the old leader had already granted"
+        "only the tasks that the old leader had already permitted may exceed the rate limit"
     )
 
 

@@ -8,7 +8,9 @@ from tests.client.transaction_kit import TransactionWorld
 
 
 class RunWorld(TransactionWorld):
-    """A world whose invariant checks allow records to be deleted only if a client has requested it."""
+    """A simulated cluster whose invariant checks accept deleted records if a client has requested the
+    deletion.
+    """
 
     def log(self, node: str = "app") -> aio.Log:
         def connect(_):

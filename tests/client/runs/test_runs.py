@@ -313,7 +313,8 @@ def test_a_step_reports_that_its_arguments_have_changed(world: RunWorld, changes
         assert await run.step("load", lambda **_: "second", **arguments(**changes)) == "second"
         assert run.stale == ()
 
-    drive(world, lambda run: asyncio.sleep(0))  # opening a run rewrites its results
+    # Opening a run rewrites its stored results. Changed arguments must still be detected after that.
+    drive(world, lambda run: asyncio.sleep(0))
     drive(world, resumed)
 
 

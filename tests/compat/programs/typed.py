@@ -113,7 +113,10 @@ async def with_await() -> int:
 def as_for_the_first_release(
     consumer: raftlog.Consumer, queue: raftlog.Queue, record: raftlog.Record, settings: dict[str, Any]
 ) -> None:
-    """Annotations without a value type allow any use of the values, and accept handles of any value type."""
+    """Code that writes ``Consumer`` without a type parameter, as in the first release, must still type-check.
+
+    Such code may use the values in any way, and may be passed a ``Consumer[Order]``.
+    """
     print(record.value["amount"] + 1, record.value.amount, json.loads(record.value), queue.result("id").url)
     amount = record.value["amount"]
     for each in [

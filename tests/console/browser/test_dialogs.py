@@ -44,8 +44,9 @@ def console(cluster: LocalCluster) -> Iterator[Console]:
 
 @pytest.fixture
 def pages(pages: Pages) -> Iterator[Pages]:
-    """Provide the browser, but tolerate the errors that it logs when plans for half-typed input are
-    rejected.
+    """Provide the browser, and ignore the failed /api/plan requests in its log.
+
+    A dialog requests a preview of its action while the user types, and incomplete input is rejected.
     """
     yield pages
     assert [each for each in pages.errors() if "/api/plan/" not in each["message"]] == []

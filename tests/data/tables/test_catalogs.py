@@ -51,7 +51,7 @@ def catalog(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Catalog]
 
 def test_pipeline_writes_through_the_catalog(log: raftlog.Log, catalog: Catalog) -> None:
     name = catalog.name
-    # With this many partitions, the offsets are stored in the manifest list.
+    # With 24 partitions, the offsets are stored in Iceberg's manifest list instead of the snapshot summary.
     log.create_topic(name, partitions=24)
 
     def run(**options: Any) -> None:

@@ -173,7 +173,7 @@ def test_a_table_that_is_restored_gets_its_rows_again(uri: str) -> None:
     assert (position(uri), position(uri, "other")) == (20, None)
     DeltaTable(uri).restore(4)
     assert (position(uri), position(uri, "other")) == (10, 1), (
-        "restoring a version that was itself a restore should give its offsets"
+        "restoring version 4, which follows an earlier restore, should bring back both groups' offsets"
     )
     write(uri, 10, 15)
     DeltaTable(uri).create_checkpoint()

@@ -129,9 +129,11 @@ def test_a_snapshot_does_not_grow_with_the_partitions(catalog: HookedCatalog) ->
 
 @pytest.mark.slow
 def test_many_partitions_take_no_more_metadata_than_one(tmp_path: Path) -> None:
-    """The offsets of many partitions add the same amount with each commit. Those of one partition are stored
-    in the snapshot summary, and cost more with each commit, because every metadata file repeats all
-    summaries. A result that holds after 80 commits therefore also holds after a day's 1,440.
+    """Compare the metadata size for 500 partitions and for one, after 80 commits.
+
+    With 500 partitions, the offsets add a constant size per commit. With one, they are stored in the snapshot
+    summary, and every metadata file repeats all summaries, so each commit adds more than the last. If 500
+    partitions take less space after 80 commits, they therefore also do after a day's 1,440.
     """
 
     def size_after(commits: int, partitions: int) -> int:

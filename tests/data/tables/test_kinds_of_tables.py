@@ -116,7 +116,9 @@ def test_events_that_the_table_rejects_reach_the_dead_letter_topic(log: raftlog.
 
 @pytest.mark.parametrize("kind", ["iceberg", "delta", "parquet"])
 def test_integer_field_accepts_fractions_later(log: raftlog.Log, tmp_path: Path, kind: str) -> None:
-    """This also holds after a transformation, where the rows' types differ from the table's."""
+    """Fractions go to an extra column such as ``price__double``, even if the rows pass through
+    ``map_batches``.
+    """
     lake, topic = Lake(kind, tmp_path), f"fraction-{kind}"
     creation = {} if kind == "parquet" else {"create": True}
     values = [{"price": 10, "tax": {"a": 1}}, {"price": 10.5, "tax": {"a": 2, "b": 3}}, {"tax": {"b": 0.5}}]

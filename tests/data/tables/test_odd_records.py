@@ -1,4 +1,8 @@
-"""With schemaless JSON, an odd field does not lose its row, and an odd record does not stop the pipeline."""
+"""Tests writing irregular JSON to tables without a schema.
+
+A row is still written if one of its fields has an unexpected type or an unusable name. A record that cannot
+be written at all goes to the dead-letter topic, if there is one, and the pipeline continues.
+"""
 
 from __future__ import annotations
 
@@ -142,7 +146,7 @@ def test_name_that_the_table_cannot_have_gets_an_alias(feed: Feed, first: Any, n
 def test_existing_names_that_differ_in_case_are_written_until_one_is_renamed(
     feed: Feed, key: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Release 1.1 created such tables."""
+    """Release 1.1 could create a table with both a ``userId`` and a ``userID`` column."""
     iceberg_names._warn_once.cache_clear()
     both = {"userId": pa.int64(), "userID": pa.int64()}
     table = pa.schema({"id": pa.int64(), **both, "in": pa.struct(both)})

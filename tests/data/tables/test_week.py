@@ -1,4 +1,4 @@
-"""A week of JSON goes through one stream into tables of all formats, while its program is killed."""
+"""Streams a week of JSON records into tables of all formats, and kills the writing program three times."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ from tests.data.week_kit import as_expected, expected, week
 
 PARTITIONS = 3
 KILLS = (9, 13, 18)
-"""The kill point at which each run of the program dies. There is one before and one after each commit.
+"""For each run of the program, the number of the point at which it is killed.
 
-The first run lasts until all tables have Monday's columns.
+The points are counted from 1, with one before and one after each commit. The first run lasts until all tables
+have been created with the first day's columns.
 """
 
 

@@ -1,4 +1,6 @@
-"""The result of a write reports what a user might not expect, and is empty otherwise."""
+"""Tests that the result of a table write reports possible problems, such as dropped columns or missing
+records.
+"""
 
 from __future__ import annotations
 

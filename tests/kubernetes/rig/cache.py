@@ -158,7 +158,9 @@ def _micromamba(prefix: Path, *arguments: str) -> None:
 
 @contextlib.contextmanager
 def _creating(folder: Path, description: str) -> Iterator[Path]:
-    """Yield a draft that becomes ``folder`` on success, so that an interrupted download is not used."""
+    """Yield a temporary path, and rename it to ``folder`` on success, so that a partial download is never
+    used.
+    """
     say(f"installing {description}")
     draft = folder.with_suffix(".draft")
     shutil.rmtree(draft, ignore_errors=True)

@@ -55,7 +55,8 @@ def build(*, for_upgrades: bool = False) -> None:
         base = _build("ray", _RECIPES / "ray.Dockerfile", PYTHON, base=debian, ray=RAY)
         _export(_build_pause(), "pause:rig")
         _export(_build("redis", _RECIPES / "redis.Dockerfile", _RECIPES, base=debian), "redis:7.4")
-        # One scenario loads a table, which needs an extra besides the Dockerfile's default ones.
+        # Add the package extra "tables" to the Dockerfile's defaults, because one scenario writes a Delta
+        # table.
         extras = re.search(r"ARG EXTRAS=(.+)", (ROOT / _DOCKERFILE).read_text())[1] + ",tables"
         _export(_build_raftlog("current", base, RAY, _read_working_tree(), extras), CURRENT)
         if for_upgrades:

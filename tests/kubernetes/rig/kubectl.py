@@ -48,7 +48,7 @@ class Pod:
     image: str
     is_running: bool
     is_ready: bool
-    """False also while the pod is being deleted."""
+    """Whether the pod is ready. A pod that is being deleted counts as not ready."""
 
 
 def pods(selector: str) -> list[Pod]:
@@ -95,7 +95,10 @@ def volume_folders() -> dict[str, Path]:
 
 @contextlib.contextmanager
 def emptied_volumes(claims: Iterable[str]) -> Iterator[list[Path]]:
-    """Put empty volumes behind unused claims during the block, and yield their folders."""
+    """Replace these claims' volumes with empty ones until the block ends, and yield their folders.
+
+    No pod may be using the claims.
+    """
     folders = [volume_folders()[claim] for claim in claims]
     for folder in folders:
         folder.rename(folder.with_suffix(".old"))

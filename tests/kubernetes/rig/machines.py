@@ -43,7 +43,7 @@ _T = TypeVar("_T")
 def until(what: str, condition: Callable[[], _T], *, every_s: float = 2.0) -> _T:
     """Wait until ``condition`` returns a true value, and return that value.
 
-    Unlike ``waiting.until``, this function pauses for long, because most conditions here start a process.
+    This function polls less often than ``waiting.until``, because most conditions here start a process.
     """
     deadline = time.monotonic() + PATIENCE_S
     while not (result := condition()):

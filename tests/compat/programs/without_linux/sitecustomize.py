@@ -30,8 +30,10 @@ _dots = os.open(os.environ["WITHOUT_LINUX"], os.O_WRONLY | os.O_CREAT | os.O_APP
 
 
 def is_for_ray():
-    """Return False if raftlog made the current call, rather than Ray or psutil, which know that they run on
-    Linux.
+    """Return False if the current call comes from raftlog, and True if it comes from Ray, psutil or
+    elsewhere.
+
+    Ray and psutil have detected Linux, so Linux's features must not be hidden from them.
     """
     frame = sys._getframe()
     while frame is not None:
