@@ -216,7 +216,7 @@ MUTATIONS: Final = (
         "the journal and the lazy flush write through one open file",
         "simulator.environment.disk",
         "missed = self._heard[lane] < node.errors",
-        "missed = not node.is_told",
+        "missed = not node.is_error_seen",
         ("failed sync", "power cut"),
         {"large_values": 0.4},
     ),

@@ -4,6 +4,7 @@ bugs."""
 from __future__ import annotations
 
 import contextlib
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -212,6 +213,15 @@ def test_endless_run_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda each: each.name)
 def test_every_mutation_applies(mutation: Mutation) -> None:
     check_applies(mutation)
+
+
+def test_planted_bugs_use_only_attributes_that_exist() -> None:
+    """After a rename, a planted bug would raise AttributeError, and would wrongly count as found."""
+    root, attribute = Path(simulate.__file__).parents[1], re.compile(r"\.([a-zA-Z_]\w*)")
+    files = [*root.glob("raftlog/**/*.py"), *root.glob("simulator/**/*.py")]
+    source = "".join(each.read_text() for each in files if each.parent.name != "planted")
+    used = {name for mutation in MUTATIONS for name in attribute.findall(mutation.new)}
+    assert used - set(attribute.findall(source)) == set()
 
 
 def test_planted_bugs_have_different_names() -> None:
