@@ -32,6 +32,7 @@ from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
 from raftlog.actors.node_drain import wait_until_node_stops
 from raftlog.actors.options import NAMESPACE, Actor, broker_name
+from raftlog.actors.own_session import enter_own_session
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut, Tail
 from raftlog.archive.open_bucket import open_bucket
@@ -388,6 +389,7 @@ class BrokerHost:
         keep_freed_memory()
         config = BrokerConfig.model_validate(launch.config)
         log_to_file(broker_name(launch.cluster, launch.broker_id), config)
+        enter_own_session()
         loading = None
         if config.kafka_port is not None:
             loading = asyncio.create_task(asyncio.to_thread(_load_kafka))

@@ -38,6 +38,7 @@ def launch(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     """Return a function that builds the actor arguments for the only broker of a cluster."""
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(broker, "log_to_file", lambda *_: None)
+    monkeypatch.setattr(broker, "enter_own_session", lambda: None)
     monkeypatch.setattr(broker.ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "n"))
     plan = FoundingPlan.new("c", [0])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 import traceback
 from collections.abc import Callable
@@ -30,6 +31,12 @@ def test_running_cluster_keeps_its_original_settings(
     assert caplog.text == ""
     raftlog.start(cluster_name, brokers=3, replace_after=600)
     assert "with replace_after_s=30.0: stop it and start it again to change these settings" in caplog.text
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux schedules by session")
+def test_brokers_do_not_share_a_session_with_programs_that_could_starve_them(log: raftlog.Log) -> None:
+    for broker in log.describe_cluster().brokers:
+        assert os.getsid(broker.pid) == os.getpgid(broker.pid) == broker.pid
 
 
 def test_the_driver_produces_and_consumes(log: raftlog.Log) -> None:
