@@ -85,6 +85,8 @@ class Log(BlockingMethods):
         """The Log that inherits this Log's connections if it is garbage-collected without being closed. See
         :meth:`_derive`.
         """
+        self._is_unpickled = False
+        """True if this Log came from a pickle, as in a Ray task. Such Logs reuse each other's connections."""
 
     @property
     def name(self) -> str:
@@ -118,8 +120,9 @@ class Log(BlockingMethods):
     def __repr__(self) -> str:
         return f"<raftlog.Log of cluster {self.name!r}{' (closed)' if self._closed else ''}>"
 
-    def __reduce__(self) -> tuple[type[Log], tuple[Bootstrap]]:
-        return Log, (self._bootstrap,)
+    def __reduce__(self) -> tuple[type[Log], tuple[Bootstrap], dict[str, bool]]:
+        # The flag is not a constructor argument, so that older releases can still load the pickle.
+        return Log, (self._bootstrap,), {"_is_unpickled": True}
 
     # -- handles ---------------------------------------------------------------------------------------------
 
@@ -584,13 +587,16 @@ class Log(BlockingMethods):
             self.close()
 
     def __del__(self) -> None:
+        was_closed = getattr(self, "_closed", True)  # an interrupted close() leaves a half-closed client
         self._closed = True  # the garbage collector may finalise a keeper Log before the Logs derived from it
         pid = os.getpid()
         client = getattr(self, "_clients", {}).pop(pid, None)
         if client is None:
             return
         keeper = self._keeper
-        if keeper is None or keeper.closed or keeper._clients.setdefault(pid, client) is not client:
+        if self._is_unpickled and not was_closed:
+            client.release()
+        elif keeper is None or keeper.closed or keeper._clients.setdefault(pid, client) is not client:
             client.close_soon()
 
     def _derive(self) -> Log:
@@ -613,8 +619,11 @@ class Log(BlockingMethods):
         pid = os.getpid()
         client = self._clients.get(pid)
         if client is None:
-            # If two threads race here, the loser's client is dropped before it has opened any connection.
-            client = self._clients.setdefault(pid, ProcessClient(self._bootstrap))
+            obtain = ProcessClient.reuse_or_create if self._is_unpickled else ProcessClient
+            obtained = obtain(self._bootstrap)
+            client = self._clients.setdefault(pid, obtained)
+            if client is not obtained:  # another thread was faster
+                obtained.close_soon()
             if self.closed:  # another thread or a signal handler closed the Log in the meantime
                 self.close()
                 raise Closed("the Log is closed")

@@ -118,6 +118,8 @@ class ClusterClient:
         self.client_id = client_id
         self.identities = identities or ProducerIdPool()
         self.cache = MetadataCache()
+        self.may_forget_topics = True
+        """False once all topics were listed, because the caller may rely on finding them in the cache."""
         self.connections = Connections(
             runtime, bootstrap, client_id, refresh, self._on_connections_changed, role
         )
@@ -293,6 +295,8 @@ class ClusterClient:
             Busy, ConnectionLost, RequestTimeout: No broker responded with up-to-date metadata in time.
         """
         deadline = asyncio.get_running_loop().time() + timeout
+        if topics is None:
+            self.may_forget_topics = False
 
         async def attempt_lookup() -> MetadataResponse:
             answer = await self._ask_one(await self.connections.any(deadline=deadline), topics, timeout)
@@ -376,6 +380,19 @@ class ClusterClient:
         """Remove a topic from the cache, after the metadata leader has confirmed its deletion."""
         self._notify_leaders_changed(self.cache.forget([name], version))
         self._resolve_leader_waiters()
+
+    def forget_topics(self) -> None:
+        """Discard the cached topics, so that they are looked up again as in a new client.
+
+        The client must have no open handles, because their views of the topics would no longer be updated.
+        """
+        self.cache = MetadataCache()
+        self._topics_to_refresh.clear()
+        self._last_refreshes.clear()
+        self.metadata_age_s = METADATA_AGE_S
+        if self._age_timer is not None:
+            self._age_timer.cancel()
+            self._age_timer = None
 
     def _set_age_timer(self) -> None:
         delay = self.metadata_age_s * self.runtime.random.uniform(0.9, 1.1)
@@ -715,17 +732,23 @@ class ClusterClient:
         """Call ``again`` if the task is cancelled before this client is closed; see :meth:`keep_running`."""
         task.add_done_callback(lambda _: again() if task.cancelled() and not self._closed else None)
 
-    async def close(self) -> None:
-        """Close the client's handles, and then its connections.
+    @property
+    def has_handles(self) -> bool:
+        """Whether a producer, consumer, queue or run is still open."""
+        return _has_any(self.producers, self.dependents)
 
-        Queues, runs and consumers are closed first. Open producers follow, and deliver their buffered
-        records.
-
-        Callers that are waiting for a leader fail with Closed.
-        """
+    async def close_handles(self) -> None:
+        """Close queues, runs and consumers, and then the producers, which deliver their buffered records."""
         await self.dependents.close_all(LEAVE_S)
         if self.producers:
             await asyncio.gather(*(producer.leave(LEAVE_S) for producer in list(self.producers)))
+
+    async def close(self) -> None:
+        """Close the client's handles, and then its connections.
+
+        Callers that are waiting for a leader fail with Closed.
+        """
+        await self.close_handles()
         self._closed = True
         self.activity.close()
         if self._age_timer is not None:

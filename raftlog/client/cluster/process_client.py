@@ -3,6 +3,10 @@
 Its connections belong to the process's I/O thread. A forked child opens new connections and never frees the
 inherited objects, for the reason given in ``io_thread``. The child does release the inherited sockets, as
 described in ``forks``.
+
+Every Ray task unpickles its own Log, and connecting costs far more than sending a record. When an unpickled
+Log is garbage-collected, its client therefore stays connected for a while as a *spare*, which the next one
+takes over. A client belongs to one Log at a time, so closing a Log never affects another.
 """
 
 from __future__ import annotations
@@ -32,6 +36,8 @@ from raftlog.net.network import real_runtime
 
 REFRESH_TIMEOUT_S: Final = 10.0
 CLOSE_TIMEOUT_S: Final = 2.0
+SPARE_S: Final = 5.0
+"""How long a spare client stays connected. Idle Ray workers should not hold connections to every broker."""
 
 attach: Callable[[], None] | None = None
 """An optional function that attaches this process to the Ray cluster on which raftlog runs.
@@ -45,6 +51,8 @@ _closing_clients: set[ProcessClient] = set()
 """Clients whose Log was garbage-collected. They are kept alive here until they have delivered their
 records.
 """
+_spare_clients: list[ProcessClient] = []
+"""The connected clients that no Log is using, oldest first."""
 _inherited_clients: list[ProcessClient] = []
 """The clients that a forked child has inherited from its parent. The child never uses them.
 
@@ -84,6 +92,7 @@ class ProcessClient:
         self.cluster: ClusterClient = self.io.call(_create_cluster_client(bootstrap))
         self.handles: weakref.WeakSet[Closable] = weakref.WeakSet()
         """The handles that have to be closed before the connections."""
+        self._spare_timer: asyncio.TimerHandle | None = None
         _clients.add(self)
         # Once the main thread has ended, atexit may already be running.
         if threading.main_thread().is_alive():
@@ -117,6 +126,57 @@ class ProcessClient:
             await cluster.close()
         finally:
             _closing_clients.discard(self)
+
+    @classmethod
+    def reuse_or_create(cls, bootstrap: Bootstrap) -> ProcessClient:
+        """Return the newest spare client with the same addresses and credentials, or else a new client."""
+        for client in _spare_clients[::-1]:
+            if client._bootstrap == bootstrap and client._claim():
+                _clients.add(client)  # The cycle collector may have cleared this weak reference.
+                # A task must see the partitions and settings that a topic has when the task starts. The loop
+                # runs this callback before any call of the new owner.
+                client.io.call_soon(client.cluster.forget_topics)
+                return client
+        return cls(bootstrap)
+
+    def release(self) -> None:
+        """Make this client a spare if possible, after its Log was garbage-collected.
+
+        Handles that were left open are first closed in the background.
+        """
+        if not self.cluster.may_forget_topics:
+            self.close_soon()
+        elif self.cluster.has_handles:
+            _closing_clients.add(self)
+            self.io.spawn(self._close_handles_and_release())
+        else:
+            _spare_clients.append(self)
+            self.io.call_soon(self._restart_spare_timer)
+
+    async def _close_handles_and_release(self) -> None:
+        await self.cluster.close_handles()
+        if self.cluster.has_handles:  # A handle did not close in time.
+            await self._leave(self.cluster)
+        else:
+            _closing_clients.discard(self)
+            self.release()
+
+    def _claim(self) -> bool:
+        """Remove this client from the spares. Return False if another caller has already done so."""
+        try:
+            _spare_clients.remove(self)  # This is atomic. A lock could deadlock in a signal handler.
+        except ValueError:
+            return False
+        return True
+
+    def _restart_spare_timer(self) -> None:
+        if self._spare_timer is not None:
+            self._spare_timer.cancel()
+        self._spare_timer = self.io.loop.call_later(SPARE_S, self._close_if_spare)
+
+    def _close_if_spare(self) -> None:
+        if self._claim():
+            self.close_soon()
 
     def end(self) -> None:
         """Deliver buffered records, leave groups and disconnect at process exit.
@@ -200,9 +260,10 @@ def is_attached() -> bool:
 
 
 def _after_fork_in_child() -> None:
-    _inherited_clients.extend({*_clients, *_closing_clients})
+    _inherited_clients.extend({*_clients, *_closing_clients, *_spare_clients})
     _clients.clear()
     _closing_clients.clear()
+    _spare_clients.clear()
 
 
 if hasattr(os, "register_at_fork"):
@@ -213,7 +274,9 @@ def _at_exit() -> None:
     """Deliver buffered records and disconnect all clients at process exit. See the ``ending`` module."""
     ending.flush_logging()
     ending.has_begun = True
-    clients = [client for client in {*_clients, *_closing_clients} if client.pid == os.getpid()]
+    clients = [
+        client for client in {*_clients, *_closing_clients, *_spare_clients} if client.pid == os.getpid()
+    ]
     for client in clients:
         client.end()
     if clients:
