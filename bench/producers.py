@@ -4,20 +4,24 @@ Every request carries one record of 200 bytes. The requests arrive over 96 conne
 NATS, streams) with three replicas. One load has a fixed rate, and shows what the servers spend on a light
 load. In the other, every connection sends as fast as it gets responses. All servers run at the same time, but
 only one contender is active at a time.
+
+A separate measurement compares empty Ray tasks with tasks that each open a producer, send one record and
+close the producer.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from fnmatch import fnmatch
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+import ray
 from _ray import new_topic, own_cluster
 from _report import arguments, percentile, write
-from _rounds import Metrics, alternate
+from _rounds import Metrics, Rounds, alternate
 from _single_records import (
     CONNECTIONS,
     PARTITIONS,
@@ -34,8 +38,11 @@ from contenders.base import cpu_seconds, running
 from contenders.on_kafka import SYNCED, Kafka, KafkaBrokers
 from contenders.on_nats import Nats, NatsServers, leader_url, run
 
+from raftlog import Log
+
 LIGHT_PER_S: Final = 1000
 WARM_UP_STEP_S: Final = 3.0
+TASKS_AT_ONCE: Final = 500
 
 
 class Target(NamedTuple):
@@ -82,6 +89,35 @@ def on_nats(servers: NatsServers) -> Target:
     return Target(nats_streams({name: run(leader_url(servers, name)) for name in names}), servers.pids())
 
 
+def measure_tasks(submit: Callable[[int], Any], seconds: float) -> Metrics:
+    """Run Ray tasks for at least ``seconds``. ``submit`` starts the task with the given number."""
+    count, began = 0, time.perf_counter()
+    while (took := time.perf_counter() - began) < seconds:
+        ray.get([submit(number) for number in range(TASKS_AT_ONCE)])
+        count += TASKS_AT_ONCE
+    return {"per_s": count / took}
+
+
+def compare_tasks(log: Log, topic: str, seconds: float, rounds: int) -> Rounds:
+    """Measure empty Ray tasks, and tasks that send one record as in the README."""
+
+    @ray.remote
+    def empty() -> None:
+        pass
+
+    @ray.remote
+    def send_one(log: Log, key: bytes) -> None:
+        with log.producer() as producer:
+            producer.send(topic, VALUE, key=key)
+
+    contenders = {
+        "empty": partial(measure_tasks, lambda _: empty.remote(), seconds),
+        "one-record": partial(measure_tasks, lambda number: send_one.remote(log, b"%d" % number), seconds),
+    }
+    contenders["one-record"]()  # Ray starts its workers, and they import raftlog.
+    return alternate("tasks", contenders, rounds)
+
+
 def main() -> None:
     """Measure and report."""
     parser = arguments(__doc__)
@@ -92,9 +128,10 @@ def main() -> None:
     options = parser.parse_args()
     with ExitStack() as stack:
         log = stack.enter_context(own_cluster(kafka_port=0))
-        kafka = stack.enter_context(running(KafkaBrokers()))
         pids = [broker.pid for broker in log.describe_cluster().brokers]
         topic = new_topic(log, "records", PARTITIONS)
+        tasks = compare_tasks(log, topic, options.seconds, options.rounds)
+        kafka = stack.enter_context(running(KafkaBrokers()))
         targets = {
             "raftlog": Target(native_port(log, topic), pids),
             "raftlog-kafka": Target(kafka_port(log.kafka_servers, topic), pids),
@@ -115,7 +152,7 @@ def main() -> None:
             for load, per_s in (("most", None), ("light", LIGHT_PER_S))
         }
     sizes = {"connections": CONNECTIONS, "partitions": PARTITIONS, "value_bytes": len(VALUE)}
-    write(options.json, sizes | {"light_per_s": LIGHT_PER_S, "loads": loads})
+    write(options.json, sizes | {"light_per_s": LIGHT_PER_S, "loads": loads, "tasks": tasks})
 
 
 if __name__ == "__main__":

@@ -182,6 +182,22 @@ def _single_records(run: Run, port: str, per_s: float | None) -> None:
     run.log.delete_topic(topic)
 
 
+def ray_tasks(run: Run) -> None:
+    """Run Ray tasks that each open a producer, send one record and close the producer."""
+    import ray
+
+    @ray.remote
+    def send_one(log: Log, topic: str) -> None:
+        with log.producer() as producer:
+            producer.send(topic, SMALL)
+
+    count = 200
+    ray.get([send_one.remote(run.log, run.topic) for _ in range(20)])  # Ray starts its workers.
+    with run.measure(count):
+        ray.get([send_one.remote(run.log, run.topic) for _ in range(count)])
+    del run.costs["client"]  # The producers ran in other processes.
+
+
 def steady(run: Run) -> None:
     """Send 1 MB of JSON records a second to six partitions, while a consumer reads them."""
     from _records import orders
@@ -265,6 +281,7 @@ WORKLOADS: Final[dict[str, Callable[[Run], None]]] = {
     "producers-native": partial(_single_records, port="native", per_s=None),
     "light-kafka": partial(_single_records, port="kafka", per_s=1000),
     "light-native": partial(_single_records, port="native", per_s=1000),
+    "ray-tasks": ray_tasks,
     "steady": steady,
     "process": process,
     "process-threads": process_threads,
