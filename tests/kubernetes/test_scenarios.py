@@ -86,11 +86,13 @@ def test_4_recreated_ray_cluster(installed):
     manifest = machines.run("helm", "get", "manifest", "raftlog")
     with step("delete and recreate the RayCluster", has_outage=True):
         delete_ray_cluster()
-        assert len(volumes.brokers_that_stopped_cleanly()) == 3
         kubectl("apply", "-f", "-", input=manifest)
 
     with step("recreate the RayCluster on empty volumes, and then on the old ones", has_outage=True):
         delete_ray_cluster()
+        # The first deletion cannot check this. If the head has just lost power in another scenario, a pod may
+        # still be connected to that head, and then cannot announce that it is stopping.
+        assert len(volumes.brokers_that_stopped_cleanly()) == 3
         with emptied_volumes(f"raftlog-data-{number}" for number in range(3)) as folders:
             kubectl("apply", "-f", "-", input=manifest)
             until("each broker's pod says why it is not ready", lambda: len(pods_that_say(_NO_DATA)) == 3)
