@@ -24,7 +24,7 @@ from tests.kubernetes.rig.machines import until
 CHART = ROOT / "deploy/helm/raftlog"
 VALUES = Path(__file__).with_name("values.yaml")
 RAY_PODS = "ray.io/cluster=raftlog,ray.io/node-type in (head,worker)"
-_WAIT = ("--wait", "--timeout=15m")
+_WAIT = ("--wait", "--timeout=30m")
 
 
 def helm(action: str, *options: str, **values: object) -> None:
