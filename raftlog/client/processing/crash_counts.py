@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.processing.transaction_budget import DEFERRED_RECORDS_MAX
 from raftlog.client.processing.work import Work
 from raftlog.errors import RaftlogError
 from raftlog.record.types import TopicPartition
@@ -48,6 +49,21 @@ class CrashCounts:
         """For each suspect, the offset of its first record and the number of workers that died at it."""
         self._before: dict[TopicPartition, tuple[int, str]] = {}
         """The offset and metadata to restore if the worker gives a partition up without having crashed."""
+        self._inherited: dict[tuple[str, int], int] = {}
+        """For each partition, how many of its next records a previous owner may have left uncommitted."""
+
+    def may_have_crashed(self, place: tuple[str, int]) -> bool:
+        """Return whether a previous owner may have died at one of the partition's next records.
+
+        That owner may have lost a transaction of many batches. If this worker commits each batch before it
+        starts the next, a single further crash brings the group to the batch that has to be searched.
+        """
+        return self._inherited.get(place, 0) > 0
+
+    def note_finished(self, place: tuple[str, int], count: int) -> None:
+        """Note that the worker has survived this many further records of a partition."""
+        if place in self._inherited:
+            self._inherited[place] -= count
 
     def is_cleared(self, place: TopicPartition) -> bool:
         """Return whether the attempt at this partition is counted, and the partition is not a suspect."""
@@ -65,6 +81,8 @@ class CrashCounts:
         if place not in self._alone:
             found = _METADATA.fullmatch(await self._consumer.committed_metadata(place) or "")
             attempts, alone = (0, 0) if found is None else (int(found[1]), int(found[2]))
+            if offset > 0 or found is not None:
+                self._inherited[place] = DEFERRED_RECORDS_MAX + 2 * self._work.config.batch_records
             if alone:
                 self._crashes[place] = offset, attempts
             elif attempts >= FRUITLESS_ATTEMPTS_MAX:
@@ -118,6 +136,7 @@ class CrashCounts:
         for place in places:
             self._alone.pop(place, None)
             self._crashes.pop(place, None)
+            self._inherited.pop(place, None)
             self._in_groups.discard(place)
             if place in self._before:
                 restored[place] = self._before.pop(place)

@@ -1,17 +1,18 @@
 """Feeds ``log.process`` from a consumer group, so that workers share partitions.
 
 Calls may finish in any order, but only each partition's finished prefix is written and committed. Outputs
-therefore keep their partition's order, and a committed offset never passes an unfinished call.
+therefore keep their partition's order, and a committed offset never passes an unfinished call. With a
+backlog, the commit of finished records may be deferred (see ``transaction_budget``).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from itertools import groupby, islice, takewhile
+from itertools import chain, groupby, islice, takewhile
 from operator import attrgetter
 from typing import Final
 
@@ -24,6 +25,7 @@ from raftlog.client.processing.failure_policy import PROBES_MAX
 from raftlog.client.processing.group_reader import GroupReader
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.source import POLL_S, WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
+from raftlog.client.processing.transaction_budget import TransactionBudget
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import RaftlogError
@@ -54,7 +56,15 @@ class PartitionSource:
         self._reader: GroupReader
         self._crash_counts: CrashCounts | None = None
         self._pending: dict[tuple[str, int], deque[Item[Record]]] = {}
-        """The uncommitted records of each partition that has any, in order."""
+        """The records of each partition that are polled but not yet collected, in order."""
+        self._deferred: dict[tuple[str, int], list[Item[Record]]] = {}
+        """The finished records that wait for the next commit. They precede the pending ones."""
+        self._budget = TransactionBudget(work.config)
+        self._may_defer = False
+        """False while the source is told to take no records, and while a rebalance is pending."""
+        self._has_backlog = False
+        """Whether the latest poll has left no room."""
+        self._deadline_timer: asyncio.TimerHandle | None = None
         self._held: deque[Item[Record]] = deque()
         """The pending records that are not submitted yet, because their attempts must be counted first."""
         self._alone: list[Item[Record]] = []
@@ -131,6 +141,8 @@ class PartitionSource:
             await self._crash_counts.release(partitions, is_lost=is_lost)
 
     def _discard(self, partitions: Sequence[tuple[str, int]]) -> None:
+        for each in partitions:
+            self._deferred.pop(each, None)
         self._calls.discard([item for each in partitions for item in self._pending.pop(each, ())])
         self._held = deque(item for item in self._held if not item.is_discarded)
         self._alone = [item for item in self._alone if not item.is_discarded]
@@ -181,6 +193,13 @@ class PartitionSource:
 
     async def take(self, *, is_stopping: bool) -> None:
         """Poll for as many records as there is room for, and submit them."""
+        self._may_defer = not (is_stopping or self._consumer._core.needs_update)
+        if self._deferred:
+            # Until the commit, only collect() takes records. A poll could follow a rebalance, which would
+            # waste the deferred work, and counting an attempt could commit an offset past it.
+            return
+        if not self._pending:
+            self._budget.begin()
         self._follow_slow_calls()
         room = self._room()
         if room <= 0 and self._calls.wants_witnesses:
@@ -204,13 +223,23 @@ class PartitionSource:
         # Polling in at-most-once mode takes a commit of its own, and so does counting an attempt.
         if self._config.semantics == "at-most-once" or self._held or self._alone:
             return
-        if items := self._add_pending(self._reader.poll_buffered(self._room())):
+        if not self._may_repeat_crash(self._advanced) and self._take_buffered():
             self._has_taken_ahead = True
+
+    def _take_buffered(self) -> int:
+        """Fill the room with records that the consumer has already fetched, and return their number."""
+        if items := self._add_pending(self._reader.poll_buffered(self._room())):
             counts = self._crash_counts
             if counts is None or all(counts.is_cleared(TopicPartition(*place)) for place in self._pending):
                 self._calls.submit(items)
             else:
                 self._held.extend(items)
+        return len(items)
+
+    def _may_repeat_crash(self, places: Iterable[tuple[str, int]]) -> bool:
+        """Return whether each batch of these partitions must be committed before the next one starts."""
+        counts = self._crash_counts
+        return counts is not None and self._budget.is_enabled and any(map(counts.may_have_crashed, places))
 
     def _add_pending(self, records: list[Record]) -> list[Item[Record]]:
         items: list[Item[Record]] = []
@@ -221,6 +250,7 @@ class PartitionSource:
             items += some
         if records:
             self._stay_on(TopicPartition(*_PLACE_OF(records[-1])))
+        self._has_backlog = self._room() <= 0
         return items
 
     def _stay_on(self, place: TopicPartition) -> None:
@@ -271,19 +301,54 @@ class PartitionSource:
         self._calls.submit(self._alone, may_wait=False)
 
     def collect(self) -> list[Item[Record]] | None:
-        """Remove and return the finished prefix of each partition, up to ``batch_records`` records in all."""
+        """Remove and return the finished prefix of each partition, unless its commit is deferred."""
         if self._has_taken_ahead:
             self._has_taken_ahead = False
             self._work.note_step("polled")
-        done: list[Item[Record]] = []
-        self._advanced = set()
+        self._move_finished()
+        self._advanced = set(self._deferred)
+        if not self._deferred:
+            return None
+        if self._extend_transaction():
+            if self._deadline_timer is None:
+                loop = asyncio.get_running_loop()
+                self._deadline_timer = loop.call_at(self._budget.deadline, self._on_deadline)
+            return None
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
+            self._deadline_timer = None
+        self._budget.note_writing()
+        deferred, self._deferred = self._deferred, {}
+        return list(chain.from_iterable(deferred.values()))
+
+    def _on_deadline(self) -> None:
+        self._deadline_timer = None  # if the timer has run early, collect() sets another
+        self._calls.changed.set()
+
+    def _extend_transaction(self) -> bool:
+        """Take further records for the same transaction if possible. Return whether the commit must wait."""
+        calls = self._calls
+        if not self._may_defer or calls.is_winding_down or calls.wants_witnesses:
+            return False
+        if self._held or self._alone or not self._budget.has_room() or self._may_repeat_crash(self._deferred):
+            return False
+        if self._has_backlog and self._take_buffered() and not self._has_backlog:
+            self._has_taken_ahead = True  # these last records belong to the next transaction
+        return self._has_backlog and not self._held
+
+    def _move_finished(self) -> None:
+        """Move each partition's finished prefix to the deferred records, up to ``batch_records`` in all."""
         room = None if self._calls.is_winding_down else self._config.batch_records
         for place, row in list(self._pending.items()):
-            finished = list(islice(takewhile(_IS_DONE, row), None if room is None else room - len(done)))
+            finished = list(islice(takewhile(_IS_DONE, row), room))
             if not finished:
                 continue
-            self._advanced.add(place)
-            done += finished
+            if room is not None:
+                room -= len(finished)
+            self._deferred.setdefault(place, []).extend(finished)
+            if self._crash_counts is not None:
+                self._crash_counts.note_finished(place, len(finished))
+            self._budget.spend(finished)
             if len(finished) == len(row):
                 del self._pending[place]
             else:
@@ -291,7 +356,6 @@ class PartitionSource:
                     row.popleft()
         if all(map(_IS_DONE, self._alone)):
             self._alone = []
-        return done or None
 
     def _stage(self) -> None:
         """Choose the offsets to commit: that of the first pending record, or else the consumer's position."""
@@ -325,6 +389,7 @@ class PartitionSource:
             self._stage()
             await self._consumer.commit({place: offset for place, (offset, _) in self._staged.items()})
         self._committed |= self._staged
+        self._budget.note_committed()
 
     async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
         """Discard all uncommitted work, sleep for ``pause_s`` seconds, and rewind to the committed offsets.
@@ -332,7 +397,8 @@ class PartitionSource:
         """
         rewinds = self._config.semantics != "at-most-once"
         if rewinds:
-            self._discard(list(self._pending))
+            self._discard([*self._pending, *self._deferred])
+            self._budget.note_failed()
             self._has_taken_ahead = False
         await asyncio.sleep(pause_s)
         if rewinds:
@@ -342,4 +408,4 @@ class PartitionSource:
         """Return whether all records are committed, up to the end offsets that the partitions had when the
         consumer was opened.
         """
-        return not self._pending and self._consumer._core.all_stopped()
+        return not (self._pending or self._deferred) and self._consumer._core.all_stopped()

@@ -334,7 +334,8 @@ class ProcessLoop:
         await self._source.finish(items)
         self._work.note_step("committed")
         busy_before_s, self._busy_at_commit_s = self._busy_at_commit_s, self._calls.running.busy_s(clock())
-        self._may_overlap = self._busy_at_commit_s - busy_before_s < OVERLAPPED_CALLS_S_MAX
+        batches = max(len(items) / self._config.batch_records, 1)
+        self._may_overlap = (self._busy_at_commit_s - busy_before_s) / batches < OVERLAPPED_CALLS_S_MAX
         if len(items) >= self._config.batch_records:
             self._writing_s += clock() - started_at - (self._busy_at_commit_s - calls_busy_s)
         elif self._config.semantics == "exactly-once":

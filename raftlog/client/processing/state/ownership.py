@@ -50,6 +50,8 @@ class OwnedPartitions:
         parts: dict[int, PartitionState],
         on_revoked: Callable[[int], None],
     ) -> None:
+        self.has_backlog = False
+        """Whether the latest poll has returned a full batch."""
         self._cluster = cluster
         self._work = work
         self._calls = calls
@@ -101,6 +103,11 @@ class OwnedPartitions:
         member = self._consumer._core.in_group.member
         is_loaded = {place.partition for place in self._assigned} == self._parts.keys()
         return is_loaded and member.has_full_assignment and not member.has_change
+
+    @property
+    def is_rebalancing(self) -> bool:
+        """Whether the next poll may change the worker's partitions."""
+        return self._consumer._core.needs_update
 
     def _on_assigned(self, places: Sequence[TopicPartition]) -> None:
         self._assigned.update(places)
@@ -174,6 +181,7 @@ class OwnedPartitions:
                 if core.assignment.find(source.place).paused != is_paused:
                     (core.pause if is_paused else core.resume)([source.place])
         records = await self._reader.poll(self._work.config.batch_records)
+        self.has_backlog = len(records) == self._work.config.batch_records
         for (topic, index), run in groupby(records, attrgetter("topic", "partition")):
             source, some = self._parts[index].input_of(topic), list(run)
             if some[0].offset < source.offset:

@@ -177,7 +177,7 @@ class PartitionState:
     def note_committed(self, progress: Progress) -> None:
         """Make the current state the one to which :meth:`roll_back` returns."""
         self.saved, self.is_changed = progress, False
-        self.store.undo.clear()
+        self.store.clear_undo()
 
     def roll_back(self) -> None:
         """Return to the last committed state, including its timers and watermarks."""

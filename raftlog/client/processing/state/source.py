@@ -2,6 +2,7 @@
 
 A worker alternates between two phases. During a *step*, the function's thread has the partitions. During a
 *commit*, the event loop has them. A failed commit rolls the state in memory back to the previous one.
+With a backlog, several steps may share one commit (see ``transaction_budget``).
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from raftlog.client.processing.state.partition import PartitionState, Promise
 from raftlog.client.processing.state.report import TimeReport
 from raftlog.client.processing.state.step import Step
 from raftlog.client.processing.state.topic import StateTopic
+from raftlog.client.processing.transaction_budget import TransactionBudget
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import RaftlogError, TransactionAborted
@@ -44,8 +46,8 @@ REPORT_S: Final = 1.0
 ReadRetried: TypeAlias = Callable[[TopicPartition, int], Awaitable[list[Record]]]
 """Returns the next retried dead letters of a source partition, given the offset that the state has reached.
 
-The source calls this before each step, if all the records from the previous call are committed or dropped.
-It passes the very same objects to ``finish_in_transaction``, as the records of items.
+The source calls this before the first step of each transaction, if all the records from the previous call are
+committed or dropped. It passes the very same objects to ``finish_in_transaction``, as the records of items.
 """
 
 
@@ -65,6 +67,9 @@ class StateSource:
         self._step: Step | None = None
         """The step that is running or has not been collected. Until then, nothing else may use its state."""
         self._step_began_at = 0.0
+        self._deferred: dict[PartitionState, list[Item[Record]]] = {}
+        """The items of the steps that have ended since the last commit."""
+        self._budget = TransactionBudget(work.config)
         self._commit: Commit
         """What :meth:`collect` has last chosen to write."""
         self._forward_at = 0.0
@@ -94,6 +99,11 @@ class StateSource:
     async def take(self, *, is_stopping: bool) -> None:
         """Follow the group's rebalances, and start or continue a step if no call is running."""
         calls, owned, loop = self._calls, self._owned, asyncio.get_running_loop()
+        if self._deferred and owned.is_rebalancing and self._budget.has_room():
+            # Commit first, or the work on the partitions that leave would be wasted.
+            if self._step is not None:
+                self._step.is_cut_short = True
+            return
         if not is_stopping and self._failures.is_open():
             owned.load_assigned()
             reads_ahead = self._failures.lacks_trials() and self._has_room_for_trials()
@@ -112,8 +122,8 @@ class StateSource:
             elif calls.rate is not None:
                 loop.call_at(calls.rate.next_at, calls.changed.set)
 
-    async def _prepare_step(self) -> None:
-        parts, now = self._parts.values(), asyncio.get_running_loop().time()
+    async def _prepare_transaction(self) -> None:
+        parts = self._parts.values()
         await self._topic.check()
         self._owned.load_assigned()
         for part in parts:
@@ -123,17 +133,25 @@ class StateSource:
         for source in [each for part in parts for each in part.inputs if not each.retried]:
             if retried := await self._read_retried(source.place, source.offset):
                 source.add_retried(retried)
+        self._budget.begin()
+
+    async def _prepare_step(self) -> None:
+        parts, now = self._parts.values(), asyncio.get_running_loop().time()
+        is_first = not self._deferred
+        if is_first:
+            await self._prepare_transaction()
         if any(part.has_work() for part in parts):
             await self._owned.follow_group()
         else:
             await self._owned.poll()
             self._owned.advance_time()
-        if self._event_time is not None and now >= self._report_at:
+        if is_first and self._event_time is not None and now >= self._report_at:
             self._report_at = now + REPORT_S
             self._report_time((), now)
             self.report.check_stalls(parts, now)
         if working := [part for part in parts if part.has_work()]:
-            self._work.note_step("polled")
+            if is_first:
+                self._work.note_step("polled")
             reject = partial(self._calls.report.make_dead_letter, attempts=1)
             self._step = Step(self._call, self._failures.verdicts, working, reject)
             self._step_began_at = asyncio.get_running_loop().time()
@@ -174,7 +192,7 @@ class StateSource:
     # -- commits ---------------------------------------------------------------------------------------------
 
     def collect(self) -> list[Item[Record]] | None:
-        """Return the items of the finished step, and decide everything else that their transaction holds."""
+        """Return the items of the finished steps, and decide what else their transaction holds."""
         calls, step, now = self._calls, self._step, asyncio.get_running_loop().time()
         if calls.running:
             return None
@@ -182,8 +200,12 @@ class StateSource:
         if step is not None and may_pause and not (step.is_complete or calls.is_winding_down):
             return None
         self._step = None
+        if step is not None and self._defer(step):
+            calls.changed.set()
+            return None
         items: list[Item[Record]] = []
-        for part, some in () if step is None else step.items.items():
+        deferred, self._deferred = self._deferred, {}
+        for part, some in deferred.items():
             if some and self._parts.get(part.index) is part:
                 items += some
                 part.is_changed = True
@@ -195,7 +217,19 @@ class StateSource:
         if not affected:
             return None
         self._commit = Commit(self._owned.positions(), affected, promises)
+        self._budget.note_writing()
         return items
+
+    def _defer(self, step: Step) -> bool:
+        """Add a step's items to the transaction, and return whether another step may precede the commit."""
+        for part, some in step.items.items():
+            self._deferred.setdefault(part, []).extend(some)
+            self._budget.spend(some)
+        state_bytes = sum(part.store.changed_bytes for part in self._deferred)
+        # A step that empties the inputs is not full if timers have pushed some records out of the one before.
+        has_backlog = step.is_full or (step.is_complete and self._owned.has_backlog)
+        is_urgent = step.is_cut_short or self._calls.is_winding_down
+        return has_backlog and not is_urgent and self._budget.has_room(state_bytes)
 
     def _unforwarded(self) -> dict[PartitionState, Promise]:
         """Return the watermarks that have changed since they were last forwarded."""
@@ -224,6 +258,7 @@ class StateSource:
         """Note that the transaction has committed."""
         now = asyncio.get_running_loop().time()
         self._commit.note_committed()
+        self._budget.note_committed()
         if self._commit.promises:
             self._forward_at = now + FORWARD_S
         self._failures.verdicts.note_committed(done)
@@ -234,7 +269,8 @@ class StateSource:
         """Roll all partitions back to their last commit, and sleep for ``pause_s`` seconds."""
         await self._calls.running.wait_until_idle()
         self._failures.give_up()
-        self._step = None
+        self._step, self._deferred = None, {}
+        self._budget.note_failed()
         self._owned.roll_back()
         await asyncio.sleep(pause_s)
 
@@ -243,7 +279,7 @@ class StateSource:
         watermarks are forwarded. A drain also waits for the partitions of other members.
         """
         parts = self._parts.values()
-        if self._step is not None or not self._owned.is_settled or self._unforwarded():
+        if self._step is not None or self._deferred or not self._owned.is_settled or self._unforwarded():
             return False
         for part in parts:
             if part.is_changed or not part.has_ended or part.has_work() or part.overrun is not None:

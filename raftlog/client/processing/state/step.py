@@ -1,4 +1,4 @@
-"""Applies records and timers to keyed state. A *step* makes the calls whose results one transaction holds.
+"""Applies records and timers to keyed state. A *step* makes the calls for one batch.
 
 :meth:`Step.run` runs on the thread of the user's function, and has the partitions to itself meanwhile. The
 watermark advances record by record, so the results do not depend on where one step ends and the next begins.
@@ -88,6 +88,11 @@ class Step:
     def is_complete(self) -> bool:
         """Whether another run would make no call."""
         return not self._left or self._room <= 0 or self.is_cut_short
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the step has ``batch_records`` items, which suggests a backlog."""
+        return self._room <= 0
 
     def run(self, watch: CallWatch, permits: int) -> None:
         """Make up to this many calls, until the step is complete or a call fails. Another run continues.

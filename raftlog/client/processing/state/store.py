@@ -26,6 +26,8 @@ class Store:
         self.entries: Final[dict[bytes, bytes]] = {}
         self.undo: Final[dict[bytes, bytes | None]] = {}
         """The committed entry of each address that has changed since the last commit."""
+        self.changed_bytes = 0
+        """An estimate of what the next commit writes. Each entry counts as it was after its first change."""
         self._timers: list[tuple[int, bytes]] = []
         """A heap of (time, address). A pair is stale, and is skipped, if the entry's timer has changed."""
         self._slots: Final[dict[bytes, list[bytes]] | None] = {} if is_ordered else None
@@ -35,6 +37,7 @@ class Store:
         if entry != (old := self.entries.get(address)):
             if address not in self.undo:
                 self.undo[address] = old
+                self.changed_bytes += len(address) + len(entry or b"")
             if (
                 old
                 and entry
@@ -54,7 +57,12 @@ class Store:
         """Return to the entries and timers of the last commit."""
         for address, entry in self.undo.items():
             self.load(address, entry)
+        self.clear_undo()
+
+    def clear_undo(self) -> None:
+        """Make the current entries those to which :meth:`roll_back` returns."""
         self.undo.clear()
+        self.changed_bytes = 0
 
     def _replace(self, address: bytes, old: bytes | None, entry: bytes | None) -> None:
         if self._slots is not None and (old is None or entry is None):
