@@ -12,7 +12,7 @@ import msgspec
 from raftlog.client.processing.output import Converter
 from raftlog.client.processing.state.function import KeyedFunction, PlainFunction
 from raftlog.client.processing.state.layout import MAIN, address_of, split_address, value_of
-from raftlog.client.processing.state.operator import LATE, Effect, Operator, Scope
+from raftlog.client.processing.state.operator import LATE, Effect, Operator, Scope, Update
 from raftlog.client.processing.state.partition import PartitionState, TimerRecord
 from raftlog.client.processing.work import Output, Work
 from raftlog.errors import InvalidRecord
@@ -102,6 +102,11 @@ class StateCall:
             effect = self._effect_of(made, record)
         effect.changes, effect.ran_user_code = scope.changes, scope.ran_user_code
         return effect
+
+    def updater(self, part: PartitionState) -> Update | None:
+        """Return the operator's shortcut for simple records, or None if it has none."""
+        deserialized = None if self.work.config.value_deserializer is None else self._deserialized
+        return self.operator.updater(part, self._bytes_max, deserialized)
 
     def _effect_of(self, made: Any, record: Record) -> Effect:
         if made is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
 
 from raftlog.client.processing.state.layout import address_of, timer_of, value_of
 from raftlog.client.processing.state.partition import PartitionState
@@ -16,6 +16,21 @@ from raftlog.stateful import KeyState, State
 
 LATE: Final = object()
 """What :meth:`Operator.on_record` returns for a record that comes too late."""
+
+Update: TypeAlias = Callable[[Record], tuple[bytes, bytes] | Literal[False]]
+"""A cheaper form of :meth:`Operator.on_record`, for a record that only changes the value of one entry.
+
+The function returns the entry's address and the new entry, which must keep its timer. For any other record,
+it returns False without running user code. It is called only while no timer is due.
+"""
+
+
+def entry_too_large(size: int, bytes_max: int) -> RecordTooLarge:
+    """Build the error for an entry that does not fit in a record of the state topic."""
+    return RecordTooLarge(
+        f"the key and its state have {size} bytes, but the limit is {bytes_max}",
+        hint="keep less for each key, or raise max_message_bytes of the state topic",
+    )
 
 
 class Effect(list[Output]):
@@ -89,11 +104,7 @@ class Scope(Effect):
     def put_entry(self, address: bytes, entry: bytes) -> None:
         """Do the same as :meth:`put` for an address and an entry that are already encoded."""
         if len(entry) + len(address) > self._bytes_max:
-            raise RecordTooLarge(
-                f"the key and its state have {len(entry) + len(address)} bytes, but the limit is "
-                f"{self._bytes_max}",
-                hint="keep less for each key, or raise max_message_bytes of the state topic",
-            )
+            raise entry_too_large(len(entry) + len(address), self._bytes_max)
         self.changes[address] = entry or None
 
     def delete(self, slot: bytes) -> None:
@@ -153,6 +164,12 @@ class Operator(ABC):
     @abstractmethod
     def on_record(self, scope: Scope, record: Record) -> Any:
         """Process a record, or return :data:`LATE`. Its timestamp is its event time, and its value is raw."""
+
+    def updater(
+        self, part: PartitionState, bytes_max: int, deserialized: Callable[[Record], Record] | None
+    ) -> Update | None:
+        """Return the operator's :data:`Update` function for a partition, or None if it has none."""
+        return None
 
     @abstractmethod
     def on_timer(self, scope: Scope, slot: bytes, at: int) -> Any:

@@ -26,7 +26,7 @@ from raftlog.client.processing.state.layout import (
     Forwarded,
     is_watermark,
 )
-from raftlog.client.processing.state.operator import Effect
+from raftlog.client.processing.state.operator import Effect, Update
 from raftlog.client.processing.state.partition import PartitionState, TimerRecord
 from raftlog.client.processing.state.values import NeedsNewFormat
 from raftlog.client.processing.state.verdicts import Verdicts
@@ -113,11 +113,14 @@ class Step:
         self._converts = self._operator.converts_main_entries and part.version >= NEW_FORMAT
         self._call_in_partition = partial(self._state_call.call, part)
         only = inputs[0] if len(inputs) == 1 else None
+        update = self._state_call.updater(part) if self._verdicts.is_empty else None
         while self._room > 0 and self.successes < self._permits and not self.is_cut_short:
             item: Item[Record] | None
             if (timer := first_timer(part.watermark)) is not None:
                 item = self._fire(part, *timer)
             elif only is not None and only.waiting and part.overrun is None:
+                if update is not None and not self._consume_simple(part, only, update):
+                    continue
                 item = self._consume(part, only)
             elif part.has_next_record():
                 item = self._consume(part, min((each for each in inputs if each.waiting), key=self._age))
@@ -167,6 +170,43 @@ class Step:
         else:
             source.offset = record.offset + 1
         return item
+
+    def _consume_simple(self, part: PartitionState, source: Input, update: Update) -> bool:
+        """Process an input's first records for as long as ``update`` accepts them and no timer is due.
+
+        This is the usual path for the records of a tumbling window, and costs half as much as ``_consume``.
+        Return True if the next record needs ``_consume``, and False if the loop has ended for another reason.
+        """
+        waiting, items, store, call = source.waiting, self.items[part], part.store, self._watch.call
+        if source.retried or (timer := store.first_timer(FOREVER)) is None:
+            return True
+        due_at, time_max = timer[0], self._state_call.time_max  # an update sets no timer
+        for _ in range(min(len(waiting), self._room, self._permits - self.successes)):
+            record = timed = waiting[0]
+            if record.key is None or (record.headers and is_watermark(record)):
+                return True
+            at = self._time_of(source) if self._extracts_time else record.timestamp_ms
+            if type(at) is not int or not 0 <= at <= time_max:
+                return True
+            if self._extracts_time:
+                timed = msgspec.structs.replace(record, timestamp_ms=at)
+            item = self.current = Item(record)
+            if type(change := call(update, timed, unconverted)) is not tuple:
+                if change is False:
+                    return True
+                if change is not None:  # see _run
+                    self.failure = change
+                raise _Paused
+            store.update(change[0], change[1])
+            part.note_time(source, at, self._lateness_ms)
+            waiting.popleft()
+            source.first_time, source.offset = None, record.offset + 1
+            items.append(item)
+            self.successes += 1
+            self._room -= 1
+            if part.watermark > due_at or self.is_cut_short:
+                break
+        return False
 
     def _time_of(self, source: Input) -> int | Raised:
         """Return the time of an input's first record, or the failure to extract it."""

@@ -48,6 +48,13 @@ class Store:
             else:
                 self._replace(address, old, entry)
 
+    def update(self, address: bytes, entry: bytes) -> None:
+        """Do the same as :meth:`put`, but faster, for an entry that exists and keeps its timer."""
+        if address in self.undo:
+            self.entries[address] = entry
+        else:
+            self.put(address, entry)
+
     def load(self, address: bytes, entry: bytes | None) -> None:
         """Apply a committed record of the state topic."""
         if entry != (old := self.entries.get(address)):

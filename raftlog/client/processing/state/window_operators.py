@@ -8,14 +8,15 @@ from collections.abc import Callable
 from functools import cached_property
 from itertools import groupby
 from math import gcd
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
 from raftlog import serde as serdes
 from raftlog.client.processing.state import values
 from raftlog.client.processing.state.layout import MAIN, NEW_FORMAT, SLOT_PREFIX, address_of, time_slot
-from raftlog.client.processing.state.operator import LATE, Operator, Scope
+from raftlog.client.processing.state.operator import LATE, Operator, Scope, Update, entry_too_large
+from raftlog.client.processing.state.partition import PartitionState
 from raftlog.client.processing.state.window_blocks import BlockCodec, Rows, by_end, header_of
 from raftlog.client.processing.state.window_bounds import bounds_at
 from raftlog.client.processing.work import Output
@@ -301,6 +302,33 @@ class FixedWindows(_WindowOperator):
                     stored[position] = add(each, record)
                 scope.put_entry(address, entry_start + values.encode_list(stored))
         return self._early_results(scope.key, changed, self._codec.load) if changed else None
+
+    def updater(
+        self, part: PartitionState, bytes_max: int, deserialized: Callable[[Record], Record] | None
+    ) -> Update | None:
+        """Return a function that adds a record to a tumbling window which its key has already opened."""
+        if self._size_ms != self._step_ms or self._early or not self._is_json or part.version < NEW_FORMAT:
+            return None
+        entries, add = part.store.entries, self._add
+        start = end = 0
+        address_end = entry_start = b""
+
+        def update(record: Record) -> tuple[bytes, bytes] | Literal[False]:
+            nonlocal start, end, address_end, entry_start
+            if not start <= record.timestamp_ms < end:
+                _, bounds, address_end, entry_start = self._plan(record.timestamp_ms)[0]
+                start, end = bounds[0]
+            # No timer is due, so a window that still has an entry is open, and the record is not late.
+            entry = entries.get(address := SLOT_PREFIX + (record.key or b"") + address_end)
+            if entry is None or (data := entry.removeprefix(entry_start)) == entry:
+                return False
+            aggregate = add(values.decode(data)[0], record if deserialized is None else deserialized(record))
+            entry = entry_start + values.encode_list([aggregate])
+            if len(entry) + len(address) > bytes_max:
+                raise entry_too_large(len(entry) + len(address), bytes_max)
+            return address, entry
+
+        return update
 
     def _add_to_block(self, scope: Scope, slot: bytes, bounds: _Bounds, record: Record) -> Rows:
         """Add a record to those of these windows that are open, and return their rows."""
