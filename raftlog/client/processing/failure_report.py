@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import traceback
+from functools import lru_cache
 from typing import Any, Final
 
 from raftlog.client.processing.dead_letters import dead_letter, dead_letter_topic_for, format_error
@@ -32,9 +33,16 @@ def reason_of(error: BaseException) -> tuple[str, str]:
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith("raftlog."):
         trace = trace.tb_next  # the frames above the user's function would only distract
+    places = [(each.f_code.co_filename, line, each.f_code.co_name) for each, line in traceback.walk_tb(trace)]
+    return format_error(error), _format_frames(tuple(places[-_FRAMES_MAX:]))
+
+
+@lru_cache(maxsize=64)
+def _format_frames(places: tuple[tuple[str, int, str], ...]) -> str:
+    """Format frames, given the file, line and function of each. Most failures repeat a few tracebacks."""
     # Unlike format_tb, this does not parse each line to underline the expression, which takes a millisecond.
-    frames = traceback.StackSummary.extract(traceback.walk_tb(trace), limit=-_FRAMES_MAX).format()
-    return format_error(error), "\n".join(["", *map(str.rstrip, frames)])
+    frames = traceback.format_list([traceback.FrameSummary(*each) for each in places])
+    return "\n".join(["", *map(str.rstrip, frames)])
 
 
 class FailureReport:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from itertools import filterfalse
 from typing import Any, Final
 
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -30,8 +31,11 @@ async def send_outputs(
     """Send the outputs of all items. If one is permanently rejected, stop and return its item and the
     error.
     """
-    if sink is not None and await _send_as_batch(producer, sink, items):
-        return None
+    # A few dead letters must not keep all other outputs from being sent as a batch.
+    apart = [item for item in items if item.is_dead and item.outputs[0].topic != sink]
+    others = list(filterfalse(set(apart).__contains__, items)) if apart else items
+    if sink is not None and await _send_as_batch(producer, sink, others):
+        items = apart
     for item in items:
         topic = None
         try:
