@@ -435,8 +435,9 @@ class ProcessLoop:
         """Send the outputs of all records. If one is permanently rejected, stop and return its record and the
         error.
         """
-        # Most records of a window have no output.
-        sent = [item for item in items if item.outputs] if self._config.is_stateful else items
+        sent = items
+        if self._config.is_stateful:  # most records of a window have no output
+            sent = [item for item in items if item.outputs or item.value is not None]
         refused = await send_outputs(producer, self._work.sink, sent)
         return refused or await self._source.send_results(producer, items)
 

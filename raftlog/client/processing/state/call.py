@@ -33,6 +33,7 @@ class StateCall:
         function: the argument ``fn``, already constructed if it is a class.
         converter: applies the serializers.
         check: returns outputs if the log will accept them, and raises otherwise.
+        sink_accepts: returns True for a value and a key that need no further check.
     """
 
     def __init__(
@@ -41,6 +42,7 @@ class StateCall:
         function: Callable[..., Any],
         converter: Converter,
         check: Callable[[list[Output]], list[Output]] = lambda outputs: outputs,
+        sink_accepts: Callable[[bytes, bytes | None], bool] = lambda value, key: False,
     ) -> None:
         config = work.config
         self.work: Final = work
@@ -48,6 +50,9 @@ class StateCall:
         self._deserialized = converter.input_of
         self._outputs_of = self._effect_of
         self._check = check
+        self._sink_accepts = sink_accepts
+        # With event time, an output also needs the timestamp of its record.
+        self._keeps_bytes = converter.keeps_bytes and config.event_time is None
         self._event_time = config.event_time
         self.time_max = FOREVER - 1
         """The highest valid event time."""
@@ -94,6 +99,9 @@ class StateCall:
             if at is not None and at != record.timestamp_ms:
                 record = msgspec.structs.replace(record, timestamp_ms=at)
             if (made := self.operator.on_record(scope, record)) is None:
+                return scope
+            if type(made) is bytes and self._keeps_bytes and self._sink_accepts(made, record.key):
+                scope.value = made
                 return scope
             if made is LATE:
                 effect = Effect()

@@ -71,7 +71,8 @@ class KeyedFunction(Operator):
             old_timer = int(digits) if digits else None
         state = KeyState(value, old_timer, scope.watermark)
         # A generator changes the state only while its outputs are collected.
-        effect = scope.outputs_of(self._function(scope.deserialized(record), state), record)
+        made = self._function(scope.deserialized(record), state)
+        effect = made if made is None or type(made) is bytes else scope.outputs_of(made, record)
         if (timer := state.timer_ms) is not None and timer != old_timer:
             timer = index(timer)
             if scope.watermark == NEVER and timer < NEVER // 2:  # relative to a watermark that is missing

@@ -40,6 +40,8 @@ class Effect(list[Output]):
     ran_user_code: bool
     changes: dict[bytes, bytes | None] | None
     """The new entry of each address, or None if the record was late."""
+    value: bytes | None = None
+    """Plain bytes that stand for the call's only output, as in ``Item.value``."""
 
 
 class Scope(Effect):
@@ -49,7 +51,7 @@ class Scope(Effect):
     applies only if the call succeeds and is not a trial. A call without outputs returns it as its effect.
     """
 
-    __slots__ = ("_bytes_max", "deserialized", "key", "outputs_of", "part", "watermark")
+    __slots__ = ("_bytes_max", "deserialized", "key", "outputs_of", "part", "value", "watermark")
     changes: dict[bytes, bytes | None]
 
     def __init__(
@@ -71,6 +73,7 @@ class Scope(Effect):
         self.ran_user_code = True
         """Whether a success of this call shows the failure policy that the user's code works."""
         self.changes = {}
+        self.value = None
         self._bytes_max = bytes_max
 
     def get(self, slot: bytes) -> bytes | None:

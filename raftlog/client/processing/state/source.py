@@ -79,7 +79,9 @@ class StateSource:
         """Create the topics and the consumer, and register their cleanup on ``stack``."""
         cluster, work, calls = self._cluster, self._work, self._calls
         # Only now has the user's class been constructed.
-        self._call = StateCall(work, calls.caller.function, calls.converter, calls.check.checked)
+        self._call = StateCall(
+            work, calls.caller.function, calls.converter, calls.check.checked, calls.check.sink_accepts
+        )
         self._failures = StateFailures(calls, self._call, self._parts)
         self._topic = StateTopic(cluster, work, self._call.operator)
         self._owned = OwnedPartitions(cluster, work, calls, self._topic, self._parts, self._on_revoked)

@@ -294,6 +294,8 @@ class Step:
             return
         if effect:
             item.outputs = effect
+        else:
+            item.value = effect.value
         if self._verdicts.is_empty:
             for address, entry in effect.changes.items():
                 part.store.put(address, entry)
