@@ -14,6 +14,7 @@ from raftlog.client.processing.state.function import KeyedFunction, PlainFunctio
 from raftlog.client.processing.state.layout import MAIN, address_of, split_address, value_of
 from raftlog.client.processing.state.operator import LATE, Effect, Operator, Scope, Update
 from raftlog.client.processing.state.partition import PartitionState, TimerRecord
+from raftlog.client.processing.state.window_operators import FixedWindows
 from raftlog.client.processing.work import Output, Work
 from raftlog.errors import InvalidRecord
 from raftlog.record.types import Record
@@ -113,6 +114,8 @@ class StateCall:
 
     def updater(self, part: PartitionState) -> Update | None:
         """Return the operator's shortcut for simple records, or None if it has none."""
+        if not isinstance(self.operator, FixedWindows):
+            return None
         deserialized = None if self.work.config.value_deserializer is None else self._deserialized
         return self.operator.updater(part, self._bytes_max, deserialized)
 

@@ -168,12 +168,6 @@ class Operator(ABC):
     def on_record(self, scope: Scope, record: Record) -> Any:
         """Process a record, or return :data:`LATE`. Its timestamp is its event time, and its value is raw."""
 
-    def updater(
-        self, part: PartitionState, bytes_max: int, deserialized: Callable[[Record], Record] | None
-    ) -> Update | None:
-        """Return the operator's :data:`Update` function for a partition, or None if it has none."""
-        return None
-
     @abstractmethod
     def on_timer(self, scope: Scope, slot: bytes, at: int) -> Any:
         """Process a timer. If the call does not write the entry, the engine clears the timer."""
