@@ -247,3 +247,21 @@ def test_a_window_that_has_run_can_be_pickled():
 def test_invalid_options_are_rejected(options):
     with pytest.raises(ConfigError, match=next(iter(options))):
         windows.tumbling("1d", count, 0, **options)
+
+
+@pytest.mark.parametrize(
+    ("add", "error"),
+    [
+        (lambda total, _: 1 // (1 - total), "ZeroDivisionError"),
+        (lambda total, _: "x" * (total << 20) or 1, "RecordTooLarge"),
+    ],
+)
+def test_a_record_that_fails_in_an_open_window_changes_nothing(add, error):
+    engine = Engine(windows.tumbling("1s", add, 0)).feed([(b"k", 0)])
+    part, record = engine.part, Record("in", 0, 1, 500, b"k", b"")
+    before = dict(part.store.entries), part.progress()
+    part.inputs[0].receive([record], 0)
+    step = Step(engine.call, Verdicts(), [part], None)
+    step.run(CallWatch(0.0), 10)
+    assert (type(step.failure.error).__name__, step.current.record) == (error, record)
+    assert (part.store.entries, part.progress()) == before
