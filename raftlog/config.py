@@ -756,9 +756,10 @@ class ProcessConfig(Settings):
     the source's name with ".dead" appended. The topic is created if it does not exist.
     """
     batch_records: Annotated[int, Field(ge=1)] = 500
-    """The maximum number of input records in one transaction. While a worker commits them, it may already
-    call the function for as many further records. The default rises to ``2 * batch_size * threads`` if that
-    is larger.
+    """The maximum number of input records in one batch. If you set this, each batch has its own
+    transaction. Otherwise an exactly-once worker with a backlog may commit several batches together. During a
+    commit, a worker may already call the function for one further batch. The default rises to
+    ``2 * batch_size * threads`` if that is larger.
     """
     batch_size: Annotated[int, Field(ge=1)] | None = None
     """If set, the function receives lists of up to this many records, and returns one result for each. A

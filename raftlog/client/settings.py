@@ -188,9 +188,10 @@ class ProcessSettings(TypedDict, total=False):
       in order.
     - dead_letters = None: The dead-letter topic, for records on which the function still raises after all
       retries. Defaults to the source's name with ".dead" appended. The topic is created if it does not exist.
-    - batch_records = 500: The maximum number of input records in one transaction. While a worker commits
-      them, it may already call the function for as many further records. The default rises to ``2 *
-      batch_size * threads`` if that is larger.
+    - batch_records = 500: The maximum number of input records in one batch. If you set this, each batch has
+      its own transaction. Otherwise an exactly-once worker with a backlog may commit several batches
+      together. During a commit, a worker may already call the function for one further batch. The default
+      rises to ``2 * batch_size * threads`` if that is larger.
     - batch_size = None: If set, the function receives lists of up to this many records, and returns one
       result for each. A result that is an exception makes its record a dead letter.
     - threads = 1: The number of simultaneous calls in each worker, also for ``async`` functions.
