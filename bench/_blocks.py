@@ -287,8 +287,11 @@ def process(figures: Figures) -> str:
     rates = {name: each["records_per_s"] for name, each in figures["copy"].items()}
     small, large = figures["sizes"]
     rows = [["plain loop, without transactions", mid(rates["plain"]), "", "", ""]]
+    if default := rates.get("process-default"):
+        share = f"{ratio(default, rates['plain']):.2f}"
+        rows.append(["`log.process`, default settings", mid(default), share, "", ""])
     for title, ours, theirs in (
-        (f"`log.process`, default ({small:,} records a transaction)", rates["process"], rates["kafka"]),
+        (f"`log.process`, `batch_records={small:_}`", rates["process"], rates["kafka"]),
         (f"`log.process`, `batch_records={large:_}`", rates["process-large"], rates["kafka-large"]),
     ):
         rows.append(
@@ -324,6 +327,19 @@ def models(figures: Figures) -> str:
     ]
     return "\n".join(
         textwrap.fill(each, PAGE_WIDTH, initial_indent="- ", subsequent_indent="  ") for each in items
+    )
+
+
+def _beside_flink(figures: Figures) -> str:
+    ours, theirs = figures["flink"]["raftlog"], figures["flink"]["flink"]
+    titles = {"per_s": "records/s", "per_cpu_s": "records per second of the worker's processor time"}
+    heading = f"the same window, over {figures['flink_records']:,} records"
+    return table(
+        [heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"],
+        [
+            [title, mid(ours[key]), mid(theirs[key]), f"{ratio(ours[key], theirs[key]):.2f}"]
+            for key, title in titles.items()
+        ],
     )
 
 
@@ -369,7 +385,8 @@ def state(figures: Figures) -> str:
         ],
     )
     note = paragraph("A worker loads a partition's state when it is assigned that partition:")
-    return "\n\n".join([speed, releases, note, loading])
+    flink = [_beside_flink(figures)] if "flink" in figures else []
+    return "\n\n".join([speed, *flink, releases, note, loading])
 
 
 def queues(figures: Figures) -> str:

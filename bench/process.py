@@ -140,12 +140,17 @@ def on_kafka(kafka: Kafka, topic: str, source: Records, size: int) -> Metrics:
 
 
 def raftlog_contenders(log: Log, source: Records) -> dict[str, Callable[[], Metrics]]:
-    """Fill raftlog's source topic, and return the three ways to copy it."""
+    """Fill raftlog's source topic, and return the ways to copy it."""
     new_topic(log, "source", PARTITIONS)
     with log.producer() as producer:
         for key, value in zip(*source, strict=True):
             producer.send("source", value, key=key)
-    copies = {"plain": plain_loop, "process": process, "process-large": partial(process, batch_records=LARGE)}
+    copies = {
+        "plain": plain_loop,
+        "process-default": process,
+        "process": partial(process, batch_records=SMALL),
+        "process-large": partial(process, batch_records=LARGE),
+    }
     return {name: partial(on_raftlog, log, source, copy) for name, copy in copies.items()}
 
 

@@ -68,9 +68,9 @@ PARTS: Final = {
     "models": Part("models.py", "--scale 0.125", ("ray", "onnxruntime")),
     "state": Part(
         "state.py --rounds 3 --records 100000",
-        "--rounds 1 --records 8000 --load-keys 40000",
-        ("quixstreams",),
-        600,
+        "--rounds 1 --records 8000 --load-keys 40000 --warm-ups 0",
+        ("quixstreams", "Java"),
+        900,
         libraries=(QUIX,),
     ),
     "sizing": Part("sizing.py", "--seconds 0.5", ("ray",)),

@@ -1,0 +1,138 @@
+// java WindowJob SERVERS SOURCE RECORDS CHECKPOINT_MS
+//
+// Sums the field "n" of JSON records for each key and minute, exactly once, in a Flink cluster inside this process.
+// For each line of the standard input, the program runs the job with that line as the sink topic, and prints its rates
+// as JSON. All jobs share the JVM, so the later ones run compiled code.
+
+import com.fasterxml.jackson.databind.ObjectMapper;
+import java.io.IOException;
+import java.nio.charset.StandardCharsets;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.Map;
+import java.util.Scanner;
+import org.apache.flink.api.common.eventtime.WatermarkStrategy;
+import org.apache.flink.api.common.functions.AggregateFunction;
+import org.apache.flink.api.common.typeinfo.TypeInformation;
+import org.apache.flink.api.common.typeinfo.Types;
+import org.apache.flink.api.java.tuple.Tuple2;
+import org.apache.flink.configuration.Configuration;
+import org.apache.flink.connector.base.DeliveryGuarantee;
+import org.apache.flink.connector.kafka.sink.KafkaSink;
+import org.apache.flink.connector.kafka.source.KafkaSource;
+import org.apache.flink.connector.kafka.source.enumerator.initializer.OffsetsInitializer;
+import org.apache.flink.connector.kafka.source.reader.deserializer.KafkaRecordDeserializationSchema;
+import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
+import org.apache.flink.streaming.api.functions.windowing.WindowFunction;
+import org.apache.flink.streaming.api.windowing.assigners.TumblingEventTimeWindows;
+import org.apache.flink.streaming.api.windowing.windows.TimeWindow;
+import org.apache.flink.util.Collector;
+import org.apache.kafka.clients.consumer.ConsumerRecord;
+import org.apache.kafka.clients.producer.ProducerRecord;
+
+public class WindowJob {
+  static final ObjectMapper JSON = new ObjectMapper();
+  static volatile Map<String, Double> rates;
+
+  public static void main(String[] arguments) throws Exception {
+    var sinks = new Scanner(System.in);
+    while (sinks.hasNextLine()) {
+      rates = null;
+      run(arguments[0], arguments[1], sinks.nextLine(), Long.parseLong(arguments[2]), Long.parseLong(arguments[3]));
+      System.out.println(JSON.writeValueAsString(rates));
+    }
+  }
+
+  static void run(String servers, String sourceTopic, String sinkTopic, long records, long checkpointMs)
+      throws Exception {
+    var options = Configuration.fromMap(Map.of(
+        "execution.checkpointing.dir", Path.of("checkpoints").toUri().toString(),
+        "pipeline.object-reuse", "true",
+        "restart-strategy.type", "none",
+        "jobmanager.bind-host", "127.0.0.1",
+        "taskmanager.bind-host", "127.0.0.1",
+        "rest.bind-address", "127.0.0.1"));
+    var source = KafkaSource.<Tuple2<String, Long>>builder()
+        .setBootstrapServers(servers)
+        .setTopics(sourceTopic)
+        .setGroupId(sinkTopic)
+        .setProperty("isolation.level", "read_committed")
+        .setStartingOffsets(OffsetsInitializer.earliest())
+        .setBounded(OffsetsInitializer.latest())
+        .setDeserializer(new Parse())
+        .build();
+    var sink = KafkaSink.<Tuple2<byte[], byte[]>>builder()
+        .setBootstrapServers(servers)
+        .setRecordSerializer((result, context, time) -> new ProducerRecord<>(sinkTopic, result.f0, result.f1))
+        .setDeliveryGuarantee(DeliveryGuarantee.EXACTLY_ONCE)
+        .setTransactionalIdPrefix(sinkTopic)
+        .setProperty("transaction.timeout.ms", "60000")
+        .build();
+    var environment = StreamExecutionEnvironment.createLocalEnvironment(1, options);
+    environment.enableCheckpointing(checkpointMs)
+        .fromSource(source, WatermarkStrategy.forBoundedOutOfOrderness(Duration.ofMillis(200)), "source")
+        .keyBy(record -> record.f0, Types.STRING)
+        .window(TumblingEventTimeWindows.of(Duration.ofMinutes(1)))
+        .aggregate(new Sum(records), new Format())
+        .sinkTo(sink);
+    environment.execute();
+  }
+
+  static class Parse implements KafkaRecordDeserializationSchema<Tuple2<String, Long>> {
+    public void deserialize(ConsumerRecord<byte[], byte[]> record, Collector<Tuple2<String, Long>> out)
+        throws IOException {
+      var key = new String(record.key(), StandardCharsets.UTF_8);
+      out.collect(Tuple2.of(key, JSON.readTree(record.value()).get("n").asLong()));
+    }
+
+    public TypeInformation<Tuple2<String, Long>> getProducedType() {
+      return Types.TUPLE(Types.STRING, Types.LONG);
+    }
+  }
+
+  /** Sums the records, and measures the time from the first to the last, like the Stopwatch in state.py. */
+  static class Sum implements AggregateFunction<Tuple2<String, Long>, Long, Long> {
+    final long records;
+    long seen, beganNanos, beganCpuNanos;
+
+    Sum(long records) {
+      this.records = records;
+    }
+
+    public Long add(Tuple2<String, Long> record, Long total) {
+      if (++seen == 1) {
+        beganCpuNanos = cpuNanos();
+        beganNanos = System.nanoTime();
+      } else if (seen == records) {
+        rates = Map.of(
+            "per_s", records * 1e9 / (System.nanoTime() - beganNanos),
+            "per_cpu_s", records * 1e9 / Math.max(cpuNanos() - beganCpuNanos, 1));
+      }
+      return total + record.f1;
+    }
+
+    public Long createAccumulator() {
+      return 0L;
+    }
+
+    public Long getResult(Long total) {
+      return total;
+    }
+
+    public Long merge(Long first, Long second) {
+      return first + second;
+    }
+
+    static long cpuNanos() {
+      return ProcessHandle.current().info().totalCpuDuration().orElseThrow().toNanos();
+    }
+  }
+
+  static class Format implements WindowFunction<Long, Tuple2<byte[], byte[]>, String, TimeWindow> {
+    public void apply(String key, TimeWindow window, Iterable<Long> totals, Collector<Tuple2<byte[], byte[]>> out)
+        throws IOException {
+      var result = Map.of("start", window.getStart(), "end", window.getEnd(), "value", totals.iterator().next());
+      out.collect(Tuple2.of(key.getBytes(StandardCharsets.UTF_8), JSON.writeValueAsBytes(result)));
+    }
+  }
+}
