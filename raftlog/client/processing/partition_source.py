@@ -332,8 +332,9 @@ class PartitionSource:
             return False
         if self._held or self._alone or not self._budget.has_room() or self._may_repeat_crash(self._deferred):
             return False
-        if self._has_backlog and self._take_buffered() and not self._has_backlog:
-            self._has_taken_ahead = True  # these last records belong to the next transaction
+        if self._has_backlog and self._take_buffered():
+            # Records that do not fill the room end the backlog, and belong to the next transaction.
+            self._has_taken_ahead = not self._has_backlog
         return self._has_backlog and not self._held
 
     def _move_finished(self) -> None:
