@@ -334,7 +334,8 @@ class ProcessLoop:
         await self._source.finish(items)
         self._work.note_step("committed")
         busy_before_s, self._busy_at_commit_s = self._busy_at_commit_s, self._calls.running.busy_s(clock())
-        self._may_overlap = self._busy_at_commit_s - busy_before_s < OVERLAPPED_CALLS_S_MAX
+        batches = max(len(items) / self._config.batch_records, 1)
+        self._may_overlap = (self._busy_at_commit_s - busy_before_s) / batches < OVERLAPPED_CALLS_S_MAX
         if len(items) >= self._config.batch_records:
             self._writing_s += clock() - started_at - (self._busy_at_commit_s - calls_busy_s)
         elif self._config.semantics == "exactly-once":
@@ -434,8 +435,9 @@ class ProcessLoop:
         """Send the outputs of all records. If one is permanently rejected, stop and return its record and the
         error.
         """
-        # Most records of a window have no output.
-        sent = [item for item in items if item.outputs] if self._config.is_stateful else items
+        sent = items
+        if self._config.is_stateful:  # most records of a window have no output
+            sent = [item for item in items if item.outputs or item.value is not None]
         refused = await send_outputs(producer, self._work.sink, sent)
         return refused or await self._source.send_results(producer, items)
 

@@ -12,8 +12,9 @@ import msgspec
 from raftlog.client.processing.output import Converter
 from raftlog.client.processing.state.function import KeyedFunction, PlainFunction
 from raftlog.client.processing.state.layout import MAIN, address_of, split_address, value_of
-from raftlog.client.processing.state.operator import LATE, Effect, Operator, Scope
+from raftlog.client.processing.state.operator import LATE, Effect, Operator, Scope, Update
 from raftlog.client.processing.state.partition import PartitionState, TimerRecord
+from raftlog.client.processing.state.window_operators import FixedWindows
 from raftlog.client.processing.work import Output, Work
 from raftlog.errors import InvalidRecord
 from raftlog.record.types import Record
@@ -33,6 +34,7 @@ class StateCall:
         function: the argument ``fn``, already constructed if it is a class.
         converter: applies the serializers.
         check: returns outputs if the log will accept them, and raises otherwise.
+        sink_accepts: returns True for a value and a key that need no further check.
     """
 
     def __init__(
@@ -41,6 +43,7 @@ class StateCall:
         function: Callable[..., Any],
         converter: Converter,
         check: Callable[[list[Output]], list[Output]] = lambda outputs: outputs,
+        sink_accepts: Callable[[bytes, bytes | None], bool] = lambda value, key: False,
     ) -> None:
         config = work.config
         self.work: Final = work
@@ -48,6 +51,9 @@ class StateCall:
         self._deserialized = converter.input_of
         self._outputs_of = self._effect_of
         self._check = check
+        self._sink_accepts = sink_accepts
+        # With event time, an output also needs the timestamp of its record.
+        self._keeps_bytes = converter.keeps_bytes and config.event_time is None
         self._event_time = config.event_time
         self.time_max = FOREVER - 1
         """The highest valid event time."""
@@ -95,6 +101,9 @@ class StateCall:
                 record = msgspec.structs.replace(record, timestamp_ms=at)
             if (made := self.operator.on_record(scope, record)) is None:
                 return scope
+            if type(made) is bytes and self._keeps_bytes and self._sink_accepts(made, record.key):
+                scope.value = made
+                return scope
             if made is LATE:
                 effect = Effect()
                 effect.changes, effect.ran_user_code = None, False
@@ -102,6 +111,13 @@ class StateCall:
             effect = self._effect_of(made, record)
         effect.changes, effect.ran_user_code = scope.changes, scope.ran_user_code
         return effect
+
+    def updater(self, part: PartitionState) -> Update | None:
+        """Return the operator's shortcut for simple records, or None if it has none."""
+        if not isinstance(self.operator, FixedWindows):
+            return None
+        deserialized = None if self.work.config.value_deserializer is None else self._deserialized
+        return self.operator.updater(part, self._bytes_max, deserialized)
 
     def _effect_of(self, made: Any, record: Record) -> Effect:
         if made is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
 
 from raftlog.client.processing.state.layout import address_of, timer_of, value_of
 from raftlog.client.processing.state.partition import PartitionState
@@ -17,6 +17,21 @@ from raftlog.stateful import KeyState, State
 LATE: Final = object()
 """What :meth:`Operator.on_record` returns for a record that comes too late."""
 
+Update: TypeAlias = Callable[[Record], tuple[bytes, bytes] | Literal[False]]
+"""A cheaper form of :meth:`Operator.on_record`, for a record that only changes the value of one entry.
+
+The function returns the entry's address and the new entry, which must keep its timer. For any other record,
+it returns False without running user code. It is called only while no timer is due.
+"""
+
+
+def entry_too_large(size: int, bytes_max: int) -> RecordTooLarge:
+    """Build the error for an entry that does not fit in a record of the state topic."""
+    return RecordTooLarge(
+        f"the key and its state have {size} bytes, but the limit is {bytes_max}",
+        hint="keep less for each key, or raise max_message_bytes of the state topic",
+    )
+
 
 class Effect(list[Output]):
     """The outputs of a call, together with the entries that it changes."""
@@ -25,6 +40,8 @@ class Effect(list[Output]):
     ran_user_code: bool
     changes: dict[bytes, bytes | None] | None
     """The new entry of each address, or None if the record was late."""
+    value: bytes | None = None
+    """Plain bytes that stand for the call's only output, as in ``Item.value``."""
 
 
 class Scope(Effect):
@@ -34,7 +51,7 @@ class Scope(Effect):
     applies only if the call succeeds and is not a trial. A call without outputs returns it as its effect.
     """
 
-    __slots__ = ("_bytes_max", "deserialized", "key", "outputs_of", "part", "watermark")
+    __slots__ = ("_bytes_max", "deserialized", "key", "outputs_of", "part", "value", "watermark")
     changes: dict[bytes, bytes | None]
 
     def __init__(
@@ -56,6 +73,7 @@ class Scope(Effect):
         self.ran_user_code = True
         """Whether a success of this call shows the failure policy that the user's code works."""
         self.changes = {}
+        self.value = None
         self._bytes_max = bytes_max
 
     def get(self, slot: bytes) -> bytes | None:
@@ -89,11 +107,7 @@ class Scope(Effect):
     def put_entry(self, address: bytes, entry: bytes) -> None:
         """Do the same as :meth:`put` for an address and an entry that are already encoded."""
         if len(entry) + len(address) > self._bytes_max:
-            raise RecordTooLarge(
-                f"the key and its state have {len(entry) + len(address)} bytes, but the limit is "
-                f"{self._bytes_max}",
-                hint="keep less for each key, or raise max_message_bytes of the state topic",
-            )
+            raise entry_too_large(len(entry) + len(address), self._bytes_max)
         self.changes[address] = entry or None
 
     def delete(self, slot: bytes) -> None:
