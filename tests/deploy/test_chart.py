@@ -148,11 +148,31 @@ def test_each_hook_has_its_program_and_permissions_before_it_starts():
         ({"workerGroups": {"broker-7": GPU}}, "reserved"),
         ({"workerGroups": {"gpu": GPU | {"labels": {"raftlog/role": "broker"}}}}, "reserved"),
         ({"workerGroups": {"gpu": GPU | {"minReplicas": 9}}}, "greater than maxReplicas"),
+        ({"workerGroups": {"gpu_a100": GPU}}, "part of its pods' names"),
+        ({"options": {"replace_afer": "1m"}}, 'got "replace_afer"'),
+        ({"kafka": {"enabled": True, "port": 9090}}, "must differ"),
+        ({"brokers": {"resources": {"requests": {"cpu": 8}}}}, "requests 8 of cpu, but its limit is 4"),
+        ({"head": {"resources": {"limits": {"memory": "4G"}}}}, "4Gi of memory, but its limit is 4G"),
     ],
 )
 def test_wrong_values_are_rejected(values, message):
     with pytest.raises(ValueError, match=message):
         objects(**values)
+
+
+@needs_helm
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"options": None},
+        {"options": {"brokers_per_node": 2, "broker_cpus": 1, "broker_memory": "1GiB"}},
+        {"brokers": {"resources": {"requests": {"cpu": "4000m", "memory": 8 * 2**30}}}},
+        {"brokers": {"resources": {"requests": {"cpu": 8}, "limits": None}}},
+        {"brokers": {"resources": {"requests": {"cpu": 8}, "limits": {"cpu": None}}}},
+    ],
+)
+def test_unusual_but_valid_values_are_accepted(values):
+    assert ("RayCluster", "raftlog") in objects(**values)
 
 
 RAY = """

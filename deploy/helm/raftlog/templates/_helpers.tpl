@@ -9,7 +9,7 @@ raftlog/release: {{ .Release.Name | quote }}
 
 {{/* The options file that the values ask for. */}}
 {{- define "raftlog.options" -}}
-{{- $options := deepCopy .Values.options }}
+{{- $options := deepCopy (.Values.options | default dict) }}
 {{- $config := $options.config | default dict }}
 {{- range $key, $instead := dict "brokers" "brokers.count" "archive" "archive.url" "data_dir" "brokers.storage" "label_selector" "brokers.nodeSelector" "kafka_port" "kafka.enabled" "cluster" "another release name" }}
   {{- if hasKey $options $key }}{{ fail (printf "options.%s cannot be set in this chart; use %s" $key $instead) }}{{ end }}
@@ -17,8 +17,17 @@ raftlog/release: {{ .Release.Name | quote }}
 {{- range $key, $instead := dict "native_port" "native.port" "kafka_port" "kafka.enabled and kafka.port" "kafka_host" "kafka.enabled" }}
   {{- if hasKey $config $key }}{{ fail (printf "options.config.%s cannot be set in this chart; use %s" $key $instead) }}{{ end }}
 {{- end }}
+{{- $allowed := list "replace_after" "brokers_per_node" "broker_cpus" "broker_memory" "config" }}
+{{- range $key, $_ := $options }}
+  {{- if not (has $key $allowed) }}
+    {{- fail (printf "options may contain %s, got %q; broker settings belong under options.config" (join ", " $allowed) $key) }}
+  {{- end }}
+{{- end }}
 {{- $_ := set $config "native_port" (int .Values.native.port) }}
 {{- if .Values.kafka.enabled }}
+  {{- if eq (int .Values.kafka.port) (int .Values.native.port) }}
+    {{- fail (printf "kafka.port and native.port must differ, but both are %d" (int .Values.kafka.port)) }}
+  {{- end }}
   {{- $_ := set $config "kafka_port" (int .Values.kafka.port) }}
   {{- $_ := set $config "kafka_host" "0.0.0.0" }}
 {{- end }}
@@ -27,6 +36,28 @@ raftlog/release: {{ .Release.Name | quote }}
 {{- $_ := set $options "data_dir" "/data/raftlog" }}
 {{- $_ := set $options "label_selector" (dict "raftlog/role" "broker") }}
 {{- toYaml $options }}
+{{- end }}
+
+{{/* A Kubernetes quantity such as 500m or 8Gi as a plain number, or 0 if its unit is not a common one. */}}
+{{- define "raftlog.quantity" -}}
+{{- $factors := dict "" 1 "m" 0.001 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $unit := regexFind "[A-Za-z]*$" (toString .) }}
+{{- mulf (trimSuffix $unit (toString .)) (get $factors $unit | default 0) }}
+{{- end }}
+
+{{/*
+Fails if a request exceeds its limit, which happens when the values raise a request and keep the chart's default limit.
+Kubernetes checks this only when it creates a pod, and by then an upgrade has deleted the previous pod.
+*/}}
+{{- define "raftlog.checkResources" -}}
+{{- $resources := .group.resources | default dict }}
+{{- range $key, $request := $resources.requests }}
+  {{- $limit := get ($resources.limits | default dict) $key }}
+  {{- $maximum := include "raftlog.quantity" $limit | float64 }}
+  {{- if and $maximum (gt (include "raftlog.quantity" $request | float64) $maximum) }}
+    {{- fail (printf "a %s pod requests %v of %s, but its limit is %v; set both resources.requests and resources.limits" $.role $request $key $limit) }}
+  {{- end }}
+{{- end }}
 {{- end }}
 
 {{/*
@@ -42,6 +73,7 @@ throughout a rendered manifest.
 */}}
 {{- define "raftlog.podTemplate" -}}
 {{- $values := .root.Values }}
+{{- include "raftlog.checkResources" . }}
 {{- $spec := include "raftlog.podSpec" . }}
 {{- $inputs := list $spec .group.rayStartParams .group.labels }}
 {{- if and (eq .role "head") (include "raftlog.autoscaling" .root) }}

@@ -52,6 +52,9 @@ spec:
     {{- if or (regexMatch "^(headgroup|broker-[0-9]+)$" $groupName) (hasKey ($group.labels | default dict) "raftlog/role") }}
       {{- fail (printf "workerGroups.%s: the names headgroup and broker-N and the label raftlog/role are reserved for the chart" $groupName) }}
     {{- end }}
+    {{- if not (regexMatch "^[A-Za-z0-9]([-.A-Za-z0-9]*[A-Za-z0-9])?$" $groupName) }}
+      {{- fail (printf "a worker group's name becomes part of its pods' names, so it must be letters and digits with hyphens or dots between them, got %q" $groupName) }}
+    {{- end }}
     {{- if gt (int $group.minReplicas) (int $group.maxReplicas) }}
       {{- fail (printf "workerGroups.%s: minReplicas must not be greater than maxReplicas" $groupName) }}
     {{- end }}
