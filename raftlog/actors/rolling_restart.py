@@ -103,9 +103,17 @@ class RollingRestart:
         log: A connection to the cluster.
         timeout_s: How long to wait, before and after each broker, for all replicas to be in sync.
         report: Receives a line of progress for the user.
+        uninterrupted: Returns a context manager that keeps Ctrl-C from interrupting its block.
     """
 
-    def __init__(self, log: Log, timeout_s: float, report: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        log: Log,
+        timeout_s: float,
+        report: Callable[[str], None],
+        uninterrupted: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+    ) -> None:
+        self._uninterrupted = uninterrupted
         self._log = log
         self._name = log.name
         self._timeout_s = timeout_s
@@ -177,15 +185,20 @@ class RollingRestart:
         )
 
     def _replace_metadata_actor(self, spec: ClusterSpec, failing_broker: int | None = None) -> None:
-        ray.kill(launch.metadata_actor(self._name))
-        launch.wait_until_name_is_free(self._name)
-        if failing_broker is not None:  # Its latest actor has the options with which it cannot start.
-            with contextlib.suppress(NotRunning):
-                ray.kill(launch.broker_actor(self._name, failing_broker))
-        actor = launch.create_metadata_actor(spec)
+        # If this process ended before the new actor exists, nothing would supervise the brokers, and programs
+        # could no longer find the cluster.
+        with self._uninterrupted():
+            ray.kill(launch.metadata_actor(self._name))
+            launch.wait_until_name_is_free(self._name)
+            if failing_broker is not None:  # Its latest actor has the options with which it cannot start.
+                with contextlib.suppress(NotRunning):
+                    ray.kill(launch.broker_actor(self._name, failing_broker))
+            actor = launch.create_metadata_actor(spec)
+            with waiting_for("Ray to start the new metadata actor"):
+                asked_by = launch.spec_of(actor).asked_by
         with waiting_for("the new metadata actor to find the brokers"):
             origin = launch.call_actor(actor, "origin", timeout=launch.START_TIMEOUT_S)
-        if launch.spec_of(actor).asked_by != spec.asked_by:
+        if asked_by != spec.asked_by:
             raise Busy(
                 f"another program has started cluster {self._name!r} during the restart",
                 hint="run the restart again",

@@ -5,7 +5,7 @@ Both signals raise an exception in the main thread, so the command cleans up nor
 commits offsets and leaves its group. That cleanup may block on an unresponsive cluster or on a full pipe, and
 the main thread may be inside a library that does not let signal handlers run. A watchdog thread therefore
 also receives the signal, through ``signal.set_wakeup_fd``, and ends the process if it is still alive after
-GRACE_S.
+GRACE_S. The only exception is a step inside :func:`postpone_interrupts`.
 """
 
 from __future__ import annotations
@@ -77,6 +77,35 @@ def warn_if_interrupted(describe_loss: Callable[[], str]) -> Iterator[None]:
         raise
     finally:
         _pending_warnings.pop(describe_loss, None)
+
+
+@contextlib.contextmanager
+def postpone_interrupts(notice: str) -> Iterator[None]:
+    """Deliver the first SIGINT or SIGTERM only after the block. A second signal is delivered at once.
+
+    Args:
+        notice: Printed at the first signal, to say why the command has not ended yet.
+    """
+    if threading.current_thread() is not threading.main_thread():  # Signals interrupt only the main thread.
+        yield
+        return
+    received: list[int] = []
+    restore = contextlib.ExitStack()
+
+    def postpone(number: int, frame: object) -> None:
+        received.append(number)
+        restore.close()
+        with contextlib.suppress(OSError):
+            os.write(2, f"{notice}\n".encode())
+
+    with restore:
+        restore.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(-1))  # Hides signals from the watchdog.
+        for number in (signal.SIGINT, signal.SIGTERM):
+            if signal.getsignal(number) not in (signal.SIG_IGN, None):
+                restore.callback(signal.signal, number, signal.signal(number, postpone))
+        yield
+    if received:
+        signal.raise_signal(received[0])
 
 
 def _print_warning(describe_loss: Callable[[], str]) -> None:

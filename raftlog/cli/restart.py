@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -10,12 +10,17 @@ from raftlog.cli import session, start_flags
 from raftlog.cli.cluster import warn_if_kafka_port_is_open
 from raftlog.cli.durations import duration_option
 from raftlog.cli.flags import flag_option
-from raftlog.cli.interrupts import warn_if_interrupted
+from raftlog.cli.interrupts import postpone_interrupts, warn_if_interrupted
 from raftlog.cli.session import ClusterOption, connected, console, say
 from raftlog.cli.topics import parse_settings
 
 if TYPE_CHECKING:
     from raftlog.client.cluster.start_options import StartOptions
+
+_FINISHING_STEP: Final = (
+    "stopping as soon as the metadata actor has been replaced; if you interrupt again, run "
+    "`raftlog start --recover-only` with the cluster's options afterwards"
+)
 
 
 def restart(
@@ -76,7 +81,8 @@ def restart(
         say(f"warning: add these options to {options.options_file}, or the next start will not have them")
     with connected(ctx, cluster, explain=False) as log:
         with warn_if_interrupted(lambda: "the restart is incomplete; run it again to finish it"):
-            restarted = RollingRestart(log, timeout, say).run(options, if_changed=if_changed)
+            rolling = RollingRestart(log, timeout, say, lambda: postpone_interrupts(_FINISHING_STEP))
+            restarted = rolling.run(options, if_changed=if_changed)
         count = len(restarted)
         done = f"{count} broker{'' if count == 1 else 's'} restarted" if count else "no broker had to restart"
         console().print(f"cluster {cluster} has its options: {done}", markup=False)

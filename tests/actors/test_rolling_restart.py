@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 from types import SimpleNamespace
 
 import pytest
@@ -11,6 +12,7 @@ from raftlog.actors import launch, rolling_restart
 from raftlog.actors.broker import BrokerInfo
 from raftlog.actors.broker_processes import FAILED_AGAIN, ClusterSpec
 from raftlog.actors.rolling_restart import RollingRestart, restarted_spec
+from raftlog.cli.interrupts import postpone_interrupts
 from raftlog.cli.restart import changed_options
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ConfigError, RequestTimeout
@@ -89,7 +91,9 @@ class Cluster:
         return {"spec": self.spec, "origin": SimpleNamespace(warnings=[]), "brokers": brokers}[method]
 
     def restart(self, if_changed=True, **config):
-        restart = RollingRestart(SimpleNamespace(name="c"), 0, lambda _: None)
+        restart = RollingRestart(
+            SimpleNamespace(name="c"), 0, lambda _: None, lambda: postpone_interrupts("")
+        )
         return restart.run(StartOptions(config=config), if_changed=if_changed)
 
 
@@ -110,6 +114,22 @@ def test_no_further_broker_stops_while_a_replica_is_behind_and_a_second_run_cont
     assert cluster.stopped == [1]
     cluster.never_catches_up = None
     assert cluster.restart(num_partitions=6) == [2, 0]
+
+
+@pytest.mark.parametrize(("presses", "is_replaced"), [(1, True), (2, False)])
+def test_the_first_ctrl_c_waits_for_the_new_metadata_actor(cluster, monkeypatch, presses, is_replaced):
+    def press_ctrl_c(_):
+        for _ in range(presses):
+            signal.raise_signal(signal.SIGINT)
+
+    monkeypatch.setattr(launch, "wait_until_name_is_free", press_ctrl_c)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore SIGINT.
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            cluster.restart(num_partitions=6)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert ("num_partitions" in cluster.spec.config, cluster.stopped) == (is_replaced, [])
 
 
 def test_the_previous_options_return_if_a_broker_does_not_start(cluster):
