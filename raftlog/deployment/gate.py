@@ -202,7 +202,9 @@ class Gate:
                 else:
                     reports.append(LoopReport(loop.id, state, self.clock() - loop._since, *progress))
             ended = [LoopReport(loop_id, "ended", 0.0, *each) for loop_id, each in self._ended.items()]
-        return ProgramReport(self._job, (*ended, *reports), self.error, self._process)
+            is_working = any(each.state in ("running", "stopping") for each in reports)
+            is_final = self._is_closed_for_good and not is_working
+        return ProgramReport(self._job, (*ended, *reports), self.error, self._process, is_final)
 
     def obey(self, instruction: Instruction) -> None:
         """Open the gate, or close it for good and stop the loops that have passed it."""

@@ -111,6 +111,8 @@ class Observations:
             report.error for at, report in memory.reports.values() if report.error and at == reported_at
         ]
         watched_until = now if job.is_live else memory.state_since
+        # No report is missing after a final one, however long the program takes to exit or Ray to notice.
+        is_final = bool(errors) or all(report.is_final for _, report in memory.reports.values())
         return replace(
             job,
             # The exception that the program has reported is more precise than the last lines of its output.
@@ -119,7 +121,7 @@ class Observations:
             unwanted_s=0.0 if memory.unwanted_since is None else now - memory.unwanted_since,
             loops=tuple(loops),
             report_age_s=None if reported_at is None else now - reported_at,
-            is_watched=reported_at is not None and (bool(errors) or watched_until - reported_at <= SILENCE_S),
+            is_watched=reported_at is not None and (is_final or watched_until - reported_at <= SILENCE_S),
         )
 
 

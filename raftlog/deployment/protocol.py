@@ -82,6 +82,8 @@ class ProgramReport(GrowingStruct, frozen=True):
     """The uncaught exception with which the program is ending, such as "FileNotFoundError: weights.bin"."""
     process: str = ""
     """Identifies the process, because several processes of one job may have loops."""
+    is_final: bool = False
+    """Whether the counters can no longer change, because the process was told to stop and has done so."""
 
 
 class Instruction(GrowingStruct, frozen=True):
