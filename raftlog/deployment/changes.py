@@ -37,10 +37,20 @@ def newest_rollout(declaration: Declaration) -> Rollout | None:
     return rollout and (rollout.successor or rollout)
 
 
-def unchanged_version(declaration: Declaration, program: Program, digest: str) -> Version | None:
+def _continues_with(rollout: Rollout, timeout_s: float, stop_first: bool) -> bool:
+    """Return whether a deploy in progress satisfies a request for the same version with these options."""
+    if rollout.phase == "withdrawing":
+        return False
+    # The options no longer matter once the version has passed the gate.
+    return rollout.phase == "confirming" or (rollout.timeout_s, rollout.stop_first) == (timeout_s, stop_first)
+
+
+def unchanged_version(
+    declaration: Declaration, program: Program, digest: str, timeout_s: float, stop_first: bool
+) -> Version | None:
     """Return the version that makes a deploy of this program and package unnecessary, if there is one."""
     rollout = newest_rollout(declaration)
-    if rollout is not None and rollout.phase == "withdrawing":
+    if rollout is not None and not _continues_with(rollout, timeout_s, stop_first):
         return None
     number = declaration.current if rollout is None else rollout.version
     if number is None or declaration.mode == "deleting" or (declaration.mode == "failed" and rollout is None):
@@ -76,7 +86,8 @@ def add_version(
     number = max((each.number for each in declaration.versions), default=0) + 1
     versions = [*declaration.versions, Version(number, program, package, now_ms)]
     rollouts = filter(None, (declaration.rollout, newest_rollout(declaration)))
-    needed = {number, declaration.current, *(each.version for each in rollouts)}
+    # A series of failed deploys must not displace the version that a rollback would return to.
+    needed = {number, declaration.current, _last_good(declaration), *(each.version for each in rollouts)}
     while len(versions) > VERSIONS_KEPT:
         versions.remove(next(each for each in versions if each.number not in needed))
     return replace(declaration, versions=tuple(versions)), number
@@ -90,17 +101,19 @@ def rollback_target(declaration: Declaration, to: int | None) -> int:
         if to not in stored:
             raise ConfigError(f"{declaration.name!r} has no version {to!r}: its stored versions are {listed}")
         return to
-    earlier = [
-        each.number
-        for each in declaration.versions
-        if each.number < (declaration.current or 0) and each.outcome != "failed"
-    ]
-    if not earlier:
+    earlier = _last_good(declaration)
+    if earlier is None:
         raise ConfigError(
             f"{declaration.name!r} has no earlier version that was deployed successfully",
             hint=f"choose one of the stored versions ({listed}) with to= (--to)",
         )
-    return earlier[-1]
+    return earlier
+
+
+def _last_good(declaration: Declaration) -> int | None:
+    """Return the newest version below the current one that has not failed, or None if there is none."""
+    good = (each.number for each in declaration.versions if each.outcome != "failed")
+    return max((number for number in good if number < (declaration.current or 0)), default=None)
 
 
 def deploy(declaration: Declaration, wanted: Rollout, cluster_id: str) -> Declaration:
@@ -110,7 +123,11 @@ def deploy(declaration: Declaration, wanted: Rollout, cluster_id: str) -> Declar
         wanted: The version, the options and the current time. Its phase is ignored.
     """
     now_ms, newest = wanted.since_ms, newest_rollout(declaration)
-    if newest is not None and newest.version == wanted.version and newest.phase != "withdrawing":
+    if (
+        newest is not None
+        and newest.version == wanted.version
+        and _continues_with(newest, wanted.timeout_s, wanted.stop_first)
+    ):
         return declaration
     declaration = abandon(declaration, f"version {wanted.version} was deployed in its place", now_ms)
     if declaration.rollout is not None:  # the abandoned version has to stop first

@@ -118,7 +118,7 @@ class Supervisor:
         _check_timeout(timeout_s)
         await self.check_deploy(name, program, replaces)
         digest, declaration = packages.digest_of(package), self._declaration_or_new(name)
-        same = changes.unchanged_version(declaration, program, digest)
+        same = changes.unchanged_version(declaration, program, digest, timeout_s, stop_first)
         if same is None and not _is_repeated(declaration, request):
             changes.check_may_deploy(declaration, replaces)
         is_stored = same is not None and await self._is_readable(same.package)
@@ -134,7 +134,8 @@ class Supervisor:
             if declaration.last_request is not None and _is_repeated(declaration, request):
                 ticket = DeployTicket(declaration.last_request[1], True)
                 return declaration
-            if (same := changes.unchanged_version(declaration, program, digest)) is not None:
+            same = changes.unchanged_version(declaration, program, digest, timeout_s, stop_first)
+            if same is not None:
                 ticket = DeployTicket(same.number, False)
                 return changes.redeploy(declaration, same, ref, self._log.cluster_id)
             changes.check_may_deploy(declaration, replaces)

@@ -85,6 +85,23 @@ def test_a_success_during_the_withdrawal_prevents_the_rollback(running):
     running.until(lambda: running.ray.working() == [2], 10)
 
 
+@pytest.mark.parametrize(("last_state", "current"), [("ended", 1), ("stopping", 2)])
+def test_a_slow_exit_prevents_the_rollback_only_if_a_loop_had_not_ended(running, last_state, current):
+    running.start_deploy("raises")
+    running.until(lambda: running.ray.working() == [2])
+    (job,) = running.ray.live()
+    if last_state == "stopping":
+        job.gated.end = lambda: None
+    end, job.end = job.end, lambda *_: None
+    running.until(lambda: job.gated.state == last_state)
+    running.loop.run_for(1)
+    job.tick = lambda: None  # The program sends no more reports, but Ray still lists it as running.
+    running.loop.run_for(15)
+    end("succeeded", None)
+    assert running.outcome(2).outcome == "failed"
+    assert running.declaration().current == current
+
+
 def test_a_version_that_ran_unobserved_is_not_rolled_back(running):
     running.start_deploy("idle")
     running.until(lambda: running.ray.working() == [2])
@@ -313,3 +330,31 @@ def test_limits_are_checked_before_the_upload(running, monkeypatch):
 def test_deployments_need_feature_level_nine(make_deployments):
     with pytest.raises(NeedsUpgrade, match="need feature level 9, but the cluster runs at 8"):
         make_deployments(level=8).start_deploy("works")
+
+
+def test_failed_deploys_do_not_displace_the_version_that_a_rollback_needs(running):
+    running.deploy("works")
+    for _ in range(4):
+        running.deploy("exits")
+    assert running.call("rollback", "app", None, 60, False, False, "request").version == 1
+    assert running.outcome(1).outcome == "succeeded"
+
+
+@pytest.mark.parametrize("options", [{"stop_first": True}, {"timeout_s": 5}])
+def test_a_deploy_that_is_repeated_with_other_options_does_not_ignore_them(running, options):
+    running.start_deploy("unplaced", code="same")
+    with pytest.raises(DeployInProgress):
+        running.start_deploy("unplaced", code="same", **options)
+    running.start_deploy("unplaced", code="same", replaces=True, **options)
+    rollout = running.declaration().rollout
+    assert {name: getattr(rollout, name) for name in options} == options
+
+
+def test_a_rollback_that_is_waiting_can_be_replaced_by_one_that_stops_first(running):
+    running.deploy("works")
+    running.ray.behaviour_override = "unplaced"
+    running.call("rollback", "app", None, 60, False, False, "first")
+    running.loop.run_for(5)
+    running.ray.behaviour_override = None
+    running.call("rollback", "app", None, 60, True, True, "second")
+    assert running.outcome(1).outcome == "succeeded"
