@@ -262,7 +262,12 @@ def producers(figures: Figures) -> str:
         "median ms at that rate",
         "p99 ms",
     ]
-    return table(columns, rows)
+    sending, empty = (figures["tasks"][name]["per_s"] for name in ("one-record", "empty"))
+    tasks = paragraph(
+        f"Ray runs {mid(sending)} tasks a second that each open a producer, send one record and close the "
+        f"producer. That is {ratio(sending, empty):.2f} of its rate for empty tasks."
+    )
+    return f"{table(columns, rows)}\n\n{tasks}"
 
 
 def network(figures: Figures) -> str:
