@@ -49,6 +49,8 @@ class Context(NamedTuple):
     now_ms: int
     cluster_id: str
     is_shutting_down: bool = False
+    supervised_since_ms: int = 0
+    """When this supervisor started. Ray may have been down until then."""
 
 
 class Actions(NamedTuple):
@@ -176,7 +178,9 @@ def _advance(
         return _succeed(declaration, rollout)
     # A supervisor that has just started must hear from the programs before it declares them late.
     is_informed = all(job.state != "running" or job.loops or job.state_s >= FIRST_REPORT_S for job in new)
-    if elapsed_s >= rollout.timeout_s and is_informed:
+    # An outage of Ray is not the fault of the new version, so its timeout begins again afterwards.
+    supervised_s = (now_ms - context.supervised_since_ms) / 1000
+    if min(elapsed_s, supervised_s) >= rollout.timeout_s and is_informed:
         why = f"it was not ready within {rollout.timeout_s:g} s: {why_not_ready(declaration, rollout, jobs)}"
         return changes.abandon(declaration, why, now_ms)
     return declaration

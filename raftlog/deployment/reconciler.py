@@ -92,6 +92,7 @@ class Reconciler:
         self._load_package = load_package
         self._cluster_id = cluster_id
         self._wall_ms = wall_ms
+        self._started_ms = wall_ms()
         self._loop = asyncio.get_running_loop()
         self._observations = Observations()
         self._open_gates: dict[str, tuple[int, tuple[str, ...]]] = {}
@@ -109,7 +110,7 @@ class Reconciler:
     @property
     def context(self) -> decide.Context:
         """The circumstances under which decisions are made now."""
-        return decide.Context(self._wall_ms(), self._cluster_id, self.is_shutting_down)
+        return decide.Context(self._wall_ms(), self._cluster_id, self.is_shutting_down, self._started_ms)
 
     async def run(self) -> None:
         """Reconcile until cancelled. After a failed pass, nothing is changed until one succeeds again."""

@@ -316,6 +316,16 @@ def test_fifty_deployments_return_together_after_ray_was_lost(deployments):
     assert len(deployments.ray.submitted) == 100
 
 
+@pytest.mark.parametrize(("behaviour", "outcome"), [("works", "succeeded"), ("unplaced", "failed")])
+def test_an_outage_of_ray_does_not_use_up_the_timeout_of_a_deploy(running, behaviour, outcome):
+    running.start_deploy(behaviour, timeout_s=15)
+    running.kill_supervisor()
+    running.ray.jobs.clear()
+    running.loop.run_for(20)
+    running.start_supervisor()
+    assert running.outcome(2).outcome == outcome
+
+
 def test_limits_are_checked_before_the_upload(running, monkeypatch):
     monkeypatch.setattr(supervisor, "DEPLOYMENTS_MAX", 1)
     with pytest.raises(ConfigError, match="at most 1 deployments"):
