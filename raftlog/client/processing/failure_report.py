@@ -135,13 +135,14 @@ class FailureReport:
         """Remember the worker's latest error."""
         self._last_error, self._last_error_at = reason, now
 
-    def note_working(self, now: float) -> None:
+    def note_working(self, now: float, *, is_stopping: bool) -> None:
         """Note that the worker is neither waiting nor stuck."""
         if self._since is None or self._current.state != "working":
             if self._has_warned:
                 self._has_warned = False
                 seconds = now - (self._since or 0.0)
-                log.warning("group %s: the worker continues after %.0f s", self._group, seconds)
+                verb = "stops" if is_stopping else "continues"
+                log.warning("group %s: the worker %s after %.0f s", self._group, verb, seconds)
             self._current, self._since = Activity(), now
 
     def note_waiting(self, record: Record | None, since: float, now: float) -> None:

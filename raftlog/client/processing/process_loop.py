@@ -156,7 +156,7 @@ class ProcessLoop:
         if self._failing_since is not None and now - self._failing_since >= WAITING_AFTER_S:
             self._report.note_waiting(None, self._failing_since, now)
         else:
-            self._report.note_working(now)
+            self._report.note_working(now, is_stopping=self._calls.is_winding_down)
 
     async def run(self) -> ProcessStats:
         """Process batches until stopped or, with ``until="end"``, until all records present at the start are
