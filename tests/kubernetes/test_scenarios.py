@@ -163,6 +163,7 @@ def test_6_upgrades_of_raftlog_and_ray(nothing_installed):
     assert ray_version() == images.RAY
 
 
+@pytest.mark.filterwarnings("ignore:The pyarrow engine:DeprecationWarning")
 def test_8_deployed_programs_return(nothing_installed):
     installation.install(**pipeline.create_shared_folder())
     with step("deploy a model, a window and a table loader"):
