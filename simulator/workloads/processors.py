@@ -17,7 +17,9 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from raftlog import aio
-from raftlog.client.processing.work import Output
+from raftlog.client.processing.arguments import describe_work
+from raftlog.client.processing.work import Output, Work
+from raftlog.client.queue.task_source import source_for
 from raftlog.errors import RaftlogError
 from raftlog.record.types import Record
 from simulator.checks.observed_state import Violation
@@ -49,6 +51,8 @@ class ProcessorsProfile:
     calls overlap with the previous commit."""
     threads: int = 4
     batch_records: int = 20
+    combines_batches: bool = False
+    """Whether a worker with a backlog commits several batches in one transaction, as it does by default."""
     is_stateful: bool = False
     """Whether the workers run the stages of ``stateful_processors`` instead of a model."""
     stalls: float = 0.02
@@ -80,6 +84,7 @@ def draw_processors(seed: int, brokers: int) -> ProcessorsProfile | None:
         batch_records=rng.choice([2, 5, 20, 100]),
         is_stateful=rng.random() < 0.4 and brokers <= 3,  # with more brokers, a run takes minutes
         only_stalls_at=rng.choice([None, None, "sent"]),
+        combines_batches=seed % 2 == 1,
     )
     if rng.random() < 0.3:
         return profile
@@ -185,6 +190,16 @@ class Processors:
             "consumer": {"session_timeout_ms": 1_000, "rebalance_timeout_ms": 1_000},
         }
 
+    def with_batching(self, work: Work) -> Work:
+        """Return the work, after allowing it to combine batches if the profile asks for that.
+
+        Workers combine batches only if ``batch_records`` has its default, but a run has too few records to
+        fill a batch of that size. The profile's smaller value is therefore marked as the default.
+        """
+        if self.profile.combines_batches and work.config.batch_size is None:
+            work.config.model_fields_set.discard("batch_records")
+        return work
+
     async def _work(self, node: str) -> None:
         log, profile = self.log(node), self.profile
         settings = self.settings(node) | {"order": profile.order}
@@ -201,7 +216,8 @@ class Processors:
             function = partial(self._model, node)
             settings |= {"batch_size": profile.batch_size, "threads": profile.threads}
         while True:
-            processing = log.process(SOURCE, SINK, GROUP, function, **settings)
+            work = self.with_batching(describe_work(SOURCE, SINK, GROUP, function, None, settings))
+            processing = aio.Processing(log._connected(), work, function, source_for)
             await self.despite_errors(processing.wait())
             await asyncio.sleep(0.5)
 

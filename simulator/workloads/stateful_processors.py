@@ -218,7 +218,7 @@ class StatefulProcessors(Processors):
             "state": State(_COUNT.state.on_timer),
             "on_step": None if node == VISITOR else partial(self._perhaps_stall, node),
         }
-        work = describe_work(INPUTS, MIDDLE, FIRST, count, self._until, settings)
+        work = self.with_batching(describe_work(INPUTS, MIDDLE, FIRST, count, self._until, settings))
         return aio.Processing(log._connected(), work, count, partial(_BlockingSource, self._disturb_sending))
 
     async def _run_stage(self, log: aio.Log, node: str, group: str) -> None:
