@@ -10,6 +10,7 @@ import json
 import re
 import shlex
 import tempfile
+import threading
 import zipfile
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -54,7 +55,10 @@ class RayJobs:
         self._threads = ThreadPoolExecutor(_THREADS, "raftlog-jobs")
         self._listing_thread = ThreadPoolExecutor(1, "raftlog-job-list")
         self._load: Counter[str] = Counter()
-        """How many of the cluster's jobs each node runs or has been chosen for, by shortened node id."""
+        """How many of the listed jobs each node runs or has been chosen for, by shortened node id."""
+        self._unlisted: dict[str, str] = {}
+        """The node that was chosen for each job that Ray has not listed yet, by job id."""
+        self._placing = threading.Lock()
 
     async def list(self) -> Sequence[Job]:
         """Return all jobs of this cluster's deployments."""
@@ -62,7 +66,12 @@ class RayJobs:
 
     async def submit(self, job: Job, program: Program, package: Package) -> None:
         """Submit a job, unless one with its id exists."""
-        await self._call("submit a job", partial(self._submit, job, program, package))
+        try:
+            await self._call("submit a job", partial(self._submit, job, program, package))
+        except RaftlogError:
+            with self._placing:
+                self._unlisted.pop(job.id, None)
+            raise
 
     async def stop(self, job: Job) -> None:
         """Ask Ray to stop a job."""
@@ -107,7 +116,10 @@ class RayJobs:
                 nodes = _alive_nodes() if nodes is None else nodes
                 if not any(node_id[:_NODE_ID_CHARS] in chosen for node_id in nodes):
                     _kill_job_actor(job.id)  # otherwise the job would wait for a node for 15 minutes
-        self._load = load
+        with self._placing:
+            self._load = load
+            for job in jobs:
+                self._unlisted.pop(job.id, None)
         return jobs
 
     def _submit(self, job: Job, program: Program, package: Package) -> None:
@@ -118,7 +130,7 @@ class RayJobs:
         runtime_env = json.loads(package.runtime_env)
         variables = {"RAFTLOG_CLUSTER": self._cluster, VARIABLE: identity.encode()}
         runtime_env["env_vars"] = (runtime_env.get("env_vars") or {}) | variables
-        selector, chosen = self._place(program)
+        selector, chosen = self._place(job, program)
         # Ray deletes its copy of a working directory when no job uses it, so each submission offers it again.
         with tempfile.TemporaryDirectory(prefix="raftlog-code-") as folder:
             if package.files is not None:
@@ -149,7 +161,7 @@ class RayJobs:
                     raise ConfigError(f"Ray has rejected the job: {_last_line(str(error))}") from error
                 raise
 
-    def _place(self, program: Program) -> tuple[dict[str, str] | None, Sequence[str]]:
+    def _place(self, job: Job, program: Program) -> tuple[dict[str, str] | None, Sequence[str]]:
         """Return the label selector for a program's job, and the shortened ids of the nodes that match it.
 
         Ray places a program that reserves resources. Any other goes to the node with the fewest programs
@@ -161,8 +173,11 @@ class RayJobs:
         nodes = _alive_nodes()
         with_cpus = [node_id for node_id, resources in nodes.items() if resources.get("CPU")]
         candidates = [each for each in with_cpus if _HEAD_RESOURCE not in nodes[each]] or with_cpus
-        chosen = sorted(candidates, key=lambda node_id: self._load[node_id[:_NODE_ID_CHARS]])[:1]
-        self._load.update(node_id[:_NODE_ID_CHARS] for node_id in chosen)
+        with self._placing:
+            load = self._load + Counter(self._unlisted.values())
+            chosen = sorted(candidates, key=lambda node_id: load[node_id[:_NODE_ID_CHARS]])[:1]
+            if chosen:
+                self._unlisted[job.id] = chosen[0][:_NODE_ID_CHARS]
         # The selector names the nodes to avoid, so that a node that joins later can run the job too.
         avoided = [node_id for node_id in nodes if node_id not in chosen]
         selector = {"ray.io/node-id": f"!in({','.join(avoided)})"} if avoided else None

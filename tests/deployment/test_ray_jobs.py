@@ -69,6 +69,7 @@ def test_programs_are_spread_over_the_workers_that_have_cpus(ray):
     submit(jobs)
     ray.nodes |= {"one": {"CPU": 1}, "two": {"CPU": 1}, "storage": {}}
     submit(jobs)
+    assert jobs._list() == []  # A job counts for its node even if Ray does not list it yet.
     submit(jobs)
     submit(jobs, num_gpus=1)
     assert [each["entrypoint_label_selector"] for each in ray.submitted] == [

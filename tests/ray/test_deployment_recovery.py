@@ -199,9 +199,10 @@ class Site:
         """Wait until each input has a result in both output topics and in the table, and check for
         duplicates.
         """
-        from deltalake import DeltaTable
 
         def rows():
+            from deltalake import DeltaTable
+
             if not DeltaTable.is_deltatable(str(self.table)):
                 return []
             return sorted(DeltaTable(self.table).to_pyarrow_table(columns=["n"])["n"].to_pylist())
