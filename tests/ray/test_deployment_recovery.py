@@ -27,6 +27,12 @@ pytestmark = pytest.mark.slow
 HAS_TABLES = Version(ray.__version__) >= Version("2.58")
 """Whether the table loader is deployed too. The extra ``tables`` needs a newer Ray than deployments do."""
 
+ATTACH_TO_WORKER = """
+from ray._private import services
+
+choose = services.get_node_to_connect_for_driver
+services.get_node_to_connect_for_driver = lambda gcs, *_, **__: choose(gcs, node_name="worker-1")
+"""
 COUNT = """
 import raftlog
 
@@ -113,8 +119,8 @@ class Site:
         for number in range(1, self._workers + 1):
             self.start_worker(number)
 
-    def start_worker(self, number):
-        self.nodes.start(number, "--num-cpus=2")
+    def start_worker(self, number, *options):
+        self.nodes.start(number, "--num-cpus=2", *options)
 
     def start(self, *options):
         self.raftlog("start", "--data-dir", "$RAFTLOG_DISK/data", *options)
@@ -166,10 +172,11 @@ class Site:
     def kill_actor(self, actor):
         os.kill(int(self.python(CALL_SUPERVISOR.format(actor=actor))), signal.SIGKILL)
 
-    def deploy_pipelines(self):
+    def deploy_pipelines(self, preamble=""):
         for topic in ("numbers", "counts", "tasks", "rows"):
             self.raftlog("topics", "create", topic)
-        for name, text in {"count.py": COUNT, "jobs.py": DOUBLE, "load.py": LOAD}.items():
+        files = {"count.py": preamble + COUNT, "jobs.py": DOUBLE, "load.py": preamble + LOAD}
+        for name, text in files.items():
             (self.code / name).write_text(text)
         self.send()
         commands = {
@@ -271,13 +278,17 @@ def test_programs_survive_the_death_of_their_process_and_of_their_supervisor(mak
 @pytest.mark.skipif(not hasattr(Node, "_is_rocksdb_gcs"), reason="this Ray has no RocksDB storage")
 def test_programs_outlive_a_restart_of_the_head(make_site, tmp_path):
     site = make_site(
-        1,
+        0,
         RAY_gcs_storage="rocksdb",
         RAY_gcs_storage_path=str(tmp_path / "gcs"),
         RAY_gcs_rpc_server_reconnect_timeout_s="600",
     )
+    # In a folder that the nodes share, the new head would delete the programs' code to unpack its own copy.
+    site.start_worker(1, "--node-name=worker-1", f"--temp-dir={site.session}w")
     site.start()
-    site.deploy_pipelines()
+    # If several nodes share a machine, Ray attaches every program to the head's object store, and the loader
+    # would exit with it. On separate machines, a program uses the store of its own node.
+    site.deploy_pipelines(ATTACH_TO_WORKER)
     drivers = site.drivers()
     site.nodes.kill(0)
     (site.session / "ray_current_cluster").unlink()  # or Ray would think that the head is still running
