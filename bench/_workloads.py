@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import math
 import os
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
-from statistics import median
 from typing import Any, Final, NamedTuple
 
 from _records import orders
@@ -19,9 +16,6 @@ from contenders.base import UNCOUNTED, Contender
 
 VALUE: Final = orders(1).values[0]
 CALL_BYTES: Final = 1_000_000
-WARM_CALLS: Final = 200
-FASTER: Final = 0.95
-SETTLED_STEPS: Final = 3
 
 
 class Load(NamedTuple):
@@ -95,25 +89,3 @@ def compare_throughput(clients: Mapping[str, Any], name: str, seconds: float, ro
     """Measure the load with this name for all Kafka clients, in alternating rounds."""
     runs = {each: partial(throughput, client, LOADS[name], seconds) for each, client in clients.items()}
     return alternate(name, runs, rounds)
-
-
-def warm_up(contender: Contender, seconds: float) -> None:
-    """Send single records until they stop getting faster. A JVM needs this to compile its hot paths."""
-
-    def step() -> float:
-        with scratch_topic(contender) as topic:
-            return median(contender.end_to_end(topic, VALUE, WARM_CALLS))
-
-    settle(step, seconds)
-
-
-def settle(step: Callable[[], float], seconds: float) -> None:
-    """Repeat ``step`` until the time that it returns stops falling, for one to three times ``seconds``."""
-    best, since, began = math.inf, 0, time.perf_counter()
-    while True:
-        took = step()
-        since = 0 if took < best * FASTER else since + 1
-        best = min(best, took)
-        elapsed = time.perf_counter() - began
-        if elapsed >= 3 * seconds or (elapsed >= seconds and since >= SETTLED_STEPS):
-            return

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import tempfile
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from _ray import own_cluster
 from _report import arguments, write
-from _workloads import LOADS, compare_throughput, throughput, warm_up
+from _warm_up import add_warm_up_option, warm_up
+from _workloads import LOADS, compare_throughput, throughput
 from contenders.base import running
 from contenders.on_kafka import SYNCED, Kafka, KafkaBrokers
 from contenders.on_raftlog import KafkaOnRaftlog
@@ -26,7 +28,7 @@ def main() -> None:
     parser = arguments(__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=0.8, help="of sending in each measurement")
-    parser.add_argument("--warm-up", type=float, default=5.0, help="least seconds for Kafka's warm-up")
+    add_warm_up_option(parser)
     parser.add_argument(
         "--only", nargs="+", default=["*"], metavar="LOAD", help=f"patterns for {', '.join(LOADS)}"
     )
@@ -46,10 +48,12 @@ def main() -> None:
             "kafka-unsynced": Kafka(kafka),
         }
         with_tls = clients | {"raftlog-tls": KafkaOnRaftlog(log, tls_folder=Path(folder))}
-        warm_up(clients["kafka-synced"], options.warm_up)
-        for name in ("raftlog-synced", "kafka-synced"):
-            # With three partitions, every broker has led one under load before it is measured.
-            throughput(clients[name], LOADS["consume"]._replace(partitions=3), options.warm_up / 2)
+        # With three partitions, every broker has led one under load before it is measured.
+        run_load = partial(
+            throughput, load=LOADS["consume"]._replace(partitions=3), seconds=3 * options.seconds
+        )
+        warm_up(kafka, partial(run_load, clients["kafka-synced"]), options.warm_up)
+        run_load(clients["raftlog-synced"])
         results = {
             name: compare_throughput(
                 with_tls if name == TLS_LOAD else clients, name, options.seconds, options.rounds

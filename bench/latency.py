@@ -10,7 +10,8 @@ from contextlib import ExitStack
 
 from _ray import CLUSTER, own_cluster
 from _report import arguments, write
-from _workloads import VALUE, compare_latency, warm_up
+from _warm_up import add_warm_up_option, warm_up
+from _workloads import VALUE, compare_latency, latency
 from contenders.base import Contender, running
 from contenders.on_kafka import SYNCED, Kafka, KafkaBrokers
 from contenders.on_nats import Nats, NatsServers
@@ -24,7 +25,7 @@ def main() -> None:
     parser = arguments(__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--calls", type=int, default=300, help="records in each measurement")
-    parser.add_argument("--warm-up", type=float, default=6.0, help="least seconds for Kafka's warm-up")
+    add_warm_up_option(parser)
     options = parser.parse_args()
     with ExitStack() as stack:
         log = stack.enter_context(own_cluster(kafka_port=0))
@@ -39,7 +40,8 @@ def main() -> None:
             "nats-unsynced": Nats(stack.enter_context(running(NatsServers()))),
             "kafka-unsynced": Kafka(kafka),
         }
-        warm_up(contenders["kafka-synced"], options.warm_up)
+        in_kafka = contenders["kafka-synced"], contenders["kafka-unsynced"]
+        warm_up(kafka, lambda: [latency(each, 3 * options.calls) for each in in_kafka], options.warm_up)
         results = compare_latency(contenders, options.calls, options.rounds)
     write(options.json, {"value_bytes": len(VALUE), "calls": options.calls, "latency": results})
 

@@ -12,6 +12,7 @@ import os
 import sys
 import tempfile
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,7 +20,8 @@ from _delayed_network import delayed_network, round_trips
 from _fleet import Fleet
 from _ray import BROKERS, wait_until
 from _report import arguments, console, percentile, write
-from _workloads import LOADS, compare_latency, compare_throughput, throughput, warm_up
+from _warm_up import add_warm_up_option, warm_up
+from _workloads import LOADS, compare_latency, compare_throughput, latency, throughput
 from contenders.base import running
 from contenders.on_kafka import SYNCED, Kafka, KafkaBrokers, jars
 from contenders.on_raftlog import KafkaOnRaftlog, Raftlog
@@ -39,18 +41,18 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         wait_until(lambda: len(log.describe_cluster().brokers) == BROKERS, "all brokers are registered")
         kafka = stack.enter_context(running(KafkaBrokers(hosts)))
         clients = {"raftlog-kafka": KafkaOnRaftlog(log), "kafka-synced": Kafka(kafka, SYNCED)}
-        warm_up(clients["kafka-synced"], options.warm_up)
+        warm_up(kafka, partial(latency, clients["kafka-synced"], 3 * options.calls), options.warm_up)
         with round_trips(hosts[0]) as times:
-            latency = compare_latency({"raftlog": Raftlog(log), **clients}, options.calls, options.rounds)
+            latencies = compare_latency({"raftlog": Raftlog(log), **clients}, options.calls, options.rounds)
             for client in clients.values():
-                throughput(client, LOADS["consume"]._replace(partitions=3), options.warm_up / 4)
+                throughput(client, LOADS["consume"]._replace(partitions=3), 2 * options.seconds)
             loads = {
                 name: compare_throughput(clients, name, options.seconds, options.rounds)
                 for name in MEASURED_LOADS
             }
     round_trip = {f"p{each}_ms": percentile(times, each) * 1e3 for each in (50, 99)}
     console.print("round trip:", ", ".join(f"{name} {value:.2f}" for name, value in round_trip.items()))
-    return {"round_trip": round_trip, "latency": latency, "loads": loads}
+    return {"round_trip": round_trip, "latency": latencies, "loads": loads}
 
 
 def main() -> None:
@@ -61,7 +63,7 @@ def main() -> None:
     parser.add_argument(
         "--seconds", type=float, default=0.8, help="of sending in each measurement of throughput"
     )
-    parser.add_argument("--warm-up", type=float, default=6.0, help="least seconds for Kafka's warm-up")
+    add_warm_up_option(parser)
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if os.geteuid() != 0:

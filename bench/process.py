@@ -24,6 +24,7 @@ from _ray import BROKERS, new_topic, own_cluster
 from _records import Records, events
 from _report import arguments, show, write
 from _rounds import Metrics, alternate
+from _warm_up import add_warm_up_option, warm_up
 from contenders.base import running
 from contenders.on_kafka import TIMEOUT_S, Kafka, KafkaBrokers, drain, produce, receive
 
@@ -178,6 +179,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--no-kafka", action="store_true", help="measure only raftlog")
     parser.add_argument("--local", action="store_true", help="measure only raftlog, on a LocalCluster")
+    add_warm_up_option(parser)
     options = parser.parse_args()
     source = events(options.records)
     with ExitStack() as stack:
@@ -187,8 +189,9 @@ def main() -> None:
             log = stack.enter_context(own_cluster())
         contenders = raftlog_contenders(log, source)
         if not (options.local or options.no_kafka):
-            in_kafka = kafka_contenders(Kafka(stack.enter_context(running(KafkaBrokers()))), source)
-            alternate("warm-up", in_kafka, 1)  # the JVM compiles its hot paths meanwhile
+            kafka = stack.enter_context(running(KafkaBrokers()))
+            in_kafka = kafka_contenders(Kafka(kafka), source)
+            warm_up(kafka, lambda: [copy() for copy in in_kafka.values()], options.warm_up)
             contenders |= in_kafka
         results = alternate("copy", contenders, options.rounds)
     rates = {name: median(metrics["records_per_s"]) for name, metrics in results.items()}

@@ -33,7 +33,7 @@ from _single_records import (
     nats_streams,
     send_for,
 )
-from _workloads import settle
+from _warm_up import add_warm_up_option, warm_up
 from contenders.base import cpu_seconds, running
 from contenders.on_kafka import SYNCED, Kafka, KafkaBrokers
 from contenders.on_nats import Nats, NatsServers, leader_url, run
@@ -41,7 +41,6 @@ from contenders.on_nats import Nats, NatsServers, leader_url, run
 from raftlog import Log
 
 LIGHT_PER_S: Final = 1000
-WARM_UP_STEP_S: Final = 3.0
 TASKS_AT_ONCE: Final = 500
 
 
@@ -68,11 +67,6 @@ def measure(target: Target, seconds: float, per_s: float | None) -> Metrics:
         }
 
     return run(send())
-
-
-def warm_up(target: Target, seconds: float) -> None:
-    """Apply the highest load until a record's processor time stops falling, so that a JVM is compiled."""
-    settle(lambda: measure(target, min(seconds, WARM_UP_STEP_S), None)["cpu_us"], seconds)
 
 
 def on_kafka(brokers: KafkaBrokers, topic: str, settings: dict[str, str]) -> Target:
@@ -123,7 +117,7 @@ def main() -> None:
     parser = arguments(__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3.0, help="of sending in each measurement")
-    parser.add_argument("--warm-up", type=float, default=45.0, help="least seconds for Kafka's warm-up")
+    add_warm_up_option(parser)
     parser.add_argument("--only", nargs="+", default=["*"], metavar="PATTERN", help="choose contenders")
     options = parser.parse_args()
     with ExitStack() as stack:
@@ -140,8 +134,15 @@ def main() -> None:
             "nats-unsynced": on_nats(stack.enter_context(running(NatsServers()))),
             "kafka-unsynced": on_kafka(kafka, "unsynced", {}),
         }
-        warm_up(targets["kafka-unsynced"], options.warm_up)
-        warm_up(targets["kafka-synced"], options.warm_up / 10)
+        warm_up(
+            kafka,
+            lambda: [
+                measure(targets[name], options.seconds, per_s)
+                for name in ("kafka-synced", "kafka-unsynced")
+                for per_s in (None, LIGHT_PER_S)
+            ],
+            options.warm_up,
+        )
         chosen = [name for name in targets if any(fnmatch(name, each) for each in options.only)]
         loads = {
             load: alternate(

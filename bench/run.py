@@ -34,6 +34,8 @@ STOP_TIMEOUT_S: Final = 10.0
 QUIX: Final = str(Path(sys.prefix) / "quix")
 """Where `make bench` installs Quix Streams, which needs an older confluent-kafka than the other parts."""
 _KAFKA: Final = ("Kafka", "Java", "confluent-kafka")
+_WARM_LIMIT_S: Final = 1200
+"""The time limit of a part that warms up Kafka."""
 
 
 class Part(NamedTuple):
@@ -56,15 +58,22 @@ class Part(NamedTuple):
 
 # The README's figures come first, so that they are renewed even if the run is interrupted.
 PARTS: Final = {
-    "latency": Part("latency.py", "--rounds 1 --calls 20 --warm-up 0", ("ray", "NATS", "nats-py", *_KAFKA)),
+    "latency": Part(
+        "latency.py", "--rounds 1 --calls 20 --warm-up 0", ("ray", "NATS", "nats-py", *_KAFKA), _WARM_LIMIT_S
+    ),
     "throughput": Part("throughput.py", "--rounds 1 --seconds 0.1", ("ray",)),
     "failover": Part("failover.py", "--rounds 1", ("ray",)),
-    "kafka": Part("kafka_clients.py", "--rounds 1 --seconds 0.02 --warm-up 0.02", ("ray", *_KAFKA), 600),
-    "producers": Part(
-        "producers.py", "--rounds 1 --seconds 0.2 --warm-up 0.2", ("ray", "NATS", "nats-py", *_KAFKA), 600
+    "kafka": Part(
+        "kafka_clients.py", "--rounds 1 --seconds 0.02 --warm-up 0", ("ray", *_KAFKA), _WARM_LIMIT_S
     ),
-    "process": Part("process.py", "--rounds 1 --records 10000", ("ray", *_KAFKA), 400),
-    "network": Part("network.py", "--rounds 1 --calls 20 --seconds 0.02 --warm-up 0.02", _KAFKA),
+    "producers": Part(
+        "producers.py",
+        "--rounds 1 --seconds 0.2 --warm-up 0",
+        ("ray", "NATS", "nats-py", *_KAFKA),
+        _WARM_LIMIT_S,
+    ),
+    "process": Part("process.py", "--rounds 1 --records 10000 --warm-up 0", ("ray", *_KAFKA), _WARM_LIMIT_S),
+    "network": Part("network.py", "--rounds 1 --calls 20 --seconds 0.02 --warm-up 0", _KAFKA, _WARM_LIMIT_S),
     "models": Part("models.py", "--scale 0.125", ("ray", "onnxruntime")),
     "state": Part(
         "state.py --rounds 3 --records 100000",

@@ -149,11 +149,13 @@ def stepwise(step: Callable[[], Any], count: int) -> list[float]:
 
 def cpu_seconds(pids: Iterable[int]) -> float:
     """Return the processor time, user and system, that these processes have used so far."""
-    total = 0
-    for pid in pids:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        total += int(fields[11]) + int(fields[12])
-    return total / _CLOCK_TICKS
+    return sum(stat_seconds(Path(f"/proc/{pid}")) for pid in pids)
+
+
+def stat_seconds(folder: Path) -> float:
+    """Return the processor time of the process or thread that has this folder in ``/proc``."""
+    fields = (folder / "stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / _CLOCK_TICKS
 
 
 def resident_bytes(pid: int) -> int:

@@ -41,6 +41,7 @@ HEAP: Final = (
     "-XX:+UseG1GC",
     "-XX:MaxGCPauseMillis=20",
     "-XX:+ExplicitGCInvokesConcurrent",
+    "-XX:-UseDynamicNumberOfCompilerThreads",  # The warm-up cannot read the time of threads that have ended.
 )
 BRIEF: Final = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 """Options for a JVM that runs only briefly."""

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 from _records import events, orders
 from _rounds import alternate
-from _workloads import Load, latency, settle, throughput
+from _workloads import Load, latency, throughput
 from contenders.base import UNCOUNTED, free_ports
 from process import check_copy
 
@@ -81,18 +80,6 @@ def test_a_copy_may_interleave_keys_but_must_otherwise_be_exact():
 @pytest.mark.parametrize(("generate", "size"), [(orders, 200), (events, 100)])
 def test_records_have_about_the_size_that_the_manual_states(generate, size):
     assert generate(1000).value_bytes / 1000 == pytest.approx(size, rel=0.1)
-
-
-@pytest.mark.parametrize(
-    ("times", "steps"),
-    [([8, 4, 2, 1, 1, 0.99, 1, 0.1], 7), ([2.0**-each for each in range(50)], 12)],
-    ids=["until the speed settles", "for a limited time"],
-)
-def test_warm_up_continues(monkeypatch, times, steps):
-    clock, left = iter(range(100)), iter(times)
-    monkeypatch.setattr("_workloads.time", SimpleNamespace(perf_counter=lambda: next(clock)))
-    settle(lambda: next(left), seconds=4)
-    assert list(left) == times[steps:]
 
 
 def test_free_ports_differ():
