@@ -112,6 +112,14 @@ def send_batch(run: Run) -> None:
     _send_batches(run, [SMALL] * 10_000, calls=30)
 
 
+def small_batches(run: Run) -> None:
+    """Call ``send_batch`` with one record at a time, whose lengths vary."""
+    count = 50
+    with run.producer() as producer, run.measure(count):
+        for extra_bytes in range(count):
+            producer.send_batch(run.topic, [LARGE[: 100 + extra_bytes]]).result(TIMEOUT_S)
+
+
 def large_values(run: Run) -> None:
     """Send values of 100 KB in lists of one megabyte."""
     _send_batches(run, [LARGE] * 10, calls=50)
@@ -213,8 +221,8 @@ def steady(run: Run) -> None:
             reading, began = reader.submit(_read, consumer, count), time.perf_counter()
             for tick in range(ticks):
                 time.sleep(max(0.0, began + tick * tick_s - time.perf_counter()))
-                part = slice(tick * per_tick, (tick + 1) * per_tick)
-                producer.send_batch(topic, records.values[part], records.keys[part])
+                for index in range(tick * per_tick, (tick + 1) * per_tick):
+                    producer.send(topic, records.values[index], records.keys[index])
             reading.result()
     run.log.delete_topic(topic)
 
@@ -274,6 +282,7 @@ WORKLOADS: Final[dict[str, Callable[[Run], None]]] = {
     "latency": one_record_at_a_time,
     "send": send,
     "send-batch": send_batch,
+    "small-batches": small_batches,
     "large-values": large_values,
     "consume": consume,
     "kafka-produce": kafka_produce,

@@ -32,8 +32,8 @@ T = TypeVar("T")
 ROW_OVERHEAD_BYTES: Final = 64
 """The approximate memory overhead of a record, in addition to its value."""
 _CACHED_PREFIXES_MAX: Final = 16_384
-"""The number of record prefixes (the encoded bytes before a record's key or value) to cache for each pair of
-key and value lengths. This is enough for a 1 MiB batch of 64-byte records.
+"""The most record prefixes (the encoded bytes before a record's key or value) that are built and cached for
+one batch. This is enough for a 1 MiB batch of 64-byte records.
 """
 
 
@@ -200,7 +200,10 @@ class ListRows:
         """Return the pieces of ``count`` encoded records: their keys, their values and the bytes between."""
         assert self._common_lengths is not None, "all records must have the same lengths"
         values, keys = self._values[start : start + count], self._keys
-        columns: list[Sequence[bytes | None]] = [_record_prefixes(*self._common_lengths)[:count]]
+        # Round the count up to a power of two, so that batches of similar sizes share their prefixes. Small
+        # batches often miss the cache, and must not pay for many more prefixes than they use.
+        prefixes = _record_prefixes(*self._common_lengths, 1 << (count - 1).bit_length())
+        columns: list[Sequence[bytes | None]] = [prefixes[:count]]
         if keys is not None:
             columns += (keys[start : start + count], [varint(self._common_lengths[1])] * count)
         columns.append(values)
@@ -243,10 +246,10 @@ def _count_fitting(key_length: int, value_length: int, room: int) -> int:
     return max(min(count, _CACHED_PREFIXES_MAX), 1)
 
 
-@lru_cache(maxsize=8)
-def _record_prefixes(key_length: int, value_length: int) -> Sequence[bytes]:
-    """Return the bytes that precede each record's data in a batch of equally sized records, indexed by offset
-    delta.
+@lru_cache(maxsize=16)
+def _record_prefixes(key_length: int, value_length: int, count: int) -> Sequence[bytes]:
+    """Return the bytes that precede each record's data in a batch of ``count`` equally sized records, indexed
+    by offset delta.
 
     A prefix runs from the end of the previous record's value to the start of this record's key, or of its
     value if there are no keys. Its first byte is the previous record's header count, which is 0.
@@ -257,5 +260,5 @@ def _record_prefixes(key_length: int, value_length: int) -> Sequence[bytes]:
     heads: list[bytes] = []
     for first, last, width in OFFSET_DELTA_WIDTHS:
         before = b"\0" + varint(record_bytes(key_length, value_length, width)[0]) + b"\0\0"
-        heads += [before + varint(delta) + after for delta in range(first, min(last, _CACHED_PREFIXES_MAX))]
+        heads += [before + varint(delta) + after for delta in range(first, min(last, count))]
     return heads

@@ -161,3 +161,17 @@ def test_varints(number: int) -> None:
 
     encoded = varint(number)
     assert decode_varint(encoded) == (number, len(encoded))
+
+
+def test_the_work_for_a_small_batch_does_not_depend_on_the_size_of_the_largest(monkeypatch):
+    """Each new length of a value once cost 16,384 prefixes, or about 10 ms for a batch of one record."""
+    encoded_numbers = []
+    monkeypatch.setattr("raftlog.record.rows.varint", lambda n: encoded_numbers.append(n) or varint(n))
+    for length in range(3000, 3040):
+        packed([b"x" * length] * 3, None, 1 << 20)
+    assert len(encoded_numbers) < 40 * 20
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 63, 64, 65, 128, 129, 8191, 8192, 8193, 16_384, 16_385])
+def test_equal_records_are_packed_correctly_on_both_sides_of_a_power_of_two(count):
+    packed([b"value"] * count, [b"key"] * count, 1 << 20)
