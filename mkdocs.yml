@@ -124,6 +124,7 @@ nav:
       - docs/runbooks/second-region.md
       - docs/runbooks/move-data.md
       - docs/runbooks/move-archive.md
+      - docs/runbooks/back-to-kafka.md
       - docs/runbooks/kubernetes.md
       - docs/runbooks/ray-up.md
   - Reference:
@@ -147,6 +148,7 @@ nav:
           - docs/reference/clients.md
           - docs/reference/groups.md
           - docs/reference/processors.md
+          - docs/reference/deployments.md
           - docs/reference/state.md
           - docs/reference/event-time.md
           - docs/reference/queues.md
@@ -175,6 +177,7 @@ nav:
           - docs/reference/access-control.md
           - docs/reference/archive.md
           - docs/reference/durability.md
+          - docs/reference/deletion.md
           - docs/reference/releases.md
           - docs/reference/benchmarks.md
   - For contributors:
