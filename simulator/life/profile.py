@@ -35,7 +35,7 @@ ARCHIVE_STEPS: Final = {
 }
 """The weights of the steps that need an archive. "restore from a damaged archive" ends the run."""
 LIVES: Final = 0.15
-"""The fraction of seeds that begin with a lifecycle run."""
+"""The fraction of simulations that first take a separate cluster through administrative steps."""
 OLD_LEVELS: Final = (1, 4)
 """Feature levels of earlier releases."""
 

@@ -57,8 +57,8 @@ OPERATOR: Final = "operator"
 
 
 class Site:
-    """The cluster of one lifecycle run. After a total loss, a new cluster replaces it, and the clocks
-    continue.
+    """The cluster of one lifecycle run. After all disks are lost, a new cluster replaces it, and simulated
+    time keeps running. A *cut* is a snapshot of the cluster in the archive.
 
     Args:
         seed: everything random derives from it.
@@ -66,11 +66,11 @@ class Site:
 
     Attributes:
         counts: the event counters for the report.
-        random: the random generator of the current step.
+        random: the random generator of the current administrative step, such as draining a broker.
         cluster: the current cluster.
         away: the disks of machines that were removed.
         saved_s: every record that was acknowledged before this time has been saved in a cut.
-        whole_since_s: cuts that are newer than this time are complete in the archive.
+        whole_since_s: no object of a cut that is newer than this time is missing from the archive.
         log: what has happened, in readable form.
     """
 

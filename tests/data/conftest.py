@@ -1,4 +1,4 @@
-"""Provides a cluster without Ray for each module. Tests marked ``ray`` use it from a local Ray Data."""
+"""Provides each module with brokers that run outside Ray. Tests marked ``ray`` add a Ray for Ray Data."""
 
 from __future__ import annotations
 

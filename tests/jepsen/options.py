@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Options:
-    """The arguments of :mod:`tests.jepsen.__main__`, as they are passed to the process of the run.
+    """The arguments of :mod:`tests.jepsen.__main__`, which it passes to a child process.
 
     Args:
         jars: The folder with Jepsen's jars.
-        isolated: Whether each machine of a world has its own network and disk.
+        isolated: Whether each broker of :mod:`tests.world` has its own network and disk.
     """
 
     jars: str

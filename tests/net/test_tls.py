@@ -393,7 +393,7 @@ def test_the_expiry_of_the_certificate_in_the_configured_files_is_reported(run, 
 
 
 def test_clients_have_to_show_certificates_from_the_next_connection_on() -> None:
-    """A restarted broker learns of this setting only after its port is already open."""
+    """A restarted broker opens its port before it has loaded the setting that requires certificates."""
 
     async def scenario() -> None:
         settings = SecurityConfig()

@@ -39,7 +39,8 @@ def run(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in virtual time, and return its result."""
     loop = SimLoop(1)
     task = loop.run_as("test", work)
-    # Stores on crashed disks are never closed, so they must not be collected before the loop is closed.
+    # Stores on crashed disks are never closed. Turn off the garbage collector, so that they stay alive until
+    # the loop has ended their tasks.
     gc.disable()
     try:
         loop.run_until(task.done, 600.0)

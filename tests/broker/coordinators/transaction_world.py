@@ -148,7 +148,7 @@ class World:
         self.given: dict[Identity, str] = {}
         """Maps each (producer id, epoch) to the name of the producer that received it."""
         self.begun = 0
-        """The number of transactions that were begun by the request that ended the previous transaction."""
+        """How often a single request both ended a transaction and began the next one."""
         self._next_producer_id = 100
         self._coordinators: dict[int, TransactionCoordinator] = {}
         self._landed: dict[tuple[int, str, Identity], set[int]] = {}

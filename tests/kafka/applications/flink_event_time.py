@@ -46,7 +46,7 @@ def results_of_flink(path: Path, case: Case) -> Results:
             rows.append((kind, *(None if each == "null" else int(each) for each in words)))
     if case.kind == "as_of":
         # Flink 2.2 joins a late record with whichever version of the table it still has. FLINK-39719 makes
-        # later releases drop such a record, and raftlog sets it aside.
+        # later releases drop such a record, and raftlog's join writes it to the topic for late records.
         late = {row[2] for row in rows if row[0] == "late"}
         rows = [row for row in rows if row[0] == "late" or row[1] not in late]
     return Counter(rows)
