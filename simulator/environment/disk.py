@@ -431,7 +431,13 @@ class SimDisk:
 
     async def write(self, writes: Sequence[Write], *, sync: bool = True) -> None:
         _check_open(writes)
-        await self._write(writes, Lane.LAZY, sync=sync)
+        try:
+            await self._write(writes, Lane.LAZY, sync=sync)
+        except StorageFailed:
+            # On a real disk, the error has to travel from a thread to the event loop. The journal can sync
+            # the same file meanwhile.
+            await self._delay(2 * self.latency)
+            raise
 
     async def _write(self, writes: Sequence[Write], lane: Lane, *, sync: bool) -> None:
         files = self._put_all(writes, lane)

@@ -30,6 +30,7 @@ from simulator.swarm import SEGMENT_BYTES_MIN, SMALL_UNCOMMITTED_LIMIT, Profile
 _MOVES: Final = {"brokers": 5, "replication": 3}
 _RECORDS_ALONE: Final = {"partitions": 3, "pipeline": None, "compacted": None, "total_loss": False}
 """Settings that keep runs short, so that many seeds can be tried for a rare bug."""
+_FREQUENT_FLUSHES: Final = replace(Profile(0).storage, direct_bytes=2 << 10, flush_bytes=8 << 10)
 _INTERVAL: Final = {
     "topic": {"segment_bytes": SEGMENT_BYTES_MIN, "flush": "interval", "flush_interval_ms": 5_000}
 }
@@ -218,7 +219,8 @@ MUTATIONS: Final = (
         "missed = self._heard[lane] < node.errors",
         "missed = not node.is_error_seen",
         ("failed sync", "power cut"),
-        {"large_values": 0.4},
+        # The journal and the flusher must often sync the same segment at the same time.
+        {**_RECORDS_ALONE, "partitions": 1, "large_values": 0.9, "storage": _FREQUENT_FLUSHES},
     ),
     Mutation(
         "recovery truncates synced bytes",
