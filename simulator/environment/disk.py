@@ -171,6 +171,7 @@ class SimDisk:
         """The number of the last commit whose sync is recorded on the disk itself. Each commit records which
         earlier commits had been synced when it began.
         """
+        self._errors_in_flight = 0
         self.lost_syncs = 0
         """The number of failed write-backs, including those before a kill or a crash."""
         self.boot_id = "boot 1"
@@ -333,8 +334,10 @@ class SimDisk:
 
     @property
     def fails_soon(self) -> bool:
-        """Whether an injected sync failure has yet to happen."""
-        return self._failing_syncs > 0 or self._rejects_syncs
+        """Whether an injected sync failure has yet to happen, or has not reached the broker yet."""
+        if self._failing_syncs or self._rejects_syncs or self._errors_in_flight:
+            return True
+        return not all(node.is_error_seen for node in self._nodes.values())
 
     @property
     def busy_since(self) -> float | None:
@@ -436,7 +439,11 @@ class SimDisk:
         except StorageFailed:
             # On a real disk, the error has to travel from a thread to the event loop. The journal can sync
             # the same file meanwhile.
-            await self._delay(2 * self.latency)
+            self._errors_in_flight += 1
+            try:
+                await self._delay(2 * self.latency)
+            finally:
+                self._errors_in_flight -= 1
             raise
 
     async def _write(self, writes: Sequence[Write], lane: Lane, *, sync: bool) -> None:

@@ -218,9 +218,21 @@ MUTATIONS: Final = (
         "simulator.environment.disk",
         "missed = self._heard[lane] < node.errors",
         "missed = not node.is_error_seen",
-        ("failed sync", "power cut"),
-        # The journal and the flusher must often sync the same segment at the same time.
-        {**_RECORDS_ALONE, "partitions": 1, "large_values": 0.9, "storage": _FREQUENT_FLUSHES},
+        ("failed sync",),
+        # The journal and the flusher must often sync the same segment at the same time. With only one
+        # replica, no peer can repair the lost entry.
+        {
+            **_RECORDS_ALONE,
+            "brokers": 1,
+            "replication": 1,
+            "partitions": 1,
+            "producers": 3,
+            "values": 300,
+            "large_values": 0.9,
+            "sync_seconds": (0.005, 0.02),
+            "topic": {"segment_bytes": SEGMENT_BYTES_MIN},
+            "storage": _FREQUENT_FLUSHES,
+        },
     ),
     Mutation(
         "recovery truncates synced bytes",

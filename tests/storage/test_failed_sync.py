@@ -45,6 +45,23 @@ def test_each_io_lane_sees_a_sync_error_once() -> None:
     run(main())
 
 
+def test_a_disk_counts_as_failing_until_a_lost_write_has_been_reported() -> None:
+    """The simulator must not make a second broker lose writes while the first has yet to notice its loss."""
+
+    async def main() -> None:
+        disk = SimDisk(Random(1))  # With this seed, the kernel's write-back fails below.
+        file = await disk.open("a", create=True)
+        await disk.write([Write(file, 0, [b"lost"])], sync=False)
+        disk.reject_syncs(True)
+        disk.reject_syncs(False)
+        assert disk.fails_soon
+        with pytest.raises(StorageFailed):
+            await disk.write([Write(file, 0, ())])
+        assert not disk.fails_soon
+
+    run(main())
+
+
 @pytest.mark.parametrize("way", ["again", "behind a cut", "in another file"])
 def test_rewriting_in_place_after_a_failed_sync_does_not_reach_the_disk(way: str) -> None:
     async def main() -> None:
