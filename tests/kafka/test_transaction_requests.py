@@ -257,6 +257,8 @@ def test_producer_continues_after_an_operator_aborts_its_transaction(
     assert not is_classic or producer.add_partitions() == [ErrorCode.none] * 2
     assert producer.send(protocol["produce"], b"lost") == ErrorCode.none
     cluster.log.abort_transaction(topic)
+    # Until the marker arrives, the partition accepts records as part of the aborted transaction.
+    until("the partition has the marker", lambda: not cluster.log.open_transactions(topic))
     assert producer.send(protocol["produce"], b"late") == ErrorCode.transaction_abortable
     assert producer.end(3) == ErrorCode.unknown_producer_id
     assert producer.end(protocol["end_txn"]) == ErrorCode.transaction_abortable
