@@ -323,9 +323,13 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_soon_threadsafe(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> Handle:
-        # After the simulation has ended, any thread may garbage-collect its objects, whose finalizers can
-        # call this method. Such callbacks are discarded.
-        if threading.get_ident() != self._thread and not self.is_closed():
+        # After the simulation has ended, any thread may garbage-collect its objects. Callbacks from the
+        # ``finally`` blocks of its tasks are discarded. A ``__del__`` method gets asyncio's usual error,
+        # because a producer would otherwise warn that it still delivers records, and fail an unrelated test.
+        if self.is_closed():
+            if sys._getframe(1).f_code.co_name == "__del__":
+                raise RuntimeError("Event loop is closed")
+        elif threading.get_ident() != self._thread:
             self._refuse("a call from another thread")
         return self.call_soon(callback, *args, context=context)
 

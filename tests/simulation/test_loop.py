@@ -401,6 +401,22 @@ def test_a_closed_loop_discards_calls_from_finalizers_in_other_threads(loop: Sim
     assert called == []
 
 
+def test_an_object_that_outlives_the_loop_learns_that_it_is_closed(loop: SimLoop) -> None:
+    errors: list[str] = []
+
+    class Client:
+        def __del__(self) -> None:
+            try:
+                loop.call_soon_threadsafe(print)
+            except RuntimeError as error:
+                errors.append(str(error))
+
+    client = Client()
+    loop.close()
+    del client
+    assert errors == ["Event loop is closed"]
+
+
 def test_standard_asyncio_works_on_the_simulated_loop(loop: SimLoop) -> None:
     async def main() -> list[str]:
         queue: asyncio.Queue[str] = asyncio.Queue(1)
