@@ -70,7 +70,8 @@ def test_a_topic_is_created_changed_and_deleted(
 
     pages.press("Change…")
     pages.wait_for("no changes have been entered yet", "dialog")
-    pages.type(Keys.TAB, Keys.TAB, "2h", Keys.ENTER)
+    pages.tab_to("Keep records for")
+    pages.type("2h", Keys.ENTER)
     pages.wait_for("records older than 2h will be permanently deleted", "dialog")
     assert cluster.log.describe_topic("orders").config == {"retention_ms": 7 * 86_400_000}
     pages.tab_to("Type orders to confirm")
