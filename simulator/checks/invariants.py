@@ -731,7 +731,7 @@ def _term(log: ReplicaLog, index: int) -> int:
 
 
 def _next_offset(replica: Replica[Any]) -> int:
-    """Return the offset after the last committed record, or 0 if the group is not a partition."""
+    """Return the offset after the last committed record, or 0 if this Raft group stores no records."""
     return int(getattr(replica.machine, "next_offset", 0))
 
 

@@ -30,8 +30,8 @@ from simulator.environment.sim_cluster import SimCluster
 TRIES_MAX: Final = 20
 _SNAPSHOT: Final = -1
 _VOLUME: Final = -2
-"""Takes the place of an entry's checksum in ``DamageMap._damaged`` if the damage is in a volume (a file of
-older records) or in the list of volumes.
+"""A volume is a file of older records. ``DamageMap._damaged`` normally holds damaged entries' checksums,
+and holds this value instead if a volume or the list of volumes is damaged.
 """
 
 

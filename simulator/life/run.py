@@ -52,10 +52,10 @@ class Life:
         return self.site.counts + Counter(records)
 
     def run(self, first: int = 0, skip: Collection[int] = ()) -> None:
-        """Take all steps, and read everything after each.
+        """Take all steps. After each, check the records that the cluster holds.
 
         Args:
-            first: the number of the first step in reports.
+            first: the number at which reports start counting the steps.
             skip: the numbers of the steps to leave out, as shown in reports.
 
         Raises:

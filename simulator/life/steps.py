@@ -36,7 +36,7 @@ for delays from pauses and kills.
 
 
 class Steps:
-    """The steps that need no archive.
+    """Performs routine administration on a simulated cluster. ``ArchiveSteps`` has the steps for archives.
 
     Args:
         site: the cluster.

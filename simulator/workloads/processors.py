@@ -284,7 +284,8 @@ class Processors:
         bad = {each for each in numbers if not each % BAD_EVERY} | self.service.excused(letters)
         good = [each for each in numbers if each not in bad]
         if self.profile.order != "partition":
-            # Sorting is stable, so sorting by key keeps the order within each key.
+            # A record's key is its number modulo KEYS, and a stable sort keeps the order within each key. If
+            # no order is promised, a modulus above all numbers sorts the records completely.
             modulus = KEYS if self.profile.order == "key" else self.profile.records + 1
             for each in (results, good):
                 each.sort(key=lambda number: number % modulus)

@@ -1,7 +1,7 @@
-"""Builds test programs in other languages in the user's cache. Each uses its language's usual Kafka client.
+"""Builds the test programs that use the Kafka clients of other languages.
 
-Their sources are in ``tests/kafka/clients``. Each has the same two commands: write records, and read them as
-a member of a group.
+The sources are in ``tests/kafka/clients``, and the builds are kept in the user's cache directory. Every
+program has the same two commands: write records, and read them as a member of a group.
 """
 
 from __future__ import annotations

@@ -242,8 +242,8 @@ class World:
     ) -> bool:
         """Return whether the previous transaction's markers are all written.
 
-        As in a real broker, this relies only on applied state, responses to markers and the producer's
-        report.
+        Like a real broker, this method uses only the coordinator's applied state, the responses to its
+        markers, and the partitions that the producer says it has written to.
         """
         present, applied = (each.transactions.get(name) for each in (leader.staged, leader.machine))
         if present is None or applied is None or present.identity != identity:

@@ -70,7 +70,7 @@ def removed(cluster: Cluster, topic: str) -> int:
 
 
 def examine_table(cluster: Cluster, topic: str) -> None:
-    """Read a compacted topic from each broker as its leader, and compare it with what was written."""
+    """Make each broker the leader of a compacted topic in turn, and compare its data with what was sent."""
     cluster.settle(topic)
     for broker in cluster.brokers:
         cluster.expect(cluster.lead(broker, topic), f"broker {broker} does not come to lead {topic}")
