@@ -265,7 +265,7 @@ def producers(figures: Figures) -> str:
     sending, empty = (figures["tasks"][name]["per_s"] for name in ("one-record", "empty"))
     tasks = paragraph(
         f"Ray runs {mid(sending)} tasks a second that each open a producer, send one record and close the "
-        f"producer. That is {ratio(sending, empty):.2f} of its rate for empty tasks."
+        f"producer. That is {ratio(sending, empty):.2f} times Ray's rate for empty tasks."
     )
     return f"{table(columns, rows)}\n\n{tasks}"
 
