@@ -1,11 +1,12 @@
-"""Upgrades a cluster of the last release node by node on a real Ray, and rolls it back, as docs/UPGRADE.md
-describes.
+"""Upgrades a cluster of the last release on a real Ray, both node by node and while it is stopped, and rolls
+it back, as docs/UPGRADE.md describes.
 """
 
 from __future__ import annotations
 
 import json
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,6 +22,20 @@ pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore")]
 
 WORKERS = (1, 2, 3)
 DATA = ("--data-dir", "$RAFTLOG_DISK/data")
+COUNT_CLICKS = """
+import json, sys
+import raftlog
+
+log = raftlog.connect()
+for topic in ("clicks", "minutes"):
+    log.create_topic(topic, partitions=3, exist_ok=True)
+with log.producer() as producer:
+    for user, second in json.load(sys.stdin):
+        producer.send("clicks", b"", key=user.encode(), timestamp_ms=second * 1000)
+count = raftlog.windows.tumbling("1m", lambda clicks, record: clicks + 1, initial=0)
+event_time = raftlog.EventTime("20s")
+log.process("clicks", "minutes", "count", count, event_time=event_time, until=sys.argv[1]).wait()
+"""
 
 
 class Upgrade:
@@ -30,6 +45,7 @@ class Upgrade:
         self.old = str(code_of(LAST_RELEASE, folder / "old"))
         self.new = str(ROOT)
         self.written: list[int] = []
+        self._clicks: list[tuple[str, int]] = []
         self._sessions = sessions
         storage = {
             "RAY_gcs_storage": "rocksdb",
@@ -54,6 +70,24 @@ class Upgrade:
         self.of(release).raftlog("produce", "orders", input="".join(f"{each}\n" for each in numbers))
         self.written += numbers
 
+    def count_clicks(self, release: str, until: str = "end") -> None:
+        """Send 47 seconds of clicks and count them by the minute. Unless drained, windows stay open."""
+        clicks = [
+            (f"user-{second % 7}", second) for second in range(len(self._clicks), len(self._clicks) + 47)
+        ]
+        done = self.of(release).run("python", "-c", COUNT_CLICKS, until, input=json.dumps(clicks))
+        assert done.returncode == 0, done.stderr
+        self._clicks += clicks
+
+    def drain_and_check_counts(self, release: str) -> None:
+        """Close all windows, and assert that each was written once, with all of its clicks."""
+        self.count_clicks(release, "drain")
+        lines = self.of(release).raftlog("consume", "minutes", "--format", "%k %v").splitlines()
+        windows = [(user, json.loads(window)) for user, window in (line.split(" ", 1) for line in lines)]
+        written = sorted(((user, window["start"]), window["value"]) for user, window in windows)
+        expected = Counter((user, second // 60 * 60_000) for user, second in self._clicks)
+        assert written == sorted(expected.items())
+
     def replace_head(self, release: str) -> None:
         self.nodes.kill(0)
         self.start(0, release)
@@ -73,6 +107,8 @@ class Upgrade:
 @pytest.fixture
 def upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Upgrade]:
     monkeypatch.chdir(tmp_path)  # Ray's processes would otherwise import raftlog from the checkout.
+    # raftlog would otherwise remember the cluster of the previous test, and refuse to start with other data.
+    monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
     with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as sessions:
         upgrade = Upgrade(tmp_path, sessions)
         try:
@@ -90,12 +126,38 @@ def test_programs_of_both_releases_work_during_the_upgrade(upgrade, tmp_path):
 
 def test_an_upgrade_can_be_rolled_back_until_the_feature_level_is_raised(upgrade, tmp_path):
     _start_old_cluster(upgrade, (tmp_path / "archive").as_uri())
+    upgrade.count_clicks(upgrade.old)
     for release in (upgrade.new, upgrade.old):
         upgrade.replace_head(release)
         for node in WORKERS:
             upgrade.replace_worker(node, release)
+            upgrade.count_clicks(upgrade.old if node == WORKERS[0] else release)
         upgrade.write(release)
         assert upgrade.of(release).values("orders") == upgrade.written
+    upgrade.drain_and_check_counts(upgrade.old)
+
+
+def test_a_stopped_cluster_can_be_upgraded_and_rolled_back_while_ray_keeps_running(upgrade, tmp_path):
+    """Follow the changelog's commands. Replacing a link to the code stands for ``pip install``."""
+    link = tmp_path / "installed"
+    link.symlink_to(upgrade.old)
+    installed = str(link)
+    upgrade.nodes.kill(0)
+    for node in (0, *WORKERS):
+        upgrade.start(node, installed)
+    raftlog = upgrade.of(installed).raftlog
+    raftlog("start", *DATA)
+    upgrade.count_clicks(installed)
+    for release in (upgrade.new, upgrade.old, upgrade.new):
+        until("all replicas are in sync", lambda: "none under-replicated" in raftlog("status"))
+        raftlog("shutdown")
+        link.unlink()
+        link.symlink_to(release)
+        assert raftlog("start", *DATA).count("alive") == len(WORKERS)
+        upgrade.count_clicks(installed)
+    assert f"feature level {FEATURE_LEVEL_MAX}" in raftlog("upgrade")
+    upgrade.count_clicks(installed)
+    upgrade.drain_and_check_counts(installed)
 
 
 def _start_old_cluster(upgrade: Upgrade, archive: str) -> None:
@@ -112,8 +174,8 @@ def _start_old_cluster(upgrade: Upgrade, archive: str) -> None:
 def _upgrade(upgrade: Upgrade) -> None:
     old, new, of = upgrade.old, upgrade.new, upgrade.of
     upgrade.replace_head(new)
-    for release, message in ((old, "runs already"), (new, "already running")):
-        assert message in of(release).raftlog("start", *DATA)
+    for release in (old, new):
+        assert "already running" in of(release).raftlog("start", *DATA)
         upgrade.write(release)
     for node in WORKERS:
         assert of(new).run("raftlog", "upgrade").stdout.count(f"level {FEATURE_LEVEL_MAX}") == 0
@@ -127,13 +189,11 @@ def _upgrade(upgrade: Upgrade) -> None:
 
 
 def _start_from_a_cut(upgrade: Upgrade, archive: str) -> None:
-    """Start with ``--cut``, which the old release lacks, and check that the old release can still use the
-    cluster.
-    """
+    """Restore the archive with this release, and check that the old release can use the restored cluster."""
     old, new, of = upgrade.old, upgrade.new, upgrade.of
     of(new).raftlog("shutdown")
     cut = max(each["number"] for each in json.loads(of(new).raftlog("archive", "cuts", archive, "--json")))
     of(new).raftlog("start", "--data-dir", "$RAFTLOG_DISK/other", "--archive", archive, "--cut", str(cut))
-    assert "runs already" in of(old).raftlog("start")
+    assert "already running" in of(old).raftlog("start")
     assert of(old).values("orders") == upgrade.written
     of(old).raftlog("shutdown")
