@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 import tempfile
 from collections.abc import Generator
 from functools import cache
@@ -70,6 +71,20 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(*_GC_THRESHOLD)
         gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)  # Run before the test's fixtures.
+def pytest_runtest_setup() -> None:
+    """Keep this process from starting a Ray cluster by accident, as ``raftlog.start()`` does if none runs.
+
+    Such a cluster would lack the environment of ``ray_nodes.keep_to_itself``, and contact other hosts.
+    """
+    if (module := sys.modules.get("ray._private.node")) is not None:
+        module.Node.start_head_processes = _refuse_to_start_ray
+
+
+def _refuse_to_start_ray(node: object) -> None:
+    raise AssertionError("this test needs a Ray cluster, but none is attached: use ray_nodes.ray_of_all()")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -122,19 +122,32 @@ def local_ray(**environment: str) -> Iterator[RayNodes]:
     with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as path:
         environment = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))} | environment
         nodes = RayNodes(Path(path), path, 1, cpus=2, **environment)
-        before = {name: os.environ.get(name) for name in nodes.settings}
-        os.environ.update(nodes.settings)
         try:
-            ray.init(nodes.address, log_to_driver=False, logging_level="ERROR")
-            yield nodes
+            with attached_to(nodes):
+                yield nodes
         finally:
-            ray.shutdown()
             nodes.kill()
-            for name, value in before.items():
-                if value is None:
-                    del os.environ[name]
-                else:
-                    os.environ[name] = value
+
+
+@contextlib.contextmanager
+def attached_to(nodes: RayNodes) -> Iterator[None]:
+    """Attach this process to a Ray cluster. Afterwards, return to the one that other tests share, if any."""
+    shared = ray.get_runtime_context().gcs_address if ray.is_initialized() else None
+    before = {name: os.environ.get(name) for name in nodes.settings}
+    ray.shutdown()
+    os.environ.update(nodes.settings)
+    try:
+        ray.init(nodes.address, log_to_driver=False, logging_level="ERROR")
+        yield
+    finally:
+        ray.shutdown()
+        for name, value in before.items():
+            if value is None:
+                del os.environ[name]
+            else:
+                os.environ[name] = value
+        if shared is not None:
+            ray.init(shared, log_to_driver=False, logging_level="ERROR")
 
 
 def ray_of_all() -> contextlib.AbstractContextManager[object]:

@@ -13,10 +13,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import confluent_kafka
 import pytest
-import ray
 from confluent_kafka.admin import AdminClient, NewTopic
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from ray_nodes import BIN, RayNodes, values_of
+from ray_nodes import BIN, RayNodes, attached_to, values_of
 from waiting import until
 
 import raftlog
@@ -55,14 +54,9 @@ def nodes(tmp_path_factory):
         nodes = RayNodes(disks, sessions, 3, cpus=2, dashboard=True, PIP_NO_INDEX="1", **variables)
         try:
             nodes.raftlog("start", "--data-dir", "$RAFTLOG_DISK/data", "--kafka-port", "0")
-            with pytest.MonkeyPatch.context() as patch:
-                for name, value in nodes.settings.items():
-                    patch.setenv(name, value)
-                ray.shutdown()
-                ray.init(nodes.address, log_to_driver=False, logging_level="ERROR")
+            with attached_to(nodes):
                 yield nodes
         finally:
-            ray.shutdown()
             nodes.kill()
 
 
