@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Final, Protocol
 
 from raftlog.client.queue.open_tasks import OpenTasks
@@ -254,4 +255,5 @@ class TaskReceiver:
     def __del__(self) -> None:
         chunk = getattr(self, "chunk", None)
         if chunk is not None and chunk.at < len(chunk.tasks):
-            self._worker.call_soon(self._worker.put_back, chunk)
+            with suppress(RuntimeError):  # the event loop is closed, so the broker takes the tasks back
+                self._worker.call_soon(self._worker.put_back, chunk)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from traceback import walk_tb
@@ -187,7 +188,8 @@ class Settler:
         """
         if not self._context.is_inherited:
             self._dropped_tasks.append(task)
-            self._context.call_soon(self.collect)
+            with suppress(RuntimeError):  # the event loop is closed, so the broker takes the task back
+                self._context.call_soon(self.collect)
 
     def prepare(self, task: Task) -> bool:
         """Deserialise a task's value in place. If that fails, dead-letter the task and return False."""

@@ -5,12 +5,15 @@ asyncio tasks when it ends.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
 from raftlog import aio
 from raftlog.client.log import Log
+from raftlog.client.queue.receiver import TaskChunk, TaskReceiver
 from raftlog.testing import LocalCluster
 
 ENDS = {
@@ -51,3 +54,21 @@ def test_outcomes_are_delivered_even_if_the_program_closes_nothing(log: Log, end
         task_id = queue.put(b"cat.mp4")
         asyncio.run(main())
         assert queue.inspect(task_id).state == state
+
+
+def test_finalizers_of_unfinished_tasks_tolerate_a_closed_loop(log: Log, monkeypatch) -> None:
+    async def take() -> tuple[aio.Queue, list]:
+        queue = aio.Log(log.bootstrap).queue("outlived")
+        return queue, await queue.take(3)
+
+    log.create_topic("outlived")
+    with log.queue("outlived") as queue:
+        queue.put_many([b"a", b"b", b"c"])
+    queue, tasks = asyncio.run(take())
+    receiver = TaskReceiver(SimpleNamespace(call_soon=queue._core.context.call_soon, put_back=print), 1)
+    receiver.chunk = TaskChunk(tasks, None)
+    errors: list[object] = []
+    monkeypatch.setattr(sys, "unraisablehook", errors.append)
+    queue._core.settler.dropped(tasks[0]._held)
+    del receiver
+    assert errors == []
