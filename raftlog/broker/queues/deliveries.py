@@ -236,6 +236,15 @@ class Deliveries:
         return staged.queues.queue(self.group)
 
     @property
+    def _finishing(self) -> Runs:
+        """The tasks that an uncommitted log entry or transaction will finish. ``_queue`` may already count
+        them as done.
+        """
+        tasks = self._table[TaskState.ENDING].copy()
+        tasks.update(self._table[TaskState.STAGED])
+        return tasks
+
+    @property
     def delivered_below(self) -> int:
         """The offset after the highest one that a worker has held during this leadership."""
         return self._table.leased_below
@@ -274,6 +283,7 @@ class Deliveries:
         self.priorities = Priorities() if ordering.by_priority else None
         self._finder.wants_keys, self._finder.wants_priorities = has_keys, ordering.by_priority
         self._finder.restart_scan(self._queue)
+        self._finder.unread.update(self._finishing)
         for place in (TaskState.FREE, TaskState.DELAYED, TaskState.BEHIND):
             self._table.move(self._table[place].copy(), TaskState.UNSEEN)
 
@@ -363,9 +373,11 @@ class Deliveries:
             for times in (self._due_times, self._retry_times):
                 unavailable.update(times.among(found.tasks))
             priorities = {offset: each for each, offsets in found.priorities.items() for offset in offsets}
-            self.keys.add(
-                (each for each in found.keys if not queue.is_done(each[0])), priorities, unavailable
-            )
+            # A task blocks the later ones with its key until its completion commits, because the next leader
+            # may not have that entry, and would then run the task again.
+            finishing = self._finishing
+            unfinished = (each for each in found.keys if each[0] in finishing or not queue.is_done(each[0]))
+            self.keys.add(unfinished, priorities, unavailable)
         self._assign_state(found.tasks)
         if self._table[TaskState.DELAYED]:
             self._set_timer()

@@ -18,7 +18,17 @@ from raftlog.broker.queues.task_queues import BROKEN_SESSION_MS, SILENT_SESSION_
 from raftlog.errors import Busy, ConnectionLost, GroupNotEmpty, TaskLost
 from raftlog.net.rpc import CommittedBefore
 from raftlog.net.rpc_cluster import OFFSET_END, DeleteRecordsRequest
-from raftlog.net.rpc_queues import DELETE, FINISHED, MOVE, RUNNING, WAITING, AlterQueueRequest, HeldTasks
+from raftlog.net.rpc_queues import (
+    DELETE,
+    FINISHED,
+    MOVE,
+    RUNNING,
+    WAITING,
+    AlterQueueRequest,
+    HeldTasks,
+    SettledTasks,
+    SettleTasksRequest,
+)
 from raftlog.net.server import ServerConnection
 from raftlog.record.runs import Runs
 from raftlog.storage.segments.segment import batch_base_offset
@@ -449,6 +459,29 @@ def test_only_one_task_per_key_runs_at_a_time(world: World) -> None:
     )
     assert ann.settle(1, 2) == []
     assert ann.take(9).taken == [3, 6]
+
+
+@pytest.mark.parametrize("is_rescanned", [False, True], ids=["first scan", "after the order has changed"])
+def test_the_next_task_of_a_key_waits_until_the_completion_of_the_previous_one_commits(
+    world: World, is_rescanned: bool
+) -> None:
+    """If the completion were lost with the leader, the first task would run again after the second."""
+    leader = world.leader()
+    world.written(world.dial(leader), keyed(b"a", b"a"))
+    ann = Worker(world, leader, "ann", by_key=not is_rescanned)
+    bob = Worker(world, leader, "bob", by_key=True)
+    if is_rescanned:
+        assert ann.take(1).taken == [0]
+    else:
+        assert ann.take(0, wait_ms=0, held=[HeldTasks(0, [(1, runs(0))])]).lost == []
+    for follower in set(world.cluster.brokers) - {leader}:
+        world.cluster.network.clog(broker_name(leader), broker_name(follower), 0.1)
+    request = SettleTasksRequest(world.topic_id, GROUP, "ann", [SettledTasks(0, runs(0), ())])
+    settled = world.ask(ann.connection, request)
+    world.loop.run_for(0.01)
+    assert bob.take(9, wait_ms=20).taken == []
+    assert not settled.done()
+    assert bob.take(9, wait_ms=5_000).taken == [1]
 
 
 def test_task_compacted_just_before_delivery_blocks_no_other_task(
