@@ -1,0 +1,66 @@
+"""Lists every kind of problem that the health check reports, and the alert rule that covers it.
+
+To add a kind, add a line to :data:`PROBLEM_KINDS`, and run ``python -m tools.reference``. The metric
+``raftlog_health_problems`` then has a series for the kind, and the general rule fires for it.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+GENERAL_ALERT: Final = "RaftlogHealthProblem"
+"""The rule in ``deploy/grafana/alerts.yaml`` that fires for every kind without a rule of its own."""
+
+
+class ProblemKind(NamedTuple):
+    """One value of ``Problem.kind``."""
+
+    meaning: str
+    """A sentence for the reference."""
+    alerts: tuple[str, ...] = ()
+    """The rules that detect this fault from other metrics. The general rule must then exclude the kind, so
+    that one fault does not page twice.
+    """
+
+
+_OFFLINE: Final = ("RaftlogPartitionOffline",)
+
+PROBLEM_KINDS: Final = {
+    # Brokers, disks and replicas.
+    "metadata": ProblemKind("The cluster's metadata has no leader.", _OFFLINE),
+    "power": ProblemKind("A partition has had no leader since a power failure.", _OFFLINE),
+    "damaged": ProblemKind("No replica of a partition can run.", ("RaftlogReplicasOutOfService", *_OFFLINE)),
+    "unwritable": ProblemKind("A partition has no leader for another reason.", _OFFLINE),
+    "disk": ProblemKind("A disk is full or has failed.", ("RaftlogStorageFault",)),
+    "room": ProblemKind("A disk is nearly full.", ("RaftlogDiskNearlyFull",)),
+    "filling": ProblemKind("A disk will soon be full.", ("RaftlogDiskFillingUp",)),
+    "missing": ProblemKind("All replicas of a partition have lost some records."),
+    "lost": ProblemKind("A broker does not respond.", ("RaftlogBrokerLost",)),
+    "drain": ProblemKind("No broker can take the replicas of a draining broker."),
+    "behind": ProblemKind("A partition is under-replicated.", ("RaftlogUnderReplicated",)),
+    "placement": ProblemKind("Losing one node would leave a partition without a majority."),
+    "controller": ProblemKind("The metadata actor is silent.", ("RaftlogControllerDown",)),
+    "certificate": ProblemKind("A certificate has expired, or expires soon."),
+    "archive": ProblemKind("The archive is behind, loses objects, cannot be written or was taken over."),
+    # Results that may be wrong.
+    "skipped": ProblemKind("Records were deleted before a processor or a queue had processed them."),
+    "table": ProblemKind("A write to a table may have stored wrong values."),
+    "tombstones": ProblemKind("A reader may miss tombstones, and keep deleted rows."),
+    "ids": ProblemKind("A queue forgets task ids early."),
+    "partitioner": ProblemKind("Producers send the same key to different partitions."),
+    "late": ProblemKind("Many of a processor's recent records were late."),
+    # Programs.
+    "deployment": ProblemKind(
+        "A deployment is down, has failed, is held or is not supervised.",
+        ("RaftlogDeploymentDown", "RaftlogDeploymentSupervisorDown"),
+    ),
+    "processor": ProblemKind(
+        "A processor is waiting out failures, or is stuck in a call.",
+        ("RaftlogProcessorWaiting", "RaftlogProcessorStuck"),
+    ),
+    "stalled": ProblemKind("A group has stopped making progress.", ("RaftlogGroupStalled",)),
+    "watermark": ProblemKind("A processor's watermark is waiting for a quiet partition."),
+    "lag": ProblemKind("A group is far behind.", ("RaftlogGroupBehind",)),
+    "queue": ProblemKind("A queue has no workers, holds back new tasks, or is not protected from retention."),
+    "dead": ProblemKind("A queue or a processor has dead letters.", ("RaftlogDeadLetters",)),
+}

@@ -1,0 +1,32 @@
+"""Every kind of problem that the health check can report is listed, so that it has a metric and an alert."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
+
+ROOT = Path(__file__).parents[2]
+
+
+def kinds_in(source):
+    """Return the literal kinds in the calls of ``Problem`` and ``Finding``."""
+    return {
+        kind.value
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call) and ast.unparse(node.func).rpartition(".")[2] in ("Problem", "Finding")
+        for kind in (*node.args[:1], *(each.value for each in node.keywords if each.arg == "kind"))
+        if isinstance(kind, ast.Constant)
+    }
+
+
+def test_the_list_has_exactly_the_kinds_that_the_source_reports():
+    folders = ROOT / "raftlog/client", ROOT / "raftlog/console", ROOT / "raftlog/cli"
+    sources = [path.read_text() for folder in folders for path in folder.rglob("*.py")]
+    reported = set().union(*(kinds_in(each) for each in sources if "Problem(" in each or "Finding(" in each))
+    assert reported == PROBLEM_KINDS.keys(), "add the kind to raftlog/telemetry/problem_kinds.py"
+
+
+def test_a_new_kind_is_noticed():
+    assert kinds_in('health.Problem("one", "attention", what, do), Finding(kind="two")') == {"one", "two"}
