@@ -77,6 +77,7 @@ MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
             "_ResultsSnapshot",
             "_SchedulesSnapshot",
             "_QueueDetailsSnapshot",
+            "_RemovedTombstonesSnapshot",
         ),
     ),
     "Consumer groups": (

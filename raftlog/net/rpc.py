@@ -139,6 +139,17 @@ class FetchPartition(Struct, frozen=True):
     bytes_max: int = 1 << 20
 
 
+class RemovedTombstones(Struct, frozen=True):
+    """Lets a reader of a compacted partition tell whether it may have missed a deletion."""
+
+    end: int
+    """The offset after the newest tombstone that compaction has removed, or 0 if it has removed none."""
+    unneeded_below: int
+    """A reader that starts now needs no tombstone below this offset, because no replica serves the values
+    that those tombstones delete.
+    """
+
+
 class FetchedPartition(Struct, frozen=True):
     error: WireError | None
     committed: int
@@ -155,6 +166,10 @@ class FetchedPartition(Struct, frozen=True):
     aborted: list[tuple[int, int, int]] = []
     """For READ_COMMITTED requests, the (producer id, first offset, marker offset) of each aborted transaction
     that overlaps the returned records. The reader must skip that producer's batches between the two offsets.
+    """
+    tombstones: RemovedTombstones | None = None
+    """What compaction has removed. The value is None if the requested offset is beyond the compacted records,
+    or if the broker runs release 1.2 or older.
     """
 
 

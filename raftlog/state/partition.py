@@ -91,6 +91,8 @@ _SCHEDULES_SNAPSHOT_VERSION: Final = 6
 """The snapshot version that adds schedules, which need feature level 7."""
 _QUEUE_DETAILS_SNAPSHOT_VERSION: Final = 7
 """The snapshot version that adds the settings and lives of task queues, which need feature level 8."""
+_REMOVED_TOMBSTONES_SNAPSHOT_VERSION: Final = 8
+"""The snapshot version that adds what compaction has removed, which needs feature level 10."""
 
 
 class SetLogStart(CommandStruct, frozen=True):
@@ -186,6 +188,20 @@ class AddVolumes(CommandStruct, frozen=True):
     volumes: tuple[Volume, ...]
 
 
+class NoteCompaction(CommandStruct, frozen=True):
+    """Record how far compaction has come, so that readers can tell whether they have missed a deletion.
+
+    The command is committed before any replica switches to the new volumes. Neither offset ever decreases.
+    """
+
+    type = 23
+    needs_level = 10
+    end_offset: int
+    """The offset below which compaction has removed the values that tombstones delete."""
+    removed_tombstones_end: int
+    """The offset after the newest tombstone that compaction has removed, or 0 if it has removed none."""
+
+
 Command: TypeAlias = (
     SetLogStart
     | ExpireProducers
@@ -206,6 +222,7 @@ Command: TypeAlias = (
     | SetSchedule
     | DeleteSchedule
     | AnnounceOccurrence
+    | NoteCompaction
 )
 
 _codec: Final[CommandCodec[Command]] = CommandCodec(
@@ -232,6 +249,7 @@ _codec: Final[CommandCodec[Command]] = CommandCodec(
     SetSchedule,
     DeleteSchedule,
     AnnounceOccurrence,
+    NoteCompaction,
 )
 
 
@@ -292,6 +310,10 @@ class _QueueDetailsSnapshot(_SchedulesSnapshot, frozen=True):
     queue_details: PartitionDetails
 
 
+class _RemovedTombstonesSnapshot(_QueueDetailsSnapshot, frozen=True):
+    compacted: NoteCompaction | None
+
+
 class PartitionState:
     """The state of a topic partition as of the entry at ``applied_index``.
 
@@ -311,6 +333,7 @@ class PartitionState:
     __slots__ = (
         "aborted",
         "applied_index",
+        "compacted",
         "log_start",
         "next_offset",
         "open",
@@ -344,6 +367,8 @@ class PartitionState:
         compacted files. Each :class:`VolumesOnly` command adds a pair. Of the pairs that are older than its
         ``expired_ms``, only the newest is kept.
         """
+        self.compacted: NoteCompaction | None = None
+        """How far compaction has come, or None if no leader has recorded that."""
 
     # -- look up ---------------------------------------------------------------------------------------------
 
@@ -753,6 +778,13 @@ class PartitionState:
         if isinstance(command, VolumesOnly):
             self._set_volumes_only(command, time_ms)
             return None
+        if isinstance(command, NoteCompaction):
+            known = self.compacted or command
+            self.compacted = NoteCompaction(
+                max(known.end_offset, command.end_offset),
+                max(known.removed_tombstones_end, command.removed_tombstones_end),
+            )
+            return None
         if isinstance(command, ResumeProducer):
             if command.producer_id not in self.producers:
                 self._evict_producer()
@@ -831,6 +863,7 @@ class PartitionState:
         copied.schedules = PartitionSchedules(*self.schedules.rows())
         copied.volumes = self.volumes
         copied.volumes_only = self.volumes_only
+        copied.compacted = self.compacted
         return copied
 
     def snapshot(self) -> bytes:
@@ -845,9 +878,20 @@ class PartitionState:
         )
         volumes = self.volumes, self.volumes_only
         details = self.queues.details()
-        if details is not None or self.schedules or self.queues.outbox:
+        if self.compacted is not None or details is not None or self.schedules or self.queues.outbox:
             rows = *state, *volumes, *self.queues.rows(), self.queues.outbox.row()
             schedules, announced = self.schedules.rows()
+            if self.compacted is not None:
+                return msgspec.msgpack.encode(
+                    _RemovedTombstonesSnapshot(
+                        _REMOVED_TOMBSTONES_SNAPSHOT_VERSION,
+                        *rows,
+                        schedules,
+                        announced,
+                        details or PartitionDetails(0, (), ()),
+                        self.compacted,
+                    )
+                )
             if details is not None:
                 return msgspec.msgpack.encode(
                     _QueueDetailsSnapshot(
@@ -882,6 +926,7 @@ class PartitionState:
             _RESULTS_SNAPSHOT_VERSION: _ResultsSnapshot,
             _SCHEDULES_SNAPSHOT_VERSION: _SchedulesSnapshot,
             _QUEUE_DETAILS_SNAPSHOT_VERSION: _QueueDetailsSnapshot,
+            _REMOVED_TOMBSTONES_SNAPSHOT_VERSION: _RemovedTombstonesSnapshot,
         }
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
         restored = cls()
@@ -900,6 +945,8 @@ class PartitionState:
             restored.queues = PartitionQueues.restore(state.queues, state.finishing, outbox, details)
         if isinstance(state, _SchedulesSnapshot):
             restored.schedules = PartitionSchedules(state.schedules, state.announced)
+        if isinstance(state, _RemovedTombstonesSnapshot):
+            restored.compacted = state.compacted
         return restored
 
     def __eq__(self, other: object) -> bool:

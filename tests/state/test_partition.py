@@ -20,6 +20,7 @@ from raftlog.state.partition import (
     AddVolumes,
     Command,
     ExpireProducers,
+    NoteCompaction,
     PartitionState,
     SetLogStart,
     SetVolumes,
@@ -290,6 +291,15 @@ def test_the_volumes_only_offset_advances_and_is_tracked_over_time(group: Group)
         "aborted ranges should be dropped, because volumes have no aborted records"
     )
     assert group.replay(len(group.entries) - 1) == group.state == group.state.copy()
+
+
+def test_the_offsets_of_compaction_never_decrease_and_survive_a_snapshot(group: Group) -> None:
+    group.produce(9)
+    for end, removed_end in ((6, 0), (9, 4), (7, 2)):
+        group.command(NoteCompaction(end, removed_end))
+    restored = PartitionState.restore(group.state.snapshot())
+    assert restored.compacted == group.state.copy().compacted == NoteCompaction(9, 4)
+    assert restored == group.state
 
 
 def test_without_volumes_a_snapshot_is_one_that_older_releases_read(group: Group) -> None:

@@ -7,8 +7,8 @@ Raft log.
               volumes    │ segments    │ growing segment
                                        ▲ border
 
-1. The leader builds new volumes from its current volumes and its sealed segments up to a border. It switches
-   to the new volumes and proposes ``SetVolumes``.
+1. The leader builds new volumes from its current volumes and its sealed segments up to a border. It commits
+   ``NoteCompaction`` (see ``removed_tombstones``), switches to the new volumes and proposes ``SetVolumes``.
 2. Each follower that applies this command fetches the volumes from another replica and switches to them.
 3. Each replica deletes its log up to the end of its own volumes.
 4. Once all replicas have done so, the leader proposes ``VolumesOnly``. From then on, no reader can see
@@ -38,6 +38,7 @@ from typing import Any, Final, Self
 import msgspec
 
 from raftlog.broker.partitions.record_replica import RecordReplica
+from raftlog.broker.partitions.removed_tombstones import compaction_so_far
 from raftlog.broker.partitions.retention import Retention, StoredVolume
 from raftlog.broker.partitions.volume_transfer import VOLUME_CHUNK_BYTES, VolumeTransfer
 from raftlog.broker.queues.queue_compaction import (
@@ -63,7 +64,7 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, iter_frames
 from raftlog.record.record_keys import keys_of
 from raftlog.record.runs import Runs
 from raftlog.record.volume import Volume
-from raftlog.state.partition import PartitionState, SetVolumes, VolumesOnly
+from raftlog.state.partition import NoteCompaction, PartitionState, SetVolumes, VolumesOnly
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment, batch_fields
 from raftlog.storage.snapshot_file import LogSnapshot
 from raftlog.storage.volumes.compaction import must_be_read
@@ -161,7 +162,7 @@ class PartitionCompaction:
     def __init__(
         self,
         partition: RecordReplica,
-        propose: Callable[[PartitionState, SetVolumes | VolumesOnly], None],
+        propose: Callable[[PartitionState, SetVolumes | VolumesOnly | NoteCompaction], None],
         store_copies: Callable[[Sequence[Volume]], Awaitable[None]],
     ) -> None:
         self._partition = partition
@@ -445,6 +446,9 @@ class PartitionCompaction:
             async with self.changing:
                 await self._download_archived_volumes()
             return
+        if self._volumes.listed and partition.staged.compacted is None:
+            # Take over the estimate for compactions below feature level 10, before it grows any further.
+            await self._note_compaction(compaction_so_far(partition))
         await self._report_volumes_only(self._log.start_offset)
         async with self.changing:
             if not self._may_replace_volumes():
@@ -577,6 +581,7 @@ class PartitionCompaction:
         partition, volumes = self._partition, self._volumes
         machine = partition.machine
         expired_ms = partition.leader_time_ago(partition.settings.delete_retention_ms)
+        removed_ends = [compaction_so_far(partition).removed_tombstones_end]
         made = await self._build_volumes(
             volumes.compact(
                 segments,
@@ -584,6 +589,7 @@ class PartitionCompaction:
                 tombstones_below=machine.volumes_only_before(expired_ms),
                 log_start=machine.log_start,
                 finished=None if finished is None else finished.offsets,
+                on_tombstones_removed=removed_ends.append,
             )
         )
         if made is None:
@@ -591,6 +597,11 @@ class PartitionCompaction:
         # The upload is retried later, and archive cuts (cluster snapshots) wait for it.
         with suppress(ArchiveUnavailable, ArchiveRefused):
             await self._store_copies(made)
+        try:
+            await self._note_compaction(NoteCompaction(made[-1].end_offset if made else 0, max(removed_ends)))
+        except RaftlogError:
+            await volumes.remove(made)
+            raise
         if finished is not None:
             try:
                 await self._commit(made, made, finished)
@@ -736,13 +747,30 @@ class PartitionCompaction:
             return  # retention has deleted these records meanwhile
         if finished is not None:
             self.queue_compaction.note_made(volumes, made, finished)
-        self._propose(staged, command)
-        applied: asyncio.Queue[RaftlogError | None] = asyncio.Queue()
-        partition.wait_for(staged.applied_index, lambda _, error: applied.put_nowait(error))
-        if await applied.get() is None:
+        if await self._propose_and_wait(staged, command) is None:
             await self._volumes.replace(partition.machine.volumes, partition.machine.log_start)
 
     # -- proposals -------------------------------------------------------------------------------------------
+
+    async def _propose_and_wait(
+        self, staged: PartitionState, command: SetVolumes | NoteCompaction
+    ) -> RaftlogError | None:
+        """Propose a command, and return None once it is applied, or the error that has prevented that."""
+        self._propose(staged, command)
+        applied: asyncio.Queue[RaftlogError | None] = asyncio.Queue()
+        self._partition.wait_for(staged.applied_index, lambda _, error: applied.put_nowait(error))
+        return await applied.get()
+
+    async def _note_compaction(self, command: NoteCompaction) -> None:
+        """Commit the command if the feature level allows it.
+
+        Raises:
+            RaftlogError: The command may not have been committed.
+        """
+        if self._host.feature_level >= command.needs_level:
+            error = await self._propose_and_wait(self._partition.check_serving(), command)
+            if error is not None:
+                raise error
 
     def _propose_own_volumes(self) -> None:
         """Propose that all replicas switch to the volume files that this leader uses."""

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias, cast
 
 import msgspec
@@ -39,7 +39,7 @@ from raftlog.storage.disk import PART_BYTES, Disk
 from raftlog.storage.segments.segment import Segment, replica_folder
 from raftlog.storage.volumes.inputs import READ_BYTES, SealedSegment, read_segment, read_volume
 from raftlog.storage.volumes.memory_disk import MemoryDisk
-from raftlog.storage.volumes.newest_keys import BUCKETS, EXPIRED_TOMBSTONE, BitSet, NewestKeys
+from raftlog.storage.volumes.newest_keys import BUCKETS, BitSet, NewestKeys
 from raftlog.storage.volumes.volume_file import UNFINISHED_SUFFIX, volume_path
 from raftlog.storage.volumes.writer import VolumeWriter
 
@@ -98,6 +98,7 @@ async def compact(
     log_start: int = 0,
     keep_all_versions: bool = False,
     finished: Runs | None = None,
+    on_tombstones_removed: Callable[[int], None] | None = None,
 ) -> list[Volume]:
     """Compact a partition in a separate, throttled process with the lowest priority.
 
@@ -114,6 +115,8 @@ async def compact(
         keep_all_versions: If True, keep all records of each key, and not only the newest.
         finished: The offsets of finished tasks to remove. They still supersede older records with the same
             key.
+        on_tombstones_removed: Called with the offset after the newest tombstone that the new volumes lack
+            because it has expired, if there is one.
 
     Returns:
         The volumes that replace ``volumes``, synced and under their final names. They end where ``segments``
@@ -143,7 +146,7 @@ async def compact(
     renamed: set[str] = set()
     try:
         answer = await disk.run_in_subprocess(run_compaction, msgspec.msgpack.encode(request))
-        made = msgspec.msgpack.decode(answer, type=_Result)
+        made, removed_tombstones_end = msgspec.msgpack.decode(answer, type=tuple[_Result, int])
         for volume, unfinished in made:
             if unfinished:
                 path = volume_path(spec.replica_id, volume)
@@ -154,6 +157,8 @@ async def compact(
             await disk.remove(path)
         await _remove_unfinished(disk, spec.replica_id)
         raise
+    if removed_tombstones_end and on_tombstones_removed is not None:
+        on_tombstones_removed(removed_tombstones_end)
     return [volume for volume, _ in made]
 
 
@@ -210,7 +215,7 @@ async def _remove_unfinished(disk: Disk, replica_id: int) -> None:
 async def run_compaction(disk: Disk, request: bytes) -> bytes:
     """Do the work of :func:`compact`. This is the entry point in the compaction process."""
     compaction = _Compaction(disk, msgspec.msgpack.decode(request, type=_Request))
-    return msgspec.msgpack.encode(await compaction.run())
+    return msgspec.msgpack.encode((await compaction.run(), compaction.removed_tombstones_end))
 
 
 class _Throttle:
@@ -265,6 +270,10 @@ class _Compaction:
         """
         self._kept_records = BitSet()
         self._tombstones = BitSet()
+        self._last_expired_tombstone = -1
+        """The number of the newest tombstone that is removed because it has expired, or -1."""
+        self.removed_tombstones_end = 0
+        """The offset after that tombstone. It is known once the records have been copied."""
         self._result: _Result = []
         self._end_offset = self._inputs[0].base_offset if self._inputs else 0
         """The record offset at which the next output volume starts."""
@@ -293,7 +302,9 @@ class _Compaction:
                         number += batch.header.record_count
                         if source not in self._inputs_with_finished_tasks and self._find_finished(batch):
                             self._inputs_with_finished_tasks.add(source)
-            newest.finish(self._kept_records)
+            self._last_expired_tombstone = max(
+                self._last_expired_tombstone, newest.finish(self._kept_records)
+            )
             first = newest.end
         await self._copy()
         return self._result
@@ -357,7 +368,7 @@ class _Compaction:
                 continue
             if is_tombstone:
                 self._tombstones.add(each)
-            found.append((key, EXPIRED_TOMBSTONE if is_tombstone and is_due else each))
+            found.append((key, ~each if is_tombstone and is_due else each))
         return found
 
     def _find_finished(self, batch: _Batch) -> int:
@@ -423,6 +434,8 @@ class _Compaction:
         """Copy the retained records of a batch. ``number`` is the number of its first record."""
         header, frame = batch.header, batch.frame
         count = header.record_count
+        if number <= self._last_expired_tombstone < number + count:
+            self.removed_tombstones_end = _offset_after(batch, self._last_expired_tombstone - number)
         kept = self._kept_records.mask(number, count)
         if self._request.keep_all_versions:
             kept = 0 if batch.is_obsolete else (1 << count) - 1
@@ -502,6 +515,15 @@ class _Compaction:
         made = msgspec.structs.replace(await writer.finish(*end), last_batch_ms=self._last_ms)
         self._result.append((made, self._path))
         self._end_offset = writer.end_offset
+
+
+def _offset_after(batch: _Batch, position: int) -> int:
+    """Return the offset after the record at this position in a batch."""
+    try:
+        offsets = [offset for offset, _ in keys_of(batch.frame[FRAME_HEADER_BYTES:], batch.header)]
+    except CorruptBatch:  # This parser is stricter than the one that has found the record.
+        return batch.header.next_offset
+    return offsets[position] + 1
 
 
 def _empty_last_batch(source: Volume | SealedSegment) -> _Batch:

@@ -16,10 +16,6 @@ import struct
 from typing import Final
 
 BUCKETS: Final = 256
-EXPIRED_TOMBSTONE: Final = -1
-"""Stored instead of a record number if a key's newest record is an expired tombstone. Compaction then keeps
-no record with that key.
-"""
 
 _ENTRY: Final = struct.Struct("=qqq")
 """One bucket entry: two hashes of the key, and the record's number."""
@@ -71,7 +67,11 @@ class NewestKeys:
         self._buckets = [bytearray() for _ in range(BUCKETS)]
 
     def add(self, keys: list[tuple[bytes, int]]) -> None:
-        """Add (key, record number) pairs, which must be in log order."""
+        """Add (key, record number) pairs, which must be in log order.
+
+        An expired tombstone has the complement of its number (``~number``). If it is the newest record of its
+        key, no record with that key is kept.
+        """
         pack, buckets, first, end = _ENTRY.pack, self._buckets, self._first, self.end
         for key, number in keys:
             first_hash = hash(key)
@@ -105,10 +105,18 @@ class NewestKeys:
             (first, second): number for first, second, number in _ENTRY.iter_unpack(self._buckets[bucket])
         }
 
-    def finish(self, kept: BitSet) -> None:
-        """Add the newest record of each key to ``kept``."""
+    def finish(self, kept: BitSet) -> int:
+        """Add the newest record of each key to ``kept``, unless that record is an expired tombstone.
+
+        Returns:
+            The highest number of such a tombstone, or -1 if there is none.
+        """
+        last_expired = -1
         for bucket in range(self._first, self.end):
             for number in self._newest_records_in(bucket).values():
-                if number != EXPIRED_TOMBSTONE:
+                if number >= 0:
                     kept.add(number)
+                elif ~number > last_expired:
+                    last_expired = ~number
             self._buckets[bucket] = bytearray()
+        return last_expired

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from raftlog.errors import DamagedData
@@ -275,6 +275,7 @@ class ReplicaVolumes:
         tombstones_below: int,
         log_start: int,
         finished: Runs | None = None,
+        on_tombstones_removed: Callable[[int], None] | None = None,
     ) -> list[Volume]:
         """Compact the current volume files and the segments after them into new volumes, to be passed to
         :meth:`replace`. See :func:`~raftlog.storage.volumes.compaction.compact`.
@@ -289,6 +290,7 @@ class ReplicaVolumes:
             tombstones_below=tombstones_below,
             log_start=log_start,
             finished=finished,
+            on_tombstones_removed=on_tombstones_removed,
         )
 
     async def compact_queue(

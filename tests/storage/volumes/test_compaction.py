@@ -74,6 +74,31 @@ async def check(partition: Partition[D]) -> None:
     reader.close()
 
 
+@pytest.mark.parametrize("keys", [2, 100_000], ids=["in several runs", "in one run"])
+def test_the_newest_removed_tombstone_is_reported_unless_its_key_has_returned(keys: int) -> None:
+    async def main() -> None:
+        config = replace(CONFIG, compaction_keys_bytes=24 * keys)
+        partition = await Partition.create(SimDisk(random.Random(1)), config)
+
+        async def fill_segment_and_compact(tombstones_below: int) -> None:
+            end = partition.state.next_offset
+            while not any(each.sealed and each.end_offset > end for each in partition.log.segments):
+                await partition.write([(b"filler", bytes(500))])
+                await partition.store.flush()
+            await partition.compact(tombstones_below=tombstones_below)
+
+        await partition.write([(b"a", b"1"), (b"a", None), (b"b", None), (b"c", None), (b"d", b"1")])
+        await fill_segment_and_compact(0)
+        assert partition.removed_tombstones_ends == []
+        await partition.write([(b"c", b"back"), (b"e", None)])
+        await fill_segment_and_compact(partition.border)
+        assert partition.removed_tombstones_ends == [3], "the tombstone of b is at offset 2"
+        await check(partition)
+        await partition.store.close()
+
+    run(main())
+
+
 @pytest.mark.quick_cases("0-in several runs", "0-in one run", "1-in several runs", "1-in one run")
 @pytest.mark.parametrize("keys", [10, 100_000], ids=["in several runs", "in one run"])
 @pytest.mark.parametrize("seed", range(8))

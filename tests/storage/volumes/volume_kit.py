@@ -97,6 +97,8 @@ class Partition(Generic[D]):
     pending: dict[int, list[Kept]] = field(default_factory=dict)
     """Records of open transactions, by producer."""
     epochs: dict[int, int] = field(default_factory=dict)
+    removed_tombstones_ends: list[int] = field(default_factory=list)
+    """What each compaction that has removed a tombstone has reported."""
     gone_below: int = 0
     """An earlier compaction was allowed to remove the tombstones below this offset."""
     log_start: int = 0
@@ -167,6 +169,7 @@ class Partition(Generic[D]):
             segments,
             aborted=self.state.aborted_in(0, end),
             tombstones_below=tombstones_below,
+            on_tombstones_removed=self.removed_tombstones_ends.append,
             log_start=log_start,
         )
         if segments:

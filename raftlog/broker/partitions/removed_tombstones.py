@@ -1,0 +1,42 @@
+"""Tells the readers of a compacted partition which tombstones they can no longer read.
+
+A reader misses a deletion if it has read a value, and compaction removes the value's tombstone before the
+reader reaches it. The leader commits the offset of the newest removed tombstone (``NoteCompaction``) before
+it switches to the volumes that lack it. No replica can therefore serve such volumes without knowing that
+offset, whether it is a new leader, a new replica or one that was restored from the archive.
+
+The reader draws the conclusion (``client/consumer/missed_tombstones.py``), because only the reader knows when
+it began to read.
+"""
+
+from __future__ import annotations
+
+from raftlog.broker.partitions.record_replica import RecordReplica
+from raftlog.net.rpc import RemovedTombstones
+from raftlog.state.partition import NoteCompaction
+
+
+def compaction_so_far(replica: RecordReplica) -> NoteCompaction:
+    """Return how far compaction has come.
+
+    Nothing is recorded below feature level 10. The result then assumes that every tombstone which is old
+    enough has been removed.
+    """
+    machine, settings = replica.machine, replica.settings
+    if machine.compacted is not None:
+        return machine.compacted
+    if not settings.is_compacted:
+        return NoteCompaction(0, 0)
+    expired_ms = replica.leader_time_ago(settings.delete_retention_ms)
+    return NoteCompaction(machine.volumes_only_offset, machine.volumes_only_before(expired_ms))
+
+
+def removed_tombstones(replica: RecordReplica, offset: int) -> RemovedTombstones | None:
+    """Return what a reader at this offset must know, or None if it is beyond the compacted records."""
+    # Tombstones are removed only where all replicas read from volumes.
+    volumes_only = replica.machine.volumes_only_offset
+    if offset >= volumes_only:
+        return None
+    compacted = compaction_so_far(replica)
+    # Volumes that were only copied for the archive still hold deleted values, so both limits are needed.
+    return RemovedTombstones(compacted.removed_tombstones_end, min(volumes_only, compacted.end_offset))
