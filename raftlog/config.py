@@ -900,7 +900,9 @@ class BrokerConfig(Settings):
     transaction_timeout_ms_max: Annotated[int, Field(ge=1000)] = 15 * 60_000
     """The longest transaction timeout that a producer may request."""
     transactional_id_expiry_ms: Annotated[int, Field(ge=1000)] = 7 * DAY_MS
-    """A transactional id that is not used for this long is removed."""
+    """A transactional id that is not used for this long expires. raftlog's own producers renew their ids
+    while they are idle.
+    """
     metrics_interval_ms: Annotated[int, Field(ge=0)] = 5000
     """How often brokers report metrics to Ray, which exports them every 10 seconds. 0 disables reporting."""
     metrics_series_max: Annotated[int, Field(ge=1)] = 1000

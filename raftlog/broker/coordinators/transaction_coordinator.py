@@ -74,6 +74,9 @@ The protocol is correct for these reasons:
   transaction.
 - *The fencing epoch is never given to a producer.* InitTransactions on an open transaction moves the id to an
   epoch that no producer receives, aborts the transaction, and makes the caller retry.
+- *A producer never reopens its own id.* Once an id is removed, nobody can tell whether its producer was
+  fenced. An id that has expired is therefore only hidden at first, and its last owner may continue to use it.
+  See :data:`EXPIRED_IDS_KEPT`.
 """
 
 from __future__ import annotations
@@ -121,6 +124,10 @@ GROUPS_MAX: Final = 1_000
 """The maximum number of groups in one transaction. Every logged change of the transaction lists them all."""
 SCAN_MS: Final = 10_000
 """How often a leader scans for expired transactional ids."""
+EXPIRED_IDS_KEPT: Final = 1_000
+"""How many expired transactional ids a partition keeps, so that their producers can resume after a long
+suspension. Beyond this number, the ids that have been unused for longest are removed.
+"""
 ABORT_LATE_MS: Final = 500
 """The minimum interval between scans for timed-out transactions. An abort may be late by up to this time."""
 
@@ -601,7 +608,12 @@ class TransactionCoordinator:
         return Decision(self._end_unused_epoch(old, now_ms, cause, new_producer_id).command)
 
     def abort_hanging(
-        self, state: TransactionsState, transactional_id: str, identity: Identity, target: Target
+        self,
+        state: TransactionsState,
+        transactional_id: str,
+        identity: Identity,
+        target: Target,
+        expired_before_ms: int = -1,
     ) -> Marker:
         """Abort a hanging transaction at an operator's request.
 
@@ -614,6 +626,8 @@ class TransactionCoordinator:
                 knows the producer id.
             identity: The producer id and epoch of the transaction that is open in the partition.
             target: The partition.
+            expired_before_ms: Ids that have been unused since this log time are hidden from operators, who
+                therefore cannot name them.
 
         Returns:
             The marker to write.
@@ -635,6 +649,8 @@ class TransactionCoordinator:
             _check_transaction_is_hanging(state.transaction(transactional_id), identity, target)
         else:
             for each in state.transactions.values():
+                if has_expired(each, expired_before_ms):
+                    continue
                 ending = each.ended if each.is_ending else None
                 known = (each.identity, *(() if ending is None else (ending.identity,)))
                 if any(identity.producer_id == one.producer_id for one in known):
@@ -645,13 +661,24 @@ class TransactionCoordinator:
                     )
         return Marker(*identity, self.term, commit=False, number=ANY_TRANSACTION_NUMBER)
 
-    def expired(self, state: TransactionsState, before_ms: int) -> list[Command]:
-        """Return the commands that delete the transactional ids that have been unused since ``before_ms``."""
-        return [
-            RemoveTransaction(each.transactional_id)
-            for each in state.transactions.values()
-            if each.phase is not Phase.ONGOING and not each.is_ending and each.update_ms <= before_ms
-        ]
+    def expired(self, state: TransactionsState, before_ms: int, keep: int = 0) -> list[Command]:
+        """Return the commands that delete the transactional ids that have been unused since ``before_ms``,
+        except for the ``keep`` most recently used of them.
+        """
+        unused = [each for each in state.transactions.values() if has_expired(each, before_ms)]
+        if len(unused) <= keep:
+            return []
+        unused.sort(key=lambda each: each.update_ms)
+        return [RemoveTransaction(each.transactional_id) for each in unused[: len(unused) - keep]]
+
+
+def has_expired(transaction: Transaction, before_ms: int) -> bool:
+    """Return True if the id has no unfinished transaction, and has been unused since ``before_ms``."""
+    return (
+        transaction.update_ms <= before_ms
+        and transaction.phase is not Phase.ONGOING
+        and not transaction.is_ending
+    )
 
 
 def check_groups(groups: Collection[str]) -> None:

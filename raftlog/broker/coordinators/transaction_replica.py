@@ -26,12 +26,14 @@ from typing import Any, Final, TypeAlias
 from raftlog.broker.coordinators.coordinator_replica import CoordinatorReplica
 from raftlog.broker.coordinators.transaction_coordinator import (
     ABORT_LATE_MS,
+    EXPIRED_IDS_KEPT,
     SCAN_MS,
     Decision,
     NeedsProducerId,
     Participants,
     TransactionCoordinator,
     check_groups,
+    has_expired,
     is_marker_done,
 )
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, internal_topic, partition_of
@@ -655,6 +657,9 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
     def has_expiring_data(self) -> bool:
         return bool(self.machine.transactions)
 
+    def _expired_before_ms(self) -> int:
+        return self.leader_time_ago(self.host.config.transactional_id_expiry_ms)
+
     def _schedule_timeout_scan(self, due_ms: int) -> None:
         """Schedule a scan for overdue transactions at this log time, unless an earlier scan is scheduled."""
         if due_ms >= self._next_scan_ms:
@@ -676,8 +681,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
                 logger.info("%s: transaction of %r timed out and is aborted", self.name, name)
                 overdue = staged.transaction(name)
                 self._decide(name, partial(_time_out, overdue), ignore_result)
-            before_ms = self.leader_time_ago(self.host.config.transactional_id_expiry_ms)
-            for command in coordinator.expired(staged, before_ms):
+            for command in coordinator.expired(staged, self._expired_before_ms(), EXPIRED_IDS_KEPT):
                 self.log_command(staged, command, ignore_result)
         except RaftlogError as error:
             logger.debug("%s: the scan for timed-out transactions is postponed: %s", self.name, error)
@@ -703,7 +707,9 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         coordinator, staged = self._require_coordinator()
         target = hanging.topic_id, hanging.partition
         identity = Identity(hanging.producer_id, hanging.epoch)
-        marker = coordinator.abort_hanging(staged, request.transactional_id, identity, target)
+        marker = coordinator.abort_hanging(
+            staged, request.transactional_id, identity, target, self._expired_before_ms()
+        )
 
         def on_written(error: RaftlogError | None) -> None:
             if (
@@ -722,13 +728,15 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         self._send(coordinator, marker, target, on_written)
 
     async def describe(self, request: DescribeTransactionsRequest) -> DescribeTransactionsResponse:
-        """Describe transactions of this partition."""
+        """Describe the transactional ids of this partition that have not expired."""
         await self.confirm_leadership()
         known = self.machine.transactions
-        if request.transactional_ids is None:
-            return DescribeTransactionsResponse([_transaction_row(each) for each in known.values()])
-        found = [known[name] for name in dict.fromkeys(request.transactional_ids) if name in known]
-        return DescribeTransactionsResponse([_transaction_row(each) for each in found])
+        names = known if request.transactional_ids is None else dict.fromkeys(request.transactional_ids)
+        found = [known[name] for name in names if name in known]
+        before_ms = self._expired_before_ms()
+        return DescribeTransactionsResponse(
+            [_transaction_row(each) for each in found if not has_expired(each, before_ms)]
+        )
 
 
 def _marker_row(target: Target, marker: Marker) -> MarkerRow:

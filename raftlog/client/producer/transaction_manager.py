@@ -16,6 +16,8 @@ the protocol. The producer follows these rules:
   reject late arrivals.
 - A commit that gets no response is retried, unchanged, until the caller's timeout. The commit request is
   idempotent.
+- An idle producer regularly aborts an empty transaction. That keeps its transactional id from expiring, and
+  tells the producer if it has been fenced.
 """
 
 from __future__ import annotations
@@ -45,11 +47,13 @@ from raftlog.errors import (
     ConnectionLost,
     InvalidTransaction,
     PermissionDenied,
+    ProducerFenced,
     RaftlogError,
     TaskLost,
     TransactionAborted,
     UnknownReplica,
     UnknownTopic,
+    UnknownTransactionalId,
 )
 from raftlog.net.network import ignore_exception
 from raftlog.net.rpc import CommittedBefore, GroupOffset, StageOffsetsRequest
@@ -75,7 +79,11 @@ CHAIN_WINDOW_S: Final = 1.0
 which must then be used within the same time. The time is capped at a tenth of the transaction timeout,
 because that timeout is already running.
 """
+RENEWAL_S: Final = 3600.0
+"""How often an idle producer renews its transactional id."""
 
+_ENLISTMENT_TRUSTED_MS: Final = 60_000
+"""How long the producer relies on the coordinator's confirmation that its transaction is open."""
 _UNKNOWN_PARTITION_BACKOFF_S: Final = 0.1
 """The backoff before retrying an enlist request after the coordinator did not know one of the partitions."""
 
@@ -149,7 +157,12 @@ class TransactionManager:
         self._chain_window_s = min(CHAIN_WINDOW_S, timeout_ms / 10_000)
         self._ended_at = -inf
         self._aborting_unused: asyncio.Task[None] | None = None
+        self._has_unused_abort_failed = False
+        """True if the state is FAILED although the user has no transaction."""
+        self._renewal: asyncio.TimerHandle | None = None
         self._enlisted_partitions: set[PartitionView] = set()
+        self._confirmed_ms = 0
+        """The wall-clock time at which the last request that found the transaction open was sent."""
         self._groups: set[str] = set()
         self._written: dict[PartitionView, None] = {}
         """The partitions that this transaction writes to."""
@@ -265,6 +278,7 @@ class TransactionManager:
         self._coordinator = place
         self._identity = Identity(answer.producer_id, answer.epoch)
         self._move(State.READY, State.NEW)
+        self._schedule_renewal()
 
     # -- for the sender --------------------------------------------------------------------------------------
 
@@ -272,6 +286,7 @@ class TransactionManager:
         """Return the transaction's identity and sequence number 0, or None if the partition is not enlisted
         yet.
         """
+        self._forget_old_enlistments()
         if view not in self._enlisted_partitions:
             return None
         self._written[view] = None
@@ -311,6 +326,8 @@ class TransactionManager:
         """
         self.state = State.DEAD
         self.error = self.error or Closed("the producer is closed")
+        if self._renewal is not None:
+            self._renewal.cancel()
         for task in self._tasks():
             task.cancel()
 
@@ -325,6 +342,16 @@ class TransactionManager:
             await asyncio.wait(tasks)  # their done callbacks were added earlier, so they have run too
 
     # -- enlisting -------------------------------------------------------------------------------------------
+
+    def _forget_old_enlistments(self) -> None:
+        """Make partitions and groups enlist again before their first write, if the confirmation is old.
+
+        While this process was suspended, the transaction may have timed out, and a partition may have
+        forgotten that. A write would then open a transaction there that nobody ends. The wall clock is used
+        because the monotonic clock stops while a machine sleeps.
+        """
+        if self._cluster.runtime.wall_ms() - self._confirmed_ms > _ENLISTMENT_TRUSTED_MS:
+            self._enlisted_partitions, self._groups, self._queues = set(), set(), set()
 
     def _enlist_soon(self) -> None:
         if self._enlisting is None:
@@ -413,12 +440,14 @@ class TransactionManager:
             list(groups),
             queues=[(view.topic_id, view.index) for view in queues],
         )
+        sent_ms = self._cluster.runtime.wall_ms()
         await self._cluster.call_leader(
             self._coordinator,
             request,
             timeout=self._request_timeout_s,
             retriable=_is_retriable_except_unknown_replica,
         )
+        self._confirmed_ms = sent_ms
 
     def _enlisted(self, task: asyncio.Task[None]) -> None:
         self._enlisting = None
@@ -478,6 +507,7 @@ class TransactionManager:
         for (topic, partition), (offset, leader_epoch) in positions.items():
             view = await self._cluster.partition(topic, partition, timeout=timeout)
             offsets.append(GroupOffset(view.topic_id, partition, offset, leader_epoch))
+        self._forget_old_enlistments()
         if member.group not in self._groups:
             await self._cluster.topic(GROUPS_TOPIC, timeout=timeout)  # the lookup creates the topic if needed
             enlisted = self._wanted_groups.get(member.group)
@@ -540,6 +570,7 @@ class TransactionManager:
     async def _finish_tasks(self, owner: TaskOwner, tasks: Mapping[int, FinishedTasks]) -> None:
         identity, before, timeout = self._identity, self.before, self._request_timeout_s
         views = await self._partitions_of(owner, tasks)
+        self._forget_old_enlistments()
         enlisted = []
         for view in views.values():
             if view not in self._queues:
@@ -715,9 +746,11 @@ class TransactionManager:
                 queues=[(view.topic_id, view.index) for view in self._finished_in],
                 again=loop.time() - self._ended_at < self._chain_window_s,
             )
+        sent_ms = self._cluster.runtime.wall_ms()
         answer, _ = await self._cluster.call_leader(
             self._coordinator, request, timeout=timeout, retriable=retriable
         )
+        self._confirmed_ms = sent_ms
         self.before = (
             CommittedBefore(self._identity.epoch, answer.coordinator_epoch) if answer.begun else None
         )
@@ -739,7 +772,7 @@ class TransactionManager:
         if self.state is State.COMMITTING:
             for callback in committed:
                 callback()
-        self.error = None
+        self.error, self._has_unused_abort_failed = None, False
         self._move(to, State.COMMITTING, State.ABORTING)
         if self._begun:
             asyncio.get_running_loop().call_later(self._chain_window_s, self._abort_if_unused, self._identity)
@@ -762,14 +795,32 @@ class TransactionManager:
         if self.state is State.READY and self._begun and self._identity == identity:
             self._aborting_unused = self._cluster.spawn(self._abort_unused(ABORT_TIMEOUT_S))
 
+    def _schedule_renewal(self) -> None:
+        self._renewal = asyncio.get_running_loop().call_later(RENEWAL_S, self._renew_if_idle, self._identity)
+
+    def _renew_if_idle(self, identity: Identity) -> None:
+        """Abort an empty transaction if none has ended since the producer had this identity."""
+        if self.state is State.DEAD:
+            return
+        if self.state is State.FAILED and self._has_unused_abort_failed:
+            self.error, self._has_unused_abort_failed, identity = None, False, self._identity
+            self._move(State.READY, State.FAILED)
+        if self.state is State.READY and self._aborting_unused is None and self._identity == identity:
+            # If the response is lost, the abort must be repeated to learn the next identity.
+            self._begun = True
+            self._aborting_unused = self._cluster.spawn(self._abort_unused(ABORT_TIMEOUT_S))
+        self._schedule_renewal()
+
     async def _abort_unused(self, timeout: float) -> None:
         try:
             await self._end(False, timeout, is_retriable)
         except RaftlogError as error:
-            if _is_final(error):
+            # Any other error may be over before the next transaction, which repeats the abort.
+            if isinstance(error, (ProducerFenced, UnknownTransactionalId)):
                 self._fail_permanently(error)
             elif self.state is State.READY:
                 self.error = TransactionAborted("an unused transaction could not be aborted")
+                self._has_unused_abort_failed = True
                 self._move(State.FAILED, State.READY)
         else:
             self._begun = False

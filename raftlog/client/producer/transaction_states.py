@@ -12,6 +12,9 @@
                            |            | abort           |
                            +-------- ABORTING <-- OPEN    +--> DEAD: fenced, or the id is gone
                                                                (reachable from any state)
+
+If an idle producer fails to abort an unused transaction, it goes from READY to FAILED, and back when it tries
+again.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
     State.NEW: frozenset({State.READY, State.DEAD}),
     State.READY: frozenset({State.OPEN, State.FAILED, State.DEAD}),
     State.OPEN: frozenset({State.COMMITTING, State.ABORTING, State.FAILED, State.DEAD}),
-    State.FAILED: frozenset({State.ABORTING, State.DEAD}),
+    State.FAILED: frozenset({State.ABORTING, State.READY, State.DEAD}),
     State.COMMITTING: frozenset({State.READY, State.FAILED, State.IN_DOUBT, State.DEAD}),
     State.IN_DOUBT: frozenset({State.COMMITTING, State.DEAD}),
     State.ABORTING: frozenset({State.READY, State.FAILED, State.DEAD}),

@@ -80,7 +80,8 @@ def test_groups_and_transactions_of_topics_with_five_replicas_survive_the_loss_o
         check_committed(world, b"a")
 
 
-def test_an_unused_transactional_id_expires() -> None:
+def test_an_unused_transactional_id_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftlog.broker.coordinators.transaction_replica.EXPIRED_IDS_KEPT", 0)
     with CoordinatedWorld(config=BrokerConfig(transactional_id_expiry_ms=20_000)) as world:
         world.init()
         place = world.transaction_place
@@ -256,10 +257,14 @@ def test_a_request_waiting_for_an_end_is_told_of_a_leader_change(monkeypatch: py
         check_committed(world, b"a")
 
 
-def test_an_operator_aborts_a_hanging_transaction_of_an_expired_id() -> None:
+@pytest.mark.parametrize("kept", [0, 1])
+def test_an_operator_aborts_a_hanging_transaction_of_an_expired_id(
+    monkeypatch: pytest.MonkeyPatch, kept: int
+) -> None:
     """The transactional id has expired, so the abort goes to a different coordinator. The partition must
     accept that coordinator's marker, although its term is lower than that of the producer's earlier markers.
     """
+    monkeypatch.setattr("raftlog.broker.coordinators.transaction_replica.EXPIRED_IDS_KEPT", kept)
     with CoordinatedWorld(config=BrokerConfig(transactional_id_expiry_ms=20_000)) as world:
         me = world.init()
         place, nobodys = world.transaction_place, world.place(TRANSACTIONS_TOPIC, "")
@@ -276,7 +281,7 @@ def test_an_operator_aborts_a_hanging_transaction_of_an_expired_id() -> None:
         world.write(after, b"stray")
         world.pass_time(45.0)
         coordinator = world.transaction_replica(world.leader_at(place))
-        assert TXN not in coordinator.machine.transactions
+        assert len(coordinator.machine.transactions) == kept
         other = world.broker(world.leader_at(nobodys)).replicas.find(*nobodys)
         assert other.node.term < coordinator.node.term
         (row,) = world.open_transactions().open
