@@ -119,7 +119,9 @@ class Consumer(Handle, Generic[ValueT]):
             if deadline.over():
                 await asyncio.sleep(0)  # a task that polls in a loop must let other tasks run
                 return taken
-            await wait_until(partial(core.when_arrived, seen), deadline.left())
+            if core.config.auto_commit:
+                await self._perform(core.commit_processed())
+            await wait_until(partial(core.when_arrived, seen), core.wait_s(deadline))
 
     def _check_open(self) -> None:
         super()._check_open()

@@ -56,6 +56,8 @@ PARTITIONS_UNBOUNDED: Final = 1 << 31
 """A number larger than any topic's partition count."""
 AUTO_COMMIT_S: Final = 5.0
 """The interval between commits with ``auto_commit``. Kafka's clients use the same default."""
+_COMMIT_WAIT_S_MIN: Final = 0.001
+"""The shortest wait for the next commit. A timer may fire a rounding error before its time."""
 ARROW_RECORDS: Final = 100_000
 """The default maximum number of rows that ``poll_arrow`` returns."""
 HandOut: TypeAlias = Callable[[AssignedPartition, int], bool]
@@ -440,11 +442,19 @@ class ConsumerCore:
         """With ``auto_commit``, start a background commit of the returned records every few seconds.
 
         This is called when the user requests more records, which implies that the earlier ones were
-        processed.
+        processed, and again while that request waits.
         """
         if self.rebalance is not None and self.rebalance.auto_commits and self._clock() >= self._commit_at:
             self._commit_at = self._clock() + AUTO_COMMIT_S
             yield from self.rebalance.commit_processed()
+
+    def wait_s(self, deadline: Deadline) -> float | None:
+        """Return how long to wait for records: until the deadline, or until the next automatic commit."""
+        left_s = deadline.left()
+        if self.rebalance is None or not self.rebalance.auto_commits:
+            return left_s
+        commit_in_s = max(self._commit_at - self._clock(), _COMMIT_WAIT_S_MIN)
+        return commit_in_s if left_s is None else min(left_s, commit_in_s)
 
     def read_added(self) -> None:
         """Start reading partitions that were added to the topics.

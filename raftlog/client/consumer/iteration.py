@@ -114,7 +114,9 @@ class Iteration:
             if is_at_end or deadline.over():
                 self._is_over = True
                 return False
-            yield Wait(partial(core.when_arrived, seen), deadline.left())
+            if core.config.auto_commit:
+                yield from core.commit_processed()
+            yield Wait(partial(core.when_arrived, seen), core.wait_s(deadline))
 
     def _follow_compaction(self) -> Actions[bool]:
         """Move the stop offsets that compaction has passed, so that no key is missing, and return whether any

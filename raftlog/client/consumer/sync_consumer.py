@@ -195,7 +195,9 @@ class Consumer(Handle, Generic[ValueT]):
             if taken or deadline.over():
                 return taken
             assignment_state.undo = None  # no records were taken, so there is nothing to put back
-            block_until(partial(core.when_arrived, seen), deadline.left())
+            if core.config.auto_commit:
+                self._perform(core.commit_processed())
+            block_until(partial(core.when_arrived, seen), core.wait_s(deadline))
 
     def _enter(self, me: int) -> None:
         use = self._use

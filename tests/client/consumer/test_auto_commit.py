@@ -6,14 +6,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import pytest
+from waiting import until
 
 from raftlog import aio
 from raftlog.client.processing.arguments import describe_work
 from raftlog.config import ConsumerConfig
-from raftlog.errors import ConfigError
+from raftlog.errors import Closed, ConfigError
+from raftlog.testing import LocalCluster
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld
 
 COMMITS: dict[str, Any] = {"group": GROUP, "auto_commit": True, "max_poll_records": 10}
@@ -215,3 +219,77 @@ def test_process_accepts_kafkas_dotted_name_only_to_turn_it_off() -> None:
         assert describe_work("in", "out", "g", print, None, {"consumer": {"enable.auto.commit": value}})
     with pytest.raises(ConfigError, match="commits the offsets itself"):
         describe_work("in", "out", "g", print, None, {"consumer": {"enable.auto.commit": True}})
+
+
+async def iterate(consumer: aio.Consumer) -> None:
+    async for _ in consumer:
+        pass
+
+
+async def iterate_with_idle_timeout(consumer: aio.Consumer) -> None:
+    async for _ in consumer.records(idle_timeout=600):
+        pass
+
+
+async def poll_for_long(consumer: aio.Consumer) -> None:
+    while await consumer.poll(600):
+        pass
+
+
+async def poll_tables_for_long(consumer: aio.Consumer) -> None:
+    while await consumer.poll_arrow(600):
+        pass
+
+
+@pytest.mark.parametrize("read", [iterate, iterate_with_idle_timeout, poll_for_long, poll_tables_for_long])
+def test_a_waiting_consumer_commits(world: GroupWorld, read: Any) -> None:
+    async def work(consumer: aio.Consumer) -> int | None:
+        reading = asyncio.create_task(read(consumer))
+        await asyncio.sleep(12)
+        assert not reading.done(), "a commit must not end the wait"
+        async with world.log("one") as log:
+            (offset,) = (await log.describe_group(GROUP)).offsets
+        reading.cancel()
+        await asyncio.wait([reading])
+        return offset.committed
+
+    assert consume(world, work) == 100
+
+
+def test_the_record_that_ends_a_wait_is_not_committed_while_it_is_processed(world: GroupWorld) -> None:
+    async def work(consumer: aio.Consumer) -> int | None:
+        async def send_later() -> None:
+            await asyncio.sleep(12)
+            async with world.log("one") as log, log.producer() as producer:
+                await producer.send(TOPIC, b"slow")
+
+        sending = asyncio.create_task(send_later())
+        async for record in consumer:
+            if record.value == b"slow":
+                break
+        await sending
+        await asyncio.sleep(12)
+        return await consumer.committed((TOPIC, 0))
+
+    assert consume(world, work) == 100
+
+
+@pytest.mark.parametrize("way", ["iterator", "poll"])
+def test_a_waiting_blocking_consumer_commits(monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+    monkeypatch.setattr("raftlog.client.consumer.core.AUTO_COMMIT_S", 0.3)
+    with LocalCluster() as cluster, cluster.log as log, ThreadPoolExecutor(1) as threads:
+        log.create_topic(TOPIC)
+        with log.producer() as producer:
+            producer.send_batch(TOPIC, [b"1", b"2"])
+        with log.consumer(TOPIC, **COMMITS) as consumer:
+            consumer.assignment()
+
+            def read() -> None:
+                with suppress(Closed):
+                    for _ in consumer if way == "iterator" else iter(lambda: consumer.poll(3600), []):
+                        pass
+
+            reading = threads.submit(read)
+            until("the commit", lambda: [each.committed for each in log.describe_group(GROUP).offsets] == [2])
+            assert not reading.done()
+        reading.result()
