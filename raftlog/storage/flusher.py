@@ -9,6 +9,7 @@ the journal.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -256,13 +257,16 @@ class Flusher:
         for index in written:
             await write_snapshot(self._disk, replica_id, log.pending_snapshots[index])
             del log.pending_snapshots[index]
-            log.snapshots.append(index)
-            log.snapshots.sort()
-        if written:
-            for index in log.snapshots[:-1]:
-                if index >= log.first_index and not log.is_segment_end(index):
-                    log.snapshots.remove(index)
-                    await self._disk.remove(snapshot_path(replica_id, index))
+            insort(log.snapshots, index)
+        if not written:
+            return
+        unchecked = bisect_left(log.snapshots, min(written[0], log.pruned_snapshot_index))
+        *older, newest = log.snapshots[unchecked:]
+        for index in older:
+            if index >= log.first_index and not log.is_segment_end(index) and log.has_snapshot(index):
+                del log.snapshots[bisect_left(log.snapshots, index)]
+                await self._disk.remove(snapshot_path(replica_id, index))
+        log.pruned_snapshot_index = newest
 
     async def finish_sealing(self, log: ReplicaLog) -> None:
         """Write the missing index files of the full segments that recovery found."""

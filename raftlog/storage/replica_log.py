@@ -15,7 +15,7 @@ the flushed index of the last checkpoint.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -31,8 +31,11 @@ from raftlog.record.frame import CONF, SEGMENT_END, Buffer
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.log_tail import LogTail, TailMemory
 from raftlog.storage.segments.index import NO_TIMESTAMP
+from raftlog.storage.segments.missing import MissingRecords
+from raftlog.storage.segments.ranges import count_before_timestamp, sum_bytes
 from raftlog.storage.segments.reader import SegmentReader
 from raftlog.storage.segments.segment import (
+    SEGMENT_HEADER_BYTES,
     Checkpoint,
     FrameLocation,
     Segment,
@@ -84,6 +87,7 @@ class ReplicaLog:
         "_direct_barrier",
         "_direct_write_locations",
         "_memory",
+        "_missing",
         "_owner",
         "_pending_appends",
         "_reader",
@@ -99,6 +103,7 @@ class ReplicaLog:
         "is_doubtful",
         "on_evicted",
         "pending_snapshots",
+        "pruned_snapshot_index",
         "recovered",
         "removed",
         "segments",
@@ -132,6 +137,8 @@ class ReplicaLog:
         """The newest snapshot that recovery could read."""
         self.snapshots: list[int] = []
         """The indexes of the durable snapshots, in ascending order."""
+        self.pruned_snapshot_index = 0
+        """The superseded snapshots below this index have been removed, so they need no further check."""
         self.bytes_since_snapshot = 0
         """The total size of the entries applied since the newest snapshot."""
         self.pending_snapshots: dict[int, LogSnapshot] = {}
@@ -164,6 +171,7 @@ class ReplicaLog:
         self._reader = reader
         self._memory = memory
         self._owner = owner
+        self._missing: list[MissingRecords] = []
         self._pending_appends: deque[tuple[int, int]] = deque()
         """(first index, last index) of each append that is not durable yet, or (0, 0) for an append without
         entries.
@@ -235,7 +243,8 @@ class ReplicaLog:
     @property
     def size_bytes(self) -> int:
         """The log's size on disk once it is fully flushed, including its volume files."""
-        return self.volumes.size_bytes + sum(segment.append_position for segment in self.segments)
+        segments = self.segments
+        return self.volumes.size_bytes + sum_bytes(segments) + SEGMENT_HEADER_BYTES * len(segments)
 
     @property
     def flushed_index(self) -> int:
@@ -511,8 +520,17 @@ class ReplicaLog:
             for each in self.volumes.listed
             if each.is_lost and each.end_offset <= self.start_offset
         ]
-        lost += [(part.start_offset, part.end_offset) for each in self.segments for part in each.missing]
+        lost += [(part.start_offset, part.end_offset) for part in self.missing]
         return [(max(first, start), end) for first, end in lost if end > max(first, start)]
+
+    @property
+    def missing(self) -> list[MissingRecords]:
+        """The ranges of entries in the segments that no replica has any more, in order."""
+        return [part for part in self._missing if part.base_index >= self.first_index]
+
+    def collect_missing(self) -> None:
+        """Update :attr:`missing`. Call this after ``Segment.missing`` has changed."""
+        self._missing = [part for segment in self.segments for part in segment.missing]
 
     def term_before(self, offset: int) -> int | None:
         """Return the term of the last record below ``offset``, or None if finding it requires reading the
@@ -538,7 +556,8 @@ class ReplicaLog:
             if entry is None or entry.index > limit_index:
                 return None
             return batch_base_offset(entry.frame)
-        for segment in self.segments:
+        for slot in range(count_before_timestamp(self.segments, timestamp_ms), len(self.segments)):
+            segment = self.segments[slot]
             if segment.base_index > limit_index:
                 return None
             if segment.max_timestamp >= timestamp_ms:
@@ -625,6 +644,11 @@ class ReplicaLog:
             return self.tail.at(index)
         return self.flushed if self.flushed.index == index else None
 
+    def has_snapshot(self, index: int) -> bool:
+        """Return whether there is a durable snapshot at ``index``."""
+        slot = bisect_left(self.snapshots, index)
+        return self.snapshots[slot : slot + 1] == [index]
+
     def save_snapshot(self, snapshot: Snapshot) -> None:
         """Schedule a snapshot of the state machine to be written once the log is synced up to its index.
 
@@ -633,7 +657,7 @@ class ReplicaLog:
         """
         self.set_committed(snapshot.index)  # state machines apply only committed entries
         self.bytes_since_snapshot = 0
-        if snapshot.index not in self.snapshots:
+        if not self.has_snapshot(snapshot.index):
             offset, time = self._position_after(snapshot.index)
             self.pending_snapshots[snapshot.index] = LogSnapshot(
                 snapshot.index, snapshot.term, snapshot.crc, snapshot.conf, snapshot.data, offset, time
@@ -731,6 +755,7 @@ class ReplicaLog:
         self.confs = [(index, snapshot.conf)]
         self.committed = self.durable_index = index
         self.pending_snapshots.clear()
+        self._missing = []
         self._direct_write_locations.clear()
         self._direct_barrier = 0
         return before

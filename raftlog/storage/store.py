@@ -7,6 +7,7 @@ operations are methods of :class:`ReplicaLog`.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
@@ -35,6 +36,7 @@ from raftlog.storage.recovery.replicas import (
 from raftlog.storage.recovery.rewrite_unsynced import rewrite_unsynced, truncate_unsynced
 from raftlog.storage.repair.damage_registry import DamageRegistry
 from raftlog.storage.replica_log import ConfirmInstall, RecoveredLogState, ReplicaLog
+from raftlog.storage.segments.ranges import count_up_to_index
 from raftlog.storage.segments.reader import SegmentReader
 from raftlog.storage.segments.segment import Checkpoint, Segment, replica_folder
 from raftlog.storage.snapshot_file import LogSnapshot, parse_snapshot, read_snapshot, snapshot_path
@@ -549,16 +551,16 @@ class BrokerStore:
         """See :meth:`ReplicaLog.drop_prefix`."""
         border = await self._last_droppable_end(log, index)
         await self._flusher.wait_until_idle()
-        dropped: list[Segment] = []
         # Compare with the start of the next segment, because a segment's last entries may not be flushed yet.
-        while len(log.segments) > 1 and log.segments[1].base_index - 1 <= border:
-            dropped.append(log.segments.pop(0))
-        if not dropped:
+        count = bisect_right(log.segments, border + 1, key=lambda segment: segment.base_index) - 1
+        if count <= 0:
             return
+        dropped = log.segments[:count]
+        del log.segments[:count]
         first = log.first_index
         log.evict_below(first)
-        old_snapshots = [i for i in log.snapshots if i < first - 1]
-        log.snapshots = [i for i in log.snapshots if i >= first - 1]
+        old_snapshots = log.snapshots[: bisect_left(log.snapshots, first - 1)]
+        del log.snapshots[: len(old_snapshots)]
         await self._journal.checkpoint([log])  # If we crash after this, recovery removes the files.
         await self._remove_files(log, dropped, old_snapshots)
 
@@ -568,13 +570,10 @@ class BrokerStore:
 
         A sealed segment must end at the returned index, and there must be a valid snapshot at that index.
         """
-        ends = []
-        for segment in log.segments[:-1]:
-            if not segment.sealed or segment.last_index > index:
-                break
-            ends.append(segment.last_index)
-        for end in reversed(ends):
-            if end in log.snapshots:
+        count = min(count_up_to_index(log.segments, index), len(log.segments) - 1)
+        for segment in reversed(log.segments[:count]):
+            end = segment.last_index
+            if log.has_snapshot(end):
                 try:
                     await read_snapshot(self._disk, log.spec.replica_id, end)
                 except (DamagedData, FileNotFoundError):
@@ -584,10 +583,11 @@ class BrokerStore:
         return 0
 
     async def _remove_files(self, log: ReplicaLog, segments: list[Segment], snapshots: list[int]) -> None:
-        used = {segment.path for segment in log.segments}
+        # After a snapshot has been installed, the new log's first file may have the name of an old one.
+        used = log.segments[0].path
         for segment in segments:
             self._reader.close_segment(segment)
-            if segment.path not in used:
+            if segment.path != used:
                 await self._disk.remove(segment.path)
                 await self._disk.remove(segment.index_path)
         for index in snapshots:

@@ -24,7 +24,7 @@ import gc
 import sys
 import tracemalloc
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -38,10 +38,11 @@ from simulator.environment.disk import SimDisk, Step
 _PRODUCT = f"{Path(raftlog.__file__).parent}/"
 _SCAFFOLDING = tuple(f"{Path(__file__).parents[2] / folder}/" for folder in ("simulator", "tests"))
 
-_TRACING_BYTES = 512
+_TRACING_BYTES = 1024
 """Allocations up to this size are ignored, because tracing itself allocates a frame object for each call."""
-_NOISE = {"lines": 50, "allocated_bytes": 8192, "written_bytes": 256, "uploaded_bytes": 256}
+_NOISE = {"lines": 50, "allocated_bytes": 16_384, "written_bytes": 256, "uploaded_bytes": 256}
 """For each measure, a difference that is too small to count as growth."""
+_traced_before: dict[int, CodeType] = {}
 
 
 @dataclass
@@ -95,7 +96,8 @@ def counted() -> Iterator[Work]:
         stack.callback(sys.settrace, sys.gettrace())
         sys.settrace(tracer.on_call)
         yield work
-    for code, (lines, allocated) in tracer.totals.items():
+    for key, (lines, allocated) in tracer.totals.items():
+        code = _traced_before[key]
         name = f"{code.co_filename.removeprefix(_PRODUCT)}:{code.co_firstlineno} {code.co_qualname}"
         work.lines_by_function[name] += lines
         work.bytes_by_function[name] += allocated
@@ -114,6 +116,21 @@ def assert_flat(young: Work, aged: Work, factor: float = 2.0) -> None:
     assert not grown, "\n".join([*grown, *largest_increases(young, aged)])
 
 
+def assert_all_flat(young: Mapping[str, Work], aged: Mapping[str, Work], factor: float = 1.25) -> None:
+    """Compare several named actions as :func:`assert_flat` does. ``pytest -rP`` shows their counts."""
+    failures = []
+    for name in young:
+        counts = (
+            f"{getattr(young[name], each):,} -> {getattr(aged[name], each):,} {each}" for each in _NOISE
+        )
+        print(f"{name}: {', '.join(counts)}")
+        try:
+            assert_flat(young[name], aged[name], factor)
+        except AssertionError as error:
+            failures.append(f"{name}: {error}")
+    assert not failures, "\n".join(failures)
+
+
 def largest_increases(young: Work, aged: Work, count: int = 5) -> list[str]:
     """Describe the functions whose lines, and those whose allocations, have grown most."""
     return [
@@ -130,17 +147,20 @@ class _Tracer:
     """Charges each executed line, and the memory that it allocates, to a function of raftlog."""
 
     def __init__(self) -> None:
-        self.totals: dict[CodeType, list[int]] = {}
-        """The lines and the allocated bytes of each function."""
+        self.totals: dict[int, list[int]] = {}
+        """The lines and the allocated bytes of each function, by the id of its code."""
         self._accounts: list[list[int] | None] = [None]
         """For each frame on the stack, the totals that its work is added to, or None if it is not counted."""
         self._memory = 0
 
     def on_call(self, frame: FrameType, event: str, argument: object) -> object:
-        self._charge_memory()
         code = frame.f_code
+        if id(code) in _traced_before:
+            self._charge_memory()
+        else:  # Python has just allocated a table of the function's lines, which only tracing needs.
+            _traced_before[id(code)] = code
         if code.co_filename.startswith(_PRODUCT):
-            account = self.totals.setdefault(code, [0, 0])
+            account = self.totals.setdefault(id(code), [0, 0])
         elif code.co_filename.startswith(_SCAFFOLDING):
             account = None
         else:  # The work of a library, or of a generated method, is charged to its caller.

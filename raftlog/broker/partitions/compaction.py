@@ -32,7 +32,6 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import Any, Final, Self
 
 import msgspec
@@ -65,7 +64,9 @@ from raftlog.record.record_keys import keys_of
 from raftlog.record.runs import Runs
 from raftlog.record.volume import Volume
 from raftlog.state.partition import NoteCompaction, PartitionState, SetVolumes, VolumesOnly
-from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment, batch_fields
+from raftlog.storage.segments.missing import MissingRecords
+from raftlog.storage.segments.ranges import count_below_offset, count_older, sum_bytes
+from raftlog.storage.segments.segment import Segment, batch_fields
 from raftlog.storage.snapshot_file import LogSnapshot
 from raftlog.storage.volumes.compaction import must_be_read
 from raftlog.storage.volumes.replica_volumes import cover
@@ -113,7 +114,14 @@ class Compaction:
         )
 
     def choose(
-        self, segments: Sequence[Segment], clean_end: int, clean_bytes: int, stable: int, now_ms: int
+        self,
+        segments: list[Segment],
+        clean_end: int,
+        clean_bytes: int,
+        stable: int,
+        now_ms: int,
+        *,
+        missing: Sequence[MissingRecords],
     ) -> list[Segment]:
         """Return the segments to compact now, oldest first, or an empty list if compaction is not due.
 
@@ -123,29 +131,28 @@ class Compaction:
             clean_bytes: the size of the already compacted records.
             stable: the last stable offset, below which no transaction is open.
             now_ms: the current log time.
+            missing: the permanently lost ranges in the segments.
         """
-        chosen = self.find_eligible(segments, clean_end, stable, now_ms)
-        if not chosen:
+        start, end = count_below_offset(segments, clean_end), self._count_eligible(segments, stable, now_ms)
+        if start >= end:
             return []
-        dirty_bytes = sum(segment.end_position - SEGMENT_HEADER_BYTES for segment in chosen)
+        first, last, dirty_bytes = segments[start], segments[end - 1], sum_bytes(segments, start, end)
         is_dirty = dirty_bytes > self.dirty_ratio * (clean_bytes + dirty_bytes)
-        is_late = self.lag_max_ms is not None and chosen[0].first_batch_ms < now_ms - self.lag_max_ms
+        is_late = self.lag_max_ms is not None and first.first_batch_ms < now_ms - self.lag_max_ms
         # Compact at once if a segment has lost records. Archiving cannot continue until compaction has
         # rewritten that segment.
-        lacks_records = any(segment.missing for segment in chosen)
-        return chosen if is_dirty or is_late or lacks_records else []
+        lacks_records = any(first.base_index <= part.base_index <= last.base_index for part in missing)
+        return segments[start:end] if is_dirty or is_late or lacks_records else []
 
     def find_eligible(
-        self, segments: Sequence[Segment], clean_end: int, stable: int, now_ms: int
+        self, segments: list[Segment], clean_end: int, stable: int, now_ms: int
     ) -> list[Segment]:
         """Return the segments that are eligible for compaction. For the arguments, see :meth:`choose`."""
-        eligible: list[Segment] = []
-        for segment in _sealed_segments(segments, clean_end, stable):
-            is_old = segment.last_batch_ms <= now_ms - self.lag_min_ms
-            if not is_old:
-                break
-            eligible.append(segment)
-        return eligible
+        start = count_below_offset(segments, clean_end)
+        return segments[start : self._count_eligible(segments, stable, now_ms)]
+
+    def _count_eligible(self, segments: Sequence[Segment], stable: int, now_ms: int) -> int:
+        return min(count_below_offset(segments, stable), count_older(segments, now_ms - self.lag_min_ms + 1))
 
 
 class PartitionCompaction:
@@ -212,26 +219,21 @@ class PartitionCompaction:
         """The number of bytes written since the last compaction, whether or not they are eligible for
         compaction yet.
         """
-        end = self._volumes.end_offset
-        return sum(
-            segment.append_position - SEGMENT_HEADER_BYTES
-            for segment in self._log.segments
-            if not segment.sealed or segment.end_offset > end
-        )
+        segments = self._log.segments
+        return sum_bytes(segments, count_below_offset(segments, self._volumes.end_offset))
 
     @property
     def droppable_index(self) -> int:
         """The log index up to which the log can be deleted because volume files have its records, or 0 if
         nothing can be deleted.
         """
-        last = self._volumes.listed[-1] if self._volumes.listed else None
-        for segment in self._log.segments:
-            if last is not None and (segment.last_index, segment.last_crc) == (
-                last.last_index,
-                last.last_crc,
-            ):
-                return last.last_index
-        return 0
+        if not self._volumes.listed:
+            return 0
+        last = self._volumes.listed[-1]
+        # An empty first segment describes the entry before the log's start.
+        segment = self._log.segment_of(max(last.last_index, self._log.first_index))
+        is_same = (segment.last_index, segment.last_crc) == (last.last_index, last.last_crc)
+        return last.last_index if is_same else 0
 
     def _volumes_match_log(self) -> bool:
         """Return whether the Raft log continues where the volume files (of compacted records) end.
@@ -455,12 +457,15 @@ class PartitionCompaction:
                 return
             volumes, segments = self._volumes, self._log.segments
             stable, now_ms = partition.machine.last_stable_offset, partition.leader_time_ago(0)
-            chosen = rules.choose(segments, volumes.end_offset, volumes.size_bytes, stable, now_ms)
+            chosen = rules.choose(
+                segments, volumes.end_offset, volumes.size_bytes, stable, now_ms, missing=self._log.missing
+            )
             if chosen:
                 await self._compact(chosen, self.queue_compaction.find_finished())
                 return
+            held = min(stable, self.queue_compaction.retention_held_below())
             due = self.queue_compaction.choose(
-                volumes.listed, rules.find_eligible(segments, volumes.end_offset, stable, now_ms)
+                volumes.listed, rules.find_eligible(segments, volumes.end_offset, held, now_ms)
             )
             # Compact all volumes, or an older record of a key could outlive the newest one.
             if due is not None:
@@ -659,9 +664,8 @@ class PartitionCompaction:
                 await self._recover_lost_volumes()
                 return
             staged = partition.check_serving()
-            segments = _sealed_segments(
-                self._log.segments, _end_of(staged), partition.machine.last_stable_offset
-            )
+            held = min(partition.machine.last_stable_offset, self.queue_compaction.retention_held_below())
+            segments = _sealed_segments(self._log.segments, _end_of(staged), held)
             due = self.queue_compaction.choose(staged.volumes, segments if self._host.archive is None else [])
             if due is not None:
                 await self._compact_queues(*due)
@@ -812,12 +816,11 @@ def _end_of(state: PartitionState) -> int:
     return max(state.volumes[-1].end_offset if state.volumes else 0, state.log_start)
 
 
-def _sealed_segments(segments: Sequence[Segment], start: int, stable: int) -> list[Segment]:
+def _sealed_segments(segments: list[Segment], start: int, stable: int) -> list[Segment]:
     """Return the sealed segments that have records at or after ``start`` and end by the last stable
     offset.
     """
-    found = takewhile(lambda each: each.sealed and each.end_offset <= stable, segments)
-    return [each for each in found if each.end_offset > start]
+    return segments[count_below_offset(segments, start) : count_below_offset(segments, stable)]
 
 
 def _local_volumes(volumes: Sequence[Volume]) -> list[Volume]:

@@ -22,13 +22,14 @@ proposal.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import Final, NamedTuple, Self
 
 from raftlog.config import TopicConfig
-from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
+from raftlog.storage.segments.ranges import count_beyond_size, count_older, sum_bytes
+from raftlog.storage.segments.segment import Segment
 
 EXPIRY_INTERVAL_MS: Final = 3 * 60_000
 """Minimum interval, in log time, between a leader's proposals to expire idle producers."""
@@ -82,33 +83,25 @@ class Retention:
         """
         if old_ms is None and self.bytes is None:
             return None
-        left = sum(_size(segment) for segment in segments) + sum(volume.bytes for volume in volumes)
-        complete = [
-            StoredVolume(segment.end_offset, _size(segment), segment.last_batch_ms)
-            for segment in takewhile(lambda each: each.sealed, segments)
-        ]
+        left = sum_bytes(segments) + sum(volume.bytes for volume in volumes)
         start = None
-        for part in (*volumes, *complete):
+        for part in volumes:
             left -= part.bytes
             is_old = old_ms is not None and part.last_batch_ms < old_ms
             is_spare = self.bytes is not None and left >= self.bytes
             if not (is_old or is_spare):
-                break
+                return start
             start = part.end_offset
-        return start
-
-
-def _size(segment: Segment) -> int:
-    return segment.append_position - SEGMENT_HEADER_BYTES
+        count = max(
+            0 if old_ms is None else count_older(segments, old_ms),
+            0 if self.bytes is None else count_beyond_size(segments, self.bytes),
+        )
+        return segments[count - 1].end_offset if count else start
 
 
 def last_index_below(segments: Sequence[Segment], offset: int) -> int:
     """Return the last log index of the segments that contain only records below ``offset``, or 0 if there are
     none.
     """
-    index = 0
-    for following in segments[1:]:
-        if following.base_offset > offset:
-            break
-        index = following.base_index - 1
-    return index
+    following = bisect_right(segments, offset, key=lambda segment: segment.base_offset) - 1
+    return segments[following].base_index - 1 if following > 0 else 0

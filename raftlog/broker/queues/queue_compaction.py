@@ -127,7 +127,7 @@ class QueueCompaction:
             self._last_check = None
         self._expiry_offset_and_config = offset, settings
 
-    def _retention_held_below(self) -> int:
+    def retention_held_below(self) -> int:
         """Return the offset below which records have expired, if unfinished tasks keep retention from
         deleting them.
 
@@ -143,7 +143,7 @@ class QueueCompaction:
 
     def find_finished(self, end: int = OFFSET_MAX) -> RemovableTasks | None:
         """Return the expired, finished tasks below ``end``, or None if no task is holding back retention."""
-        end = min(end, self._retention_held_below())
+        end = min(end, self.retention_held_below())
         if not end:
             return None
         queues, found = self._queues_holding_retention(), None
@@ -172,9 +172,10 @@ class QueueCompaction:
 
         Args:
             volumes: all of the partition's volume files.
-            segments: the segments after them that may be converted to volumes.
+            segments: the segments after them that may be converted to volumes. Only those that end by
+                :meth:`retention_held_below` are needed.
         """
-        partition, last_check, expired = self._partition, self._last_check, self._retention_held_below()
+        partition, last_check, expired = self._partition, self._last_check, self.retention_held_below()
         kept_from, now_ms = partition.check_serving().queues.kept_from, partition.host.now_ms()
         if kept_from is None or not expired:
             self._last_check = None

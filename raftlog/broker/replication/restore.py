@@ -49,7 +49,7 @@ async def recover(log: ReplicaLog, machine: StateMachine) -> RecoveredLog:
     found, confs = log.recovered, ConfStack(log.recovered.confs)
     applied = log.snapshot.index if log.snapshot is not None else found.first_index - 1
     commit = min(found.hard_state.commit, found.last_index)
-    missing = [part for segment in log.segments for part in segment.missing]
+    missing = log.missing
     is_after_loss = False
     while applied < commit:
         part = next((part for part in missing if part.first_index <= applied + 1 <= part.last_index), None)

@@ -227,8 +227,10 @@ class DamageRegistry:
         them. Call this before the log is read.
         """
         parts = self.missing.get(log.spec.replica_id, ())
-        for segment in log.segments if parts else ():
-            segment.missing = tuple(part for part in parts if part.base_index == segment.base_index)
+        if parts:
+            for segment in log.segments:
+                segment.missing = tuple(part for part in parts if part.base_index == segment.base_index)
+            log.collect_missing()
 
     async def skip_lost_entries(self, damage: DamagedData, replica_id: int) -> bool:
         """Skip entries that no replica has any more, so that the log can continue after them.
@@ -250,6 +252,7 @@ class DamageRegistry:
             base_index = damage.segment.base_index
             running = [each for each in log.segments if each.base_index == base_index]
             found = await skip_lost_in_running_segment(self._disk, running[0]) if running else ()
+            log.collect_missing()
             self._segments.get(replica_id, {}).pop(base_index, None)
             # Forget the lost ranges in segments that retention has removed. Also forget those recorded for
             # this segment, which the new scan replaces.

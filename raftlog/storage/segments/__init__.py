@@ -5,4 +5,5 @@ the sparse index points to.
 
 From the rest of storage, this package imports only ``config``, ``checked_file`` and ``disk``. Start reading
 at ``segment`` (file names, the header, and a segment's state), then ``index`` and ``reader``.
+``ranges`` searches and sums the segments of a whole log.
 """

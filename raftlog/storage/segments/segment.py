@@ -146,6 +146,15 @@ class Checkpoint(msgspec.Struct, frozen=True):
     first_index: int
 
 
+class RunningTotals(NamedTuple):
+    """Totals over a segment and all earlier ones, which :mod:`raftlog.storage.segments.ranges` caches."""
+
+    bytes: int
+    markers: int
+    max_timestamp: int
+    last_batch_ms: int
+
+
 class Segment:
     """The in-memory state of one segment of a log."""
 
@@ -176,6 +185,7 @@ class Segment:
         "sealed",
         "spec",
         "terms",
+        "totals",
     )
 
     def __init__(
@@ -203,6 +213,8 @@ class Segment:
         self.header_written = False
         self.sealed = False
         """True once the segment is full and synced, and its index file has been written."""
+        self.totals: RunningTotals | None = None
+        """Cached once this segment and all earlier ones are sealed."""
         # The fields below describe only the entries that have been written to the file and synced.
         self.index: SparseIndex | None = SparseIndex()
         self.index_saved_position = SEGMENT_HEADER_BYTES

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from bisect import bisect_right
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -420,7 +421,8 @@ def _base_snapshot_index(mark: _Mark) -> int:
     log = mark.replica.log
     volumes_end = mark.volumes[-1].last_index if mark.volumes else 0
     limit = mark.index if log.spec.internal else max(volumes_end, log.first_index - 1)
-    return max((index for index in log.snapshots if index <= min(limit, mark.index)), default=0)
+    count = bisect_right(log.snapshots, min(limit, mark.index))
+    return log.snapshots[count - 1] if count else 0
 
 
 async def _has_entry(replica: Replica[Any], index: int, crc: int) -> bool:

@@ -37,6 +37,14 @@ from raftlog.broker.partitions.retention import Retention
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, Busy, RaftlogError
 from raftlog.record.volume import Volume
 from raftlog.state.partition import AddVolumes, PartitionState
+from raftlog.storage.segments.ranges import (
+    count_below_offset,
+    count_beyond_size,
+    count_older,
+    count_sealed,
+    count_up_to_index,
+    sum_bytes,
+)
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
 
 logger = logging.getLogger("raftlog.broker")
@@ -139,9 +147,7 @@ class PartitionArchiving:
         """
         volumes = self._log.volumes.listed
         last_index = volumes[-1].last_index if volumes and volumes[-1].is_archived else 0
-        return sum(
-            _size(each) for each in self._log.segments if each.sealed and each.last_index <= last_index
-        )
+        return sum_bytes(self._log.segments, 0, count_up_to_index(self._log.segments, last_index))
 
     async def update_droppable_index(self) -> None:
         """Update ``archived_droppable_index``, which says how much of the local log can be deleted because
@@ -158,17 +164,17 @@ class PartitionArchiving:
         keep_ms, keep_bytes = (
             int(partition.settings.kafka_value(f"local.retention.{each}")) for each in ("ms", "bytes")
         )
-        complete = [each for each in self._log.segments if each.sealed and each.last_index <= last_index]
-        left = sum(_size(segment) for segment in self._log.segments)
-        spare = 0
-        for segment in complete:
-            left -= _size(segment)
-            is_old = keep_ms >= 0 and segment.last_batch_ms < partition.leader_time_ago(keep_ms)
-            if not (is_old or 0 <= keep_bytes <= left):
-                break
-            spare = segment.last_index
-        if complete and not spare and await self._host.store.disk_used_fraction() > DISK_FULL_FRACTION:
-            spare = complete[(len(complete) - 1) // 2].last_index
+        segments = self._log.segments
+        archived = count_up_to_index(segments, last_index)
+        expired = max(
+            count_older(segments, partition.leader_time_ago(keep_ms)) if keep_ms >= 0 else 0,
+            count_beyond_size(segments, keep_bytes) if keep_bytes >= 0 else 0,
+        )
+        spare = segments[min(archived, expired) - 1].last_index if archived and expired else 0
+        if archived and not spare:
+            middle = segments[(archived - 1) // 2]
+            if await self._host.store.disk_used_fraction() > DISK_FULL_FRACTION:
+                spare = middle.last_index
         spare = max(spare, self._last_queue_compacted_index(volumes))
         self.archived_droppable_index = self.upkeep.confirmed(spare)
 
@@ -287,9 +293,8 @@ class PartitionArchiving:
         """Return the size of the sealed segments after ``last``. Archiving speeds up with this backlog, which
         would otherwise fill the disks.
         """
-        return sum(
-            _size(each) for each in self._log.segments if each.sealed and each.base_index > last.base_index
-        )
+        segments = self._log.segments
+        return sum_bytes(segments, count_up_to_index(segments, last.last_index), count_sealed(segments))
 
     # -- segments --------------------------------------------------------------------------------------------
 
@@ -299,11 +304,10 @@ class PartitionArchiving:
         last_index = staged.volumes[-1].last_index if staged.volumes else 0
         chosen: list[Segment] = []
         size = 0
-        for segment in self._log.segments:
-            if not segment.sealed or segment.end_offset > self._partition.machine.last_stable_offset:
-                break
-            if segment.end_offset <= end or segment.last_index <= last_index:
-                continue
+        segments = self._log.segments
+        first = max(count_below_offset(segments, end), count_up_to_index(segments, last_index))
+        for slot in range(first, count_below_offset(segments, self._partition.machine.last_stable_offset)):
+            segment = segments[slot]
             size += _size(segment)
             if chosen and size > SEGMENT_BYTES:
                 break

@@ -1,0 +1,71 @@
+"""The work for a partition does not depend on how many segments it has on its broker's disk."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftlog.broker.partitions.record_replica import ignore_result
+from raftlog.broker.requests.status import replica_row
+from raftlog.record.codec import encode_batch
+from tests.growth.aging import AgingCluster, aging_cluster
+from tests.growth.counting import Work, assert_all_flat, counted
+
+SETTINGS = {
+    "retention": {"retention_ms": "3650d", "retention_bytes": 1 << 50},
+    "compaction": {"cleanup_policy": "compact", "min_compaction_lag_ms": "3650d"},
+    "queue": {"retention_ms": "3650d"},
+}
+
+
+async def create_topic(cluster: AgingCluster, kind: str) -> None:
+    await cluster.log.create_topic("t", 1, config=SETTINGS[kind])
+    if kind == "queue":
+        await cluster.log.queue("t").put(b"task")
+
+
+def add_segments(cluster: AgingCluster, count: int) -> None:
+    """Add segments that each hold one record."""
+    replica = cluster.replica("t")
+
+    async def add() -> None:
+        batch = encode_batch([b"value"], [b"key"], cluster.loop.wall_ms())
+        for _ in range(count):
+            replica.produce(batch, ignore_result)
+            await asyncio.sleep(0.01)
+            replica.end_segment()
+            await asyncio.sleep(0.01)
+        await cluster.broker.store.flush()
+
+    cluster.run_in_broker(add())
+
+
+def measure(cluster: AgingCluster) -> dict[str, Work]:
+    replica, log = cluster.replica("t"), cluster.replica("t").log
+    found = {"timers": cluster.count_idle()}
+    replica_row(cluster.broker, replica)
+    with counted() as found["status"]:
+        replica_row(cluster.broker, replica)
+    with counted() as found["one more segment"]:
+        add_segments(cluster, 1)
+    with counted() as found["removing the oldest segment"]:
+        cluster.run_in_broker(replica.drop_prefix(log.segments[0].last_index))
+    return found
+
+
+@pytest.mark.quick_cases("retention-200")
+@pytest.mark.parametrize(
+    ("kind", "count"), [("retention", 200), ("compaction", 2000), ("queue", 2000), ("retention", 20_000)]
+)
+def test_the_work_does_not_grow_with_the_number_of_segments(kind: str, count: int) -> None:
+    with aging_cluster() as cluster:
+        cluster.run(create_topic(cluster, kind))
+        add_segments(cluster, 20)
+        young = measure(cluster)
+        add_segments(cluster, count - 20)
+        aged = measure(cluster)
+        segments = cluster.replica("t").log.segments
+        assert len(segments) >= count
+        assert sum(each.file is not None for each in segments) <= cluster.cluster.storage.open_files_max + 1
+    assert_all_flat(young, aged)
