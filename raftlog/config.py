@@ -72,6 +72,8 @@ KIB: Final = 1024
 MIB: Final = 1024 * KIB
 DAY_MS: Final = 24 * 60 * 60 * 1000
 FLUSH_INTERVAL_MS_MAX: Final = 60_000
+NATIVE_OFFSETS_RETENTION_MS: Final = 90 * DAY_MS
+"""How long groups of raftlog's own consumers keep their offsets, unless ``offsets_retention_ms`` is set."""
 
 
 class Settings(BaseModel):
@@ -894,8 +896,10 @@ class BrokerConfig(Settings):
     keeps two or three segments.
     """
     offsets_retention_ms: Annotated[int, Field(ge=1000)] = 7 * DAY_MS
-    """The committed offsets of a group without members are removed when they are this old. The groups of
-    ``log.process`` and of Ray Data pipelines keep their offsets for as long as the topic exists.
+    """The committed offsets of a group without members are removed when they are this old. The default
+    applies to the groups of Kafka clients, and groups of raftlog's own consumers get 90 days instead. A value
+    that you set applies to both. The groups of ``log.process`` and of Ray Data pipelines keep their offsets
+    for as long as the topic exists.
     """
     transaction_timeout_ms_max: Annotated[int, Field(ge=1000)] = 15 * 60_000
     """The longest transaction timeout that a producer may request."""
@@ -980,6 +984,20 @@ class BrokerConfig(Settings):
         if (self.tls_cert_file is None) != (self.tls_key_file is None):
             raise ConfigError("tls_cert_file and tls_key_file must be set together: set both or neither")
         self.advertise(0, "", 1)
+
+    @property
+    def native_offsets_retention_ms(self) -> int:
+        """How long the groups of raftlog's own consumers keep their offsets."""
+        is_set = "offsets_retention_ms" in self.model_fields_set
+        return self.offsets_retention_ms if is_set else NATIVE_OFFSETS_RETENTION_MS
+
+    def comparable(self) -> dict[str, Any]:
+        """Return all settings in a form that is equal only if brokers behave alike.
+
+        ``offsets_retention_ms`` is None unless it was set, because setting it to its default has an effect.
+        """
+        is_set = "offsets_retention_ms" in self.model_fields_set
+        return self.model_dump() | ({} if is_set else {"offsets_retention_ms": None})
 
     def advertise(self, broker_id: int, host: str, port: int) -> tuple[str, int]:
         """Return the address to advertise to Kafka clients for a broker that listens on (host, port).

@@ -184,7 +184,7 @@ class ClusterSpec(GrowingStruct, frozen=True):
             "replace_after": self.replace_after_s,
             "data_dir": str(resolve_data_dir(self.data_dir)),
         }
-        return mine | BrokerConfig.model_validate(self.config).model_dump()
+        return mine | BrokerConfig.model_validate(self.config).comparable()
 
     def lasting_options(self) -> dict[str, object]:
         """Return the options and broker settings that the next start has to repeat in order to keep them.

@@ -180,8 +180,8 @@ class RollingRestart:
         except (NotRunning, RayError):
             return False
         return (
-            BrokerConfig.model_validate(config).model_dump()
-            == BrokerConfig.model_validate(spec.config).model_dump()
+            BrokerConfig.model_validate(config).comparable()
+            == BrokerConfig.model_validate(spec.config).comparable()
         )
 
     def _replace_metadata_actor(self, spec: ClusterSpec, failing_broker: int | None = None) -> None:

@@ -98,6 +98,10 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
             if name == group_id
         }
         new = _drop_superseded_offsets(new, here.get, order, epoch)
+    if not order and group_id not in staged.classic:
+        # A commit from outside the group has no sequence number. The lowest one supersedes no other commit,
+        # and lets is_native() recognise the offsets.
+        order = 1
     return Decision((PutOffsets(group_id, new, epoch, order),) if new else (), EMPTY)
 
 
@@ -275,8 +279,20 @@ def _is_kept(staged: GroupsState, group_id: str, topic_id: bytes, image: Metadat
     return is_behind or image.topic_by_id(topic_id) is not None
 
 
+def is_native(staged: GroupsState, group_id: str) -> bool:
+    """Return whether raftlog's own client has committed any of the group's current offsets.
+
+    Only that client gives its commits sequence numbers.
+    """
+    return any(each.order for each in staged.offsets.get(group_id, {}).values())
+
+
 def expire(
-    staged: GroupsState, before_ms: int, producers_before_ms: int, image: MetadataState
+    staged: GroupsState,
+    before_ms: int,
+    producers_before_ms: int,
+    image: MetadataState,
+    native_before_ms: int | None = None,
 ) -> tuple[Command, ...]:
     """Return the commands that delete expired offsets, groups and transactions. Call this periodically.
 
@@ -296,6 +312,8 @@ def expire(
         before_ms: The log time before which offsets count as old.
         producers_before_ms: The log time before which ended transactions are forgotten.
         image: The broker's metadata, which says which topics exist.
+        native_before_ms: If given, replaces ``before_ms`` for the groups of raftlog's own consumers. It must
+            not be later than ``before_ms``.
     """
     commands: list[Command] = []
     held = {key for pending in staged.pending.values() for key in pending.offsets}
@@ -305,12 +323,15 @@ def expire(
         classic = staged.classic.get(name)
         if group.empty_since_ms > before_ms or (classic is not None and classic.members):
             continue
+        limit_ms = native_before_ms if native_before_ms is not None and is_native(staged, name) else before_ms
+        if group.empty_since_ms > max(limit_ms, 0):
+            continue
         offsets = staged.offsets.get(name, {})
         read = {topic_id for topic_id, _ in group.topics.values()} if group.members else set()
         old = tuple(
             key
             for key, each in offsets.items()
-            if each.time_ms <= before_ms
+            if each.time_ms <= limit_ms
             and key[0] not in read
             and (name, *key) not in held
             and not _is_kept(staged, name, key[0], image)

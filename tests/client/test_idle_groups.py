@@ -1,0 +1,78 @@
+"""Tests how long groups keep their offsets while nobody reads."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftlog.actors.broker_processes import ClusterSpec
+from raftlog.config import DAY_MS, BrokerConfig
+from raftlog.errors import UnknownGroup
+from tests.broker.coordinators.test_classic_groups import ClassicWorld
+from tests.client.idle_world import DAY, IdleWorld
+
+
+def run_job(world):
+    async def job():
+        async with world.log.consumer("in", group="job", auto_commit=True) as consumer:
+            return [record.value async for record in consumer.records(until="end")]
+
+    return world.run(job())
+
+
+def test_monthly_job_continues_and_an_abandoned_group_expires():
+    with IdleWorld() as world:
+        world.topics("in")
+        world.send("in", b"1")
+        assert run_job(world) == [b"1"]
+        world.pass_days(88, step=8 * DAY)
+        world.send("in", b"2")
+        assert run_job(world) == [b"2"]
+        world.pass_days(96, step=8 * DAY)
+        with pytest.raises(UnknownGroup):
+            world.committed("job")
+
+
+def test_offsets_that_were_committed_from_outside_the_group_are_kept():
+    with IdleWorld() as world:
+        world.topics("in")
+        world.send("in", b"1", b"2")
+        world.run(world.log.commit_offsets("job", {("in", 0): 1}))
+        world.pass_days(32, step=8 * DAY)
+        assert run_job(world) == [b"2"]
+
+
+def test_explicit_retention_applies_even_if_it_equals_the_default():
+    with IdleWorld(config={"offsets_retention_ms": 7 * DAY_MS}) as world:
+        world.topics("in")
+        world.send("in", b"1")
+        assert run_job(world) == [b"1"]
+        world.pass_days(8, step=4 * DAY)
+        assert run_job(world) == [b"1"]
+
+
+def test_explicit_retention_counts_as_a_changed_option_that_lasts():
+    default = ClusterSpec("name", None, "/data")
+    explicit = ClusterSpec("name", None, "/data", config={"offsets_retention_ms": 7 * DAY_MS})
+    assert explicit.all_settings() != default.all_settings()
+    assert explicit.lasting_options() == {"offsets_retention_ms": 7 * DAY_MS}
+    assert default.lasting_options() == {}
+    assert default.differing_settings(explicit, "/data") == {}
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_group_of_kafka_clients_expires_after_a_week(is_reset):
+    with ClassicWorld(partitions=2, config=BrokerConfig(internal_partitions=1)) as world:
+
+        def pass_days(days):
+            world.cluster.loop._now += days * DAY
+            world.pass_time(30.0)
+
+        world.cluster.loop._end = float("inf")
+        world.commit_classic(world.form()[0], 17)
+        pass_days(1)  # the members' sessions expire
+        if is_reset:
+            world.commit(17)
+        pass_days(6)
+        assert world.offsets() == {0: 17}
+        pass_days(2)
+        assert world.offsets() == {}
