@@ -2,7 +2,7 @@
 #
 # PYTHON: the interpreter to build .venv from (3.11 or newer).
 # SEEDS:  how many seeds `make simulate` runs.
-# SEED, MINUTES: the seed and the duration of `make world`.
+# SEED, MINUTES: the seed and the duration of `make world`. MINUTES is also the duration of `make soak`.
 # KUBERNETES: `make test-all KUBERNETES=no` leaves out `make kubernetes`, which needs root.
 # INPUTS: how many additional inputs `make fuzz` gives each parser.
 # RAY:    `make test RAY=no` leaves out the tests that start a real Ray cluster.
@@ -62,7 +62,7 @@ unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world platform kubernetes kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world soak platform kubernetes kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 help:  ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -220,6 +220,11 @@ published: $(READY)  ## Replay failures that were published about other logs, on
 world: $(READY)  ## Stress real brokers with a random mix of all features and faults (SEED=, MINUTES=, ARGS=)
 	$(SAY) "all features and faults at once: seed $(SEED), $(MINUTES) minutes"
 	@$(BIN)/python -m tests.world --seed $(SEED) --minutes $(MINUTES) $(ARGS)
+
+soak: MINUTES = 60
+soak: $(READY)  ## Run for an hour on real Ray at a fast pace, and check that nothing keeps growing (Linux; MINUTES=, ARGS=)
+	$(SAY) "soak test: $(MINUTES) minutes"
+	@$(NO_RAY) PYTHONPATH=.:tests/ray $(BIN)/python -m tests.soak --minutes $(MINUTES) $(ARGS)
 
 jepsen: $(READY)  ## Run Jepsen's Kafka workload: plain, with transactions and TLS, and under stress (needs Java and Maven; JARS=)
 	@$(MAKE) jepsen-plain jepsen-tls jepsen-world

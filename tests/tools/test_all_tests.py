@@ -154,7 +154,8 @@ def test_the_pieces_cover_all_folders_and_seeds_with_targets_that_exist() -> Non
 
 def test_ray_and_jepsen_can_be_left_out() -> None:
     pieces = list_pieces(replace(SETTINGS, ray=False, jepsen=False), ESTIMATES)
-    assert not [each for each in pieces if each.name.startswith(("ray", "platform", "kubernetes", "jepsen"))]
+    left_out = "ray", "platform", "soak", "kubernetes", "jepsen"
+    assert not [each for each in pieces if each.name.startswith(left_out)]
 
 
 def test_kubernetes_can_be_left_out() -> None:

@@ -19,6 +19,7 @@ TESTS_SECONDS: Final = 400
 SEEDS_PER_PIECE: Final = 25
 PLANTED_PARTS: Final = 12
 FUZZ_PARTS: Final = 3
+SOAK_MINUTES: Final = 60
 KAFKA_APPLICATIONS: Final = ("flink-1.20", "flink-2.2", "flink-event-time", "spark", "debezium", "quix")
 
 Estimates = Mapping[str, Mapping[str, float]]
@@ -73,7 +74,7 @@ def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     pieces += [make_piece(name, name) for name in ("lowest-others", "lowest-tables")]
     pieces.append(make_piece("world", "world", SEED=settings.seed, MINUTES=settings.minutes))
     if settings.ray:
-        pieces.append(make_piece("platform", "platform"))
+        pieces += [make_piece("platform", "platform"), make_piece("soak", "soak", MINUTES=SOAK_MINUTES)]
         if settings.kubernetes:
             # This is one long piece, because its scenarios share the rig and an installation.
             pieces.append(make_piece("kubernetes", "kubernetes"))

@@ -14,6 +14,7 @@ RAY_SAMPLES: Final = 10
 PLANTED_PARTS: Final = 24
 FUZZ_INPUTS: Final = 200
 WORLD_MINUTES: Final = 3
+SOAK_MINUTES: Final = 5
 _NEW_SEEDS: Final = range(1_000_000, 1_000_000_000)
 """The range from which seeds are drawn. ``make test-all`` runs the seeds from 0 upwards."""
 
@@ -39,6 +40,7 @@ def list_release_pieces(settings: Settings, digest: str) -> list[Piece]:
             make_piece("upgrade-on-ray", "ray-tests", TESTS="tests/compat"),
             make_piece("ray-sample", "ray-tests", SAMPLE=ray),
             make_piece("platform", "platform"),
+            make_piece("short-soak", "soak", MINUTES=SOAK_MINUTES),
         ]
         if settings.kubernetes:
             pieces.append(make_piece("kubernetes", "kubernetes"))

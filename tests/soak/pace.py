@@ -1,0 +1,64 @@
+"""Lists every setting and constant that the soak test changes, so that months of use fit into an hour."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+from collections.abc import Mapping
+from logging.handlers import RotatingFileHandler
+
+VOLUME_BYTES = 64 << 10
+EXPIRY_MS = 120_000
+LOG_FILE_BYTES = 64 << 10
+
+BROKER_CONFIG = {
+    "archive_interval_ms": 5000,
+    "internal_segment_bytes": 256 << 10,
+    "producer_expiry_ms": EXPIRY_MS,
+    "transactional_id_expiry_ms": EXPIRY_MS,
+    "offsets_retention_ms": EXPIRY_MS,
+}
+BROKER_CONSTANTS = {
+    "raftlog.broker.archiving.volumes.archiver.SEGMENT_BYTES": VOLUME_BYTES,
+    # A cut waits while more segments than this are not archived, and seven arrive every second.
+    "raftlog.broker.archiving.cuts.cut_participant._UNARCHIVED_SEGMENTS_MAX": 64,
+    "raftlog.archive.cut_retention.KEPT_MS": EXPIRY_MS,
+    "raftlog.broker.archiving.cuts.cut_maker.SCAN_INTERVAL_S": 60.0,
+}
+POOL_CONSTANTS = {
+    "raftlog.client.processing.autoscaler.GROW_AFTER_S": 3.0,
+    "raftlog.client.processing.autoscaler.SHRINK_AFTER_S": 8.0,
+    "raftlog.client.processing.autoscaler.LOADING_TIMES": 1,
+    "raftlog.client.processing.meter.SAMPLE_S": 2.0,
+    "raftlog.client.processing.supervisor.SAMPLE_S": 2.0,
+}
+RAY_LIMITS = {
+    "RAY_task_events_max_num_task_in_gcs": "500",
+    "RAY_task_events_max_dropped_task_attempts_tracked_per_job_in_gcs": "500",
+    "RAY_maximum_gcs_destroyed_actor_cached_count": "20",
+    "RAY_maximum_gcs_dead_worker_cached_count": "20",
+    "RAY_DASHBOARD_MAX_EVENTS_TO_CACHE": "100",
+    "RAY_DASHBOARD_AGGREGATOR_AGENT_MAX_EVENT_BUFFER_SIZE": "1000",
+    "RAY_RUNTIME_ENV_WORKING_DIR_CACHE_SIZE_GB": "0.000001",
+    "RAY_LOG_MONITOR_MAX_OPEN_FILES": "50",
+    "RAY_ROTATION_MAX_BYTES": str(LOG_FILE_BYTES),
+    "RAY_ROTATION_BACKUP_COUNT": "1",
+}
+"""Limits of Ray's histories and log files. With their defaults, these would fill up only after days."""
+
+
+def override(constants: Mapping[str, float]) -> None:
+    """Change constants of raftlog in this process. Raise AttributeError if one does not exist."""
+    for path, value in constants.items():
+        module_name, _, name = path.rpartition(".")
+        module = importlib.import_module(module_name)
+        getattr(module, name)
+        setattr(module, name, value)
+
+
+def hurry_broker(_actor: object) -> None:
+    """Change the constants of the broker in this process, and make its log files as small as Ray's."""
+    override(BROKER_CONSTANTS)
+    for handler in logging.getLogger("raftlog").handlers:
+        if isinstance(handler, RotatingFileHandler):
+            handler.maxBytes, handler.backupCount = LOG_FILE_BYTES, 1
