@@ -156,6 +156,7 @@ def consume(
     if position.where is Where.TIME:
         typer.echo(f"starting at {say_time(position.number)}", err=True)
     with connected(ctx, cluster) as log, _consumer(log, topic, list(selection.places)) as consumer:
+        _only_look(consumer)
         if position.where is Where.OFFSET:
             _warn_if_offset_beyond_end(log, topic, position.number)
         seek(log, consumer, position)
@@ -310,6 +311,13 @@ def _seek_offset(log: Log, consumer: Consumer, place: TopicPartition, offset: in
     consumer.seek(place, max(partition.start_offset, min(offset, partition.committed)))
 
 
+def _only_look(consumer: Consumer) -> None:
+    """Turn off the warning about removed tombstones, because the command does not resume an earlier read."""
+    from raftlog.client.extension import ignore_missed_tombstones  # imported lazily, because it is slow
+
+    ignore_missed_tombstones(consumer)
+
+
 def _offset_of_last_records(
     log: Log, place: TopicPartition, partition: PartitionDescription, count: int
 ) -> int:
@@ -323,6 +331,7 @@ def _offset_of_last_records(
     while count and partition.records != end - first:
         begin = max(end - back, first)
         with log.consumer(assign=[place]) as reader:
+            _only_look(reader)
             reader.seek(place, begin)
             chunks = _skip_unreadable_batches(reader, partial(_read_to_end, reader), lambda _: None)
             offsets = deque((record.offset for record in chain.from_iterable(chunks)), maxlen=count)

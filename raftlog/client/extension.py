@@ -74,6 +74,7 @@ from raftlog.net.rpc_transactions import OpenTransactionsRequest
 
 if TYPE_CHECKING:
     from raftlog import aio
+    from raftlog.client.consumer.sync_consumer import Consumer
     from raftlog.client.producer.sync_producer import Producer
 
 __all__ = [  # noqa: RUF022 - by subject
@@ -88,7 +89,7 @@ __all__ = [  # noqa: RUF022 - by subject
     # reading frames
     "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",
     "AssignedPartition", "Aborted", "end_of", "is_hidden", "unreadable", "ISOLATIONS", "READ_COMMITTED",
-    "READ_UNCOMMITTED",
+    "READ_UNCOMMITTED", "ignore_missed_tombstones",
     # writing
     "send_encoded", "send_offsets", "keep_group", "find_hazard",
     "identity_of", "wait_for_markers", "Identity", "too_large",
@@ -134,6 +135,11 @@ def keep_group(log: Log, group: str) -> None:
     """Exempt the offsets of a pipeline's group from expiry."""
     client = client_of(log)
     client.io.call(keep_offsets(client.cluster, group))
+
+
+def ignore_missed_tombstones(consumer: Consumer[Any] | aio.Consumer[Any]) -> None:
+    """Stop a consumer from warning of removed tombstones, because it only looks at some records."""
+    consumer._core.tombstones.is_enabled = False
 
 
 def identity_of(producer: Producer) -> Identity:

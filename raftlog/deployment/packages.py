@@ -26,6 +26,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from raftlog.client.admin.deployment_problems import CODE_TOPIC
+from raftlog.client.extension import ignore_missed_tombstones
 from raftlog.deployment.declaration import Package, PackageRef
 from raftlog.errors import ConfigError, PackageUnreadable, RequestTimeout, UnknownPartition, UnknownTopic
 from raftlog.record.types import Record, TopicPartition
@@ -216,6 +217,8 @@ async def _read(log: Log, partition: TopicPartition, offset: int) -> AsyncGenera
     with suppress(UnknownTopic, UnknownPartition):
         # Another user's open transaction in this topic must not keep a program from being restarted.
         async with log.consumer(assign=[partition], isolation="read_uncommitted") as consumer:
+            if offset:  # only the index, which is read whole, applies tombstones
+                ignore_missed_tombstones(consumer)
             await consumer.seek_to_end(partition)
             end = await consumer.position(partition)
             await consumer.seek_to_beginning(partition)

@@ -64,6 +64,7 @@ class FetchBuffer:
         "failures",
         "fetch_offset",
         "fetched_bytes",
+        "is_new_read",
         "last_term",
         "looking_up",
         "pause_until",
@@ -83,6 +84,8 @@ class FetchBuffer:
         self.reset = reset
         self.error = error
         """An error to raise once all records before it have been returned to the user."""
+        self.is_new_read = False
+        """Whether the user begins to read at ``start``, as opposed to resuming an earlier read there."""
         self.looking_up = False
         self.pause_until = 0.0
         self.failures = 0
@@ -176,12 +179,14 @@ class AssignedPartition:
         *,
         last_term: int = UNKNOWN_TERM,
         error: Exception | None = None,
+        is_new_read: bool = False,
     ) -> None:
         """Move the position to another offset, and discard the prefetched data.
 
-        The arguments are those of :class:`FetchBuffer`.
+        The arguments are those of :class:`FetchBuffer`, and its attribute ``is_new_read``.
         """
         buffer = FetchBuffer(offset, reset, last_term, error)
+        buffer.is_new_read = is_new_read
         # No function calls follow, so a signal handler can neither see nor leave behind a half-finished jump.
         self.ready = 0
         """The index in ``decoded`` up to which an iterator may return records without further checks."""

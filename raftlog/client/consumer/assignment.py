@@ -164,9 +164,10 @@ class Assignment:
         reset: int | None = None,
         *,
         last_term: int = UNKNOWN_TERM,
+        is_new_read: bool = False,
     ) -> None:
         """Move a partition's position to another offset. See :meth:`AssignedPartition.jump`."""
-        each.jump(offset, reset, last_term=last_term)
+        each.jump(offset, reset, last_term=last_term, is_new_read=is_new_read)
         self._moved[each] = None
         self._fetcher.wake()
 

@@ -30,6 +30,7 @@ from raftlog.client.consumer.compaction_check import is_compacted
 from raftlog.client.consumer.deserializing import deserialized
 from raftlog.client.consumer.fetcher import Fetcher
 from raftlog.client.consumer.group_membership import Membership
+from raftlog.client.consumer.missed_tombstones import MissedTombstones, TombstoneWatch
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, RESETS, PartitionName, PartitionNames, to_ms
 from raftlog.client.consumer.rebalance import RebalanceHandler
 from raftlog.config import ConsumerConfig
@@ -105,6 +106,12 @@ class ConsumerCore:
         """The offsets at which polls stop, or None if they never stop."""
         self.on_skipped: Callable[[TopicPartition, int, int], None] | None = None
         """Called with the start and the end of the offsets that are skipped because records were deleted."""
+        self.tombstones: Final = TombstoneWatch()
+        self.on_missed_tombstones: Callable[[MissedTombstones], None] | None = None
+        """Called instead of :meth:`continue_without`, after the last record before the missed tombstones.
+
+        The function must raise, pause the partition or call that method, or else it is called again.
+        """
         self.may_need_update = config.group is not None
         """Whether :attr:`needs_update` has to be checked before records are taken."""
         self._whole_topics: dict[str, TopicView] = {}
@@ -120,10 +127,14 @@ class ConsumerCore:
         self._waiting = Waiters()
         member = committed = commit = None
         if config.group is not None:
-            member = Membership(cluster, config, self.topics, loop, self._group_changed, call_soon)
+            member = Membership(
+                cluster, config, self.topics, loop, self._group_changed, call_soon, self.tombstones
+            )
             committed = member.committed
             commit = partial(member.commit, timeout=LOOKUP_TIMEOUT_S)
-        self._fetcher = Fetcher(cluster, loop, config, self._arrived, call_soon, committed, commit)
+        self._fetcher = Fetcher(
+            cluster, loop, config, self._arrived, call_soon, committed, commit, self.tombstones
+        )
         self.assignment = Assignment(config, self._fetcher, self._raise_or_reset)
         self.rebalance: RebalanceHandler | None = None
         """Handles rebalances and commits. It is None if the consumer has no group."""
@@ -300,6 +311,10 @@ class ConsumerCore:
                 self._deleted_topics[each.view.topic] = None
                 self.may_need_update = True
             return  # in a group, the coordinator revokes the partition
+        if isinstance(error, MissedTombstones):
+            (self.on_missed_tombstones or self.continue_without)(error)
+            self.assignment.jump(each, each.position, last_term=each.position_term)
+            return
         if isinstance(error, OffsetOutOfRange) and reset is not None:
             is_at_start = (
                 each.position == 0
@@ -320,6 +335,13 @@ class ConsumerCore:
         plain = error.with_traceback(None)
         self.assignment.undo = None  # no record was taken
         raise plain
+
+    def continue_without(self, missed: MissedTombstones) -> None:
+        """Warn of missed tombstones, and let the partition be read further."""
+        log.warning(
+            "%s%s", "" if self.config.group is None else f"group {self.config.group}: ", missed.warning
+        )
+        self.tombstones.accept(missed)
 
     # -- record by record ------------------------------------------------------------------------------------
 
@@ -594,7 +616,7 @@ class ConsumerCore:
     def seek_to_time(self, when: int | datetime, places: Sequence[PartitionNames]) -> Actions[None]:
         """Continue reading at the first record at or after a time."""
         for each, offset in (yield self.find_time(when, places)):
-            self.assignment.jump(each, offset)
+            self.assignment.jump(each, offset, is_new_read=True)
 
     def pause(self, places: Sequence[PartitionNames]) -> None:
         """Stop returning records from these partitions until they are resumed."""

@@ -30,6 +30,7 @@ from raftlog.client.consumer.assigned_partition import (
     end_of,
 )
 from raftlog.client.consumer.fetch_session import FetchInFlight, FetchSession, PendingFetch
+from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.client.consumer.offsets import ISOLATIONS, RESETS, Found, OffsetFinder
 from raftlog.config import ConsumerConfig
 from raftlog.errors import (
@@ -73,6 +74,7 @@ class Fetcher:
         call_soon: The loop's ``call_soon``, or ``call_soon_threadsafe`` if another thread uses the consumer.
         committed: Looks up the group's committed offsets. It is None if the consumer has no group.
         commit: Commits the starting offsets that a LATEST_AND_COMMIT lookup has found.
+        tombstones: Finds out whether the reader has missed tombstones. With None, that is not checked.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class Fetcher:
         call_soon: Callable[..., Any],
         committed: CommittedOffsets | None = None,
         commit: Commit | None = None,
+        tombstones: TombstoneWatch | None = None,
     ) -> None:
         self._cluster = cluster
         self._loop = loop
@@ -92,6 +95,7 @@ class Fetcher:
         self._call_soon = call_soon
         self._committed = committed
         self._commit = commit
+        self._tombstones = tombstones
         self._isolation = ISOLATIONS[config.isolation]
         self.offsets = OffsetFinder(cluster, self._isolation)
         self.partitions_at_start: dict[str, int] = {}
@@ -383,6 +387,12 @@ class Fetcher:
         if row.error is not None:
             self._handle_fetch_error(pending, from_wire(row.error.name, row.error.message, row.error.details))
             return
+        if row.tombstones is not None and self._tombstones is not None:
+            is_new_read = buffer.is_new_read and buffer.fetch_offset == buffer.start
+            missed = self._tombstones.check(each.view, buffer.fetch_offset, row, is_new_read=is_new_read)
+            if missed is not None:  # the consumer must learn of the gap before it gets the records after it
+                self._fail(each, buffer, missed)
+                return
         try:
             end = end_of(chunk) if row.length else None
         except RaftlogError as error:

@@ -29,10 +29,13 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
+import msgspec
+
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.retry import BACKOFF
+from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.config import ConsumerConfig
 from raftlog.errors import (
@@ -146,6 +149,7 @@ class Membership:
         loop: The client's event loop.
         arrived: Called when there may be something new for the consumer.
         call_soon: The loop's ``call_soon``, or ``call_soon_threadsafe`` if another thread uses the consumer.
+        tombstones: Provides the notes that commits carry, and receives those of the committed offsets.
     """
 
     def __init__(
@@ -156,6 +160,7 @@ class Membership:
         loop: asyncio.AbstractEventLoop,
         arrived: Callable[[], None],
         call_soon: Callable[..., Any],
+        tombstones: TombstoneWatch,
     ) -> None:
         assert config.group is not None
         self.group = config.group
@@ -173,6 +178,7 @@ class Membership:
         self._loop = loop
         self._arrived = arrived
         self._call_soon = call_soon
+        self._tombstones = tombstones
         self._coordinator: PartitionView
         self._member_id = ""
         self._epoch = JOIN_EPOCH
@@ -564,6 +570,9 @@ class Membership:
             try:
                 request = make(self._coordinator, sender_id, epoch, order)
                 self._check_still_owned(request.offsets, order)
+                request = msgspec.structs.replace(
+                    request, offsets=self._tombstones.with_notes(request.offsets)
+                )
                 await self._cluster.call_leader(self._coordinator, request, timeout=left)
                 return
             except PermissionDenied:
@@ -646,7 +655,9 @@ class Membership:
         place = self._coordinator
         request = OffsetFetchRequest(place.topic_id, place.index, self.group, list(by_key))
         answer, _ = await self._cluster.call_leader(place, request, timeout=LOOKUP_TIMEOUT_S)
-        return {by_key[each.topic_id, each.partition]: each for each in answer.offsets}
+        return {
+            by_key[each.topic_id, each.partition]: self._tombstones.take_note(each) for each in answer.offsets
+        }
 
     # -- the end ---------------------------------------------------------------------------------------------
 

@@ -3,7 +3,8 @@
 
 The topic is read from its beginning. The rows become visible once they include every record that existed when
 reading began. After that, each new record is applied as it arrives. If records that may have changed a row
-were lost, the topic is reloaded, and the old rows stay visible until the new ones are complete.
+were lost, or tombstones were removed before they were read, the topic is reloaded. The old rows stay visible
+until the new ones are complete.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from raftlog.client.cluster.retry import BACKOFF, is_retriable
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
+from raftlog.client.consumer.missed_tombstones import MissedTombstones, raise_missed
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, check_timeout
 from raftlog.client.consumer.table_view import Format, Rows
 from raftlog.config import ConsumerConfig
@@ -96,7 +98,7 @@ class TableFollower:
                 taken = self._taken
                 try:
                     await self._read()
-                except (LogTruncated, OffsetOutOfRange) as error:
+                except (LogTruncated, MissedTombstones, OffsetOutOfRange) as error:
                     log.warning("reloading table %r: %s", self._topic, error)
                 except RaftlogError as error:
                     if isinstance(error, UnknownTopic) or not is_retriable(error):
@@ -115,6 +117,7 @@ class TableFollower:
         """Read the topic from its beginning, until it is deleted."""
         loop = asyncio.get_running_loop()
         core = ConsumerCore(self._cluster, _CONFIG, (self._topic,), loop, loop.call_soon, loop.time)
+        core.on_missed_tombstones = raise_missed
         builder = self._format.new_builder()
         try:
             await core.start()

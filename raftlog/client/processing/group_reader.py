@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.consumer.missed_tombstones import MissedTombstones
 from raftlog.client.processing.calls import Calls
 from raftlog.errors import RaftlogError
 from raftlog.record.gap import offsets_between
@@ -29,6 +30,16 @@ class GroupReader:
         self._skipped_to: dict[TopicPartition, int] = {}
         """Where the last skip in each partition ended. A batch that is tried again skips the same offsets."""
         consumer._core.on_skipped = self._count_skipped
+        consumer._core.on_missed_tombstones = self.skip_tombstones
+
+    def skip_tombstones(self, missed: MissedTombstones) -> None:
+        """Continue without the tombstones, and count their offsets as skipped records."""
+        self._consumer._core.continue_without(missed)
+        self.count_tombstones(missed, len(missed.offsets))
+
+    def count_tombstones(self, missed: MissedTombstones, count: int) -> None:
+        """Count this many of the missed offsets as skipped records."""
+        self._count_skipped(missed.place, missed.offsets.stop - count, missed.offsets.stop)
 
     def _count_skipped(self, place: TopicPartition, start: int, end: int) -> None:
         if (start := max(start, self._skipped_to.get(place, 0))) < end:

@@ -160,6 +160,8 @@ class AsOfJoin(Join):
     a version's timer fires, all earlier left records are done, and the earlier version can be freed.
     """
 
+    table_input = 1
+
     @property
     def identity(self) -> str:
         """The kind of the join. ``how`` may change, because it does not affect what is stored."""
@@ -200,6 +202,14 @@ class AsOfJoin(Join):
         elif self._how == "inner":
             return None
         return self._outputs(scope, self._buffered(scope, slot, row), right, at)
+
+    def delete_row(self, scope: Scope, tombstone: Record) -> bool:
+        """Add the tombstone as a version, unless the key's newest version is one already."""
+        newest = next(scope.slots(RIGHT, reverse=True), None)
+        if newest is None or _row_in(scope, newest).value is None:
+            return False
+        self.on_record(scope, tombstone)
+        return True
 
     @staticmethod
     def _make_current(scope: Scope, slot: bytes, row: _Row) -> None:

@@ -117,8 +117,9 @@ class ProcessStats:
     skipped: int = field(default=0, kw_only=True)
     """The number of records that were deleted, for example by retention, before they were processed.
 
-    This is an upper bound, because it includes the offsets of transaction markers and aborted records. With
-    ``order="none"`` or ``"key"``, it covers the last day, and so includes earlier runs.
+    This is an upper bound, because it includes the offsets of transaction markers and aborted records, and
+    those between tombstones that compaction removed unread. With ``order="none"`` or ``"key"``, it covers the
+    last day, and so includes earlier runs.
     """
     workers: int = field(default=0, compare=False)
     """The number of workers that are running now, not counting those that are unplaced or loading."""

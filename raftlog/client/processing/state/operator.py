@@ -140,6 +140,10 @@ class Operator(ABC):
     """For a window, whether it has a serde of the user's, which changes the encoding of its entries."""
     converts_main_entries = False
     """Whether :meth:`convert` must be called for a key with a main entry, once the format is the new one."""
+    table_input: int | None = None
+    """The position of the source whose keys the operator keeps as rows until a tombstone deletes them. Such
+    an operator implements :meth:`delete_row`, so that its table can be rebuilt (see ``table_rebuild``).
+    """
 
     @property
     @abstractmethod
@@ -171,6 +175,10 @@ class Operator(ABC):
     @abstractmethod
     def on_timer(self, scope: Scope, slot: bytes, at: int) -> Any:
         """Process a timer. If the call does not write the entry, the engine clears the timer."""
+
+    def delete_row(self, scope: Scope, tombstone: Record) -> bool:
+        """Apply a tombstone if the key has a row, and return whether it has. This must not run user code."""
+        return False
 
     def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
         """Remove what a timer has failed to process for good. This must not run user code."""

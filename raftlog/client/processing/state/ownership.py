@@ -13,11 +13,13 @@ from typing import Final
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.group_membership import OwnedPositions, positions_of
+from raftlog.client.consumer.missed_tombstones import MissedTombstones
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.group_reader import GroupReader
 from raftlog.client.processing.state.inputs import Input
 from raftlog.client.processing.state.partition import PartitionState
+from raftlog.client.processing.state.table_rebuild import TableRebuilds
 from raftlog.client.processing.state.topic import StateTopic
 from raftlog.client.processing.work import Work
 from raftlog.errors import RaftlogError
@@ -62,6 +64,7 @@ class OwnedPartitions:
         self._drains_with_upstream = work.drains and time is not None and time.lateness_ms is None
         self._consumer: Consumer
         self._reader: GroupReader
+        self._rebuilds: TableRebuilds
         self._assigned: set[TopicPartition] = set()
         self._loading: dict[int, asyncio.Task[PartitionState]] = {}
         self._stops: dict[TopicPartition, int] = {}
@@ -84,6 +87,9 @@ class OwnedPartitions:
         config = work.consumer_config(on_assigned=self._on_assigned, on_revoked=self._on_revoked, **settings)
         self._consumer = await stack.enter_async_context(Consumer(self._cluster, work.source, config))
         self._reader = GroupReader(self._consumer, self._calls)
+        core = self._consumer._core
+        self._rebuilds = TableRebuilds(self._cluster, self._topic.operator, self._calls, core, self._reader)
+        core.on_missed_tombstones = self._on_missed_tombstones
         stack.callback(lambda: self._on_revoked(list(self._assigned)))
         stack.callback(asyncio.create_task(self._keep_looking_up()).cancel)
 
@@ -118,7 +124,8 @@ class OwnedPartitions:
         """Drop the state of these partitions, because another owner may change it before they return."""
         self._assigned.difference_update(places)
         for _, index in places:
-            self._parts.pop(index, None)
+            if (part := self._parts.pop(index, None)) is not None:
+                self._rebuilds.drop(part)
             self._note_revoked(index)
             if (loading := self._loading.pop(index, None)) is not None and not loading.cancel():
                 loading.exception()  # the result no longer matters
@@ -162,6 +169,7 @@ class OwnedPartitions:
         """Return all partitions to their last commit."""
         for part in self._parts.values():
             part.roll_back()
+            self._rebuilds.roll_back(part)
             self._seek(part)
 
     # -- reading ---------------------------------------------------------------------------------------------
@@ -172,12 +180,23 @@ class OwnedPartitions:
     def _has_stopped(self, source: Input) -> bool:
         return source.stop is not None and self._position(source) >= source.stop
 
+    def _on_missed_tombstones(self, missed: MissedTombstones) -> None:
+        part = self._parts[missed.place.partition]
+        if self._rebuilds.is_table(part, part.input_of(missed.place.topic)):
+            self._consumer._core.pause([missed.place])
+            self._rebuilds.begin(part, missed)
+        else:
+            self._reader.skip_tombstones(missed)
+
     async def poll(self, *, reads_ahead: bool = False) -> None:
         """Poll the inputs that have no waiting records, or with ``reads_ahead`` all inputs."""
         core = self._consumer._core
+        if not reads_ahead:  # otherwise a step is still open
+            self._rebuilds.apply_finished()
         for part in self._parts.values():
             for source in part.inputs:
                 is_paused = (bool(source.waiting) and not reads_ahead) or self._has_stopped(source)
+                is_paused = is_paused or self._rebuilds.holds_back(part, source)
                 if core.assignment.find(source.place).paused != is_paused:
                     (core.pause if is_paused else core.resume)([source.place])
         records = await self._reader.poll(self._work.config.batch_records)
@@ -233,7 +252,9 @@ class OwnedPartitions:
             quiet, quiet_at_ms = [], 0
             for source in part.inputs:
                 source.end, looked_up_ms = self._ends.pop(source, (source.end, None))
-                is_at_end = self._position(source) >= source.end
+                is_at_end = self._position(source) >= source.end and not self._rebuilds.holds_back(
+                    part, source
+                )
                 source.has_lag = not (is_at_end or self._has_stopped(source))
                 if looked_up_ms is None:
                     continue

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, insort
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, KeysView, Sequence
 from typing import Final
 
 from raftlog.client.processing.state.layout import split_address, timer_of
@@ -98,6 +98,12 @@ class Store:
             del index[key]
         else:
             del slots[bisect_left(slots, slot)]
+
+    @property
+    def keys_with_slots(self) -> KeysView[bytes]:
+        """The keys that have other entries than the main one."""
+        assert self._slots is not None, "an operator that lists slots must set is_ordered"
+        return self._slots.keys()
 
     def slots_of(self, key: bytes) -> Sequence[bytes]:
         """Return a key's slots in order, without the main slot."""

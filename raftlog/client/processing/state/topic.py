@@ -20,6 +20,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.group_membership import Membership
+from raftlog.client.consumer.missed_tombstones import MissedTombstones, raise_missed
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, RESETS, OffsetFinder
 from raftlog.client.processing.dead_letters import EXTRA_BYTES, exists, replication_factor_like
 from raftlog.client.processing.state.advice import Advice
@@ -78,7 +79,7 @@ class StateTopic:
         """The format that the cluster's feature level allows."""
         self._cluster = cluster
         self._work = work
-        self._operator = operator
+        self.operator: Final = operator
         self._identity = operator.identity_for(work.source)
         self._view: TopicView
         self._has_warned_of_no_state = False
@@ -108,7 +109,7 @@ class StateTopic:
         """
         cluster, work = self._cluster, self._work
         await self.refresh()
-        if self._operator.needs_new_format and self.version < NEW_FORMAT:
+        if self.operator.needs_new_format and self.version < NEW_FORMAT:
             raise NeedsNewFormat(self._identity).error
         self.sources = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in work.source]
         self._check_sources()
@@ -198,8 +199,8 @@ class StateTopic:
         saved = msgspec.structs.replace(stored, partitions=self.partitions, inputs=inputs)
         if self._work.config.state is not None:
             saved.has_event_time = self._work.config.event_time is not None
-            saved.has_window_serde = self._operator.has_window_serde
-        state = PartitionState(index, self._work, self._operator, store, saved)
+            saved.has_window_serde = self.operator.has_window_serde
+        state = PartitionState(index, self._work, self.operator, store, saved)
         state.version = max(stored.version, self.version)
         is_recorded = stored == saved and stored.identity == self._identity
         state.is_changed = (
@@ -214,7 +215,7 @@ class StateTopic:
             raise self.advice.foreign(f"the sources {list(stored.inputs)}", f"{list(self._work.source)}")
         if stored.identity is None:  # release 1.1 has written the state
             sample = map(value_of, islice(store.entries.values(), _SAMPLED_ENTRIES))
-            if not all(self._operator.adopts(value or b"") for value in sample):
+            if not all(self.operator.adopts(value or b"") for value in sample):
                 raise self.advice.foreign("another function", identity)
         elif stored.identity not in (identity, NO_STATE) and (stored.identity, identity) != (
             FUNCTION,
@@ -246,7 +247,7 @@ class StateTopic:
             return None
         if stored.has_event_time not in (None, config.event_time is not None):
             return self.advice.other_clock(had_event_time=bool(stored.has_event_time))
-        if stored.has_window_serde not in (None, self._operator.has_window_serde):
+        if stored.has_window_serde not in (None, self.operator.has_window_serde):
             return self.advice.other_serde(had_serde=bool(stored.has_window_serde))
         return None
 
@@ -267,21 +268,19 @@ class StateTopic:
         finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
         return await finder.find(self._view.partitions[index], OFFSET_LATEST)
 
-    async def _batches(self, index: int, start: int | None, end: int) -> AsyncGenerator[list[Record], None]:
-        """Yield the committed records of a partition from ``start``, or from its beginning, up to ``end``."""
-        place = TopicPartition(self.name, index)
-        async with Consumer[bytes](self._cluster, (), ConsumerConfig(assign=(place,))) as consumer:
-            consumer._core.poll_stop_offsets = {place: end}
-            if start is not None:
-                await consumer.seek(place, start)
-            while await consumer.position(place) < end:
-                yield await consumer.poll(_LOAD_POLL_S, _LOAD_RECORDS)
-
     async def _read(self, index: int, end: int) -> tuple[Store, Record | None]:
         """Return the entries and the progress record that were committed below ``end``."""
-        store, progress = Store(is_ordered=self._operator.is_ordered), None
-        load, repaired = store.load, self._operator.repaired
-        async with aclosing(self._batches(index, None, end)) as batches:
+        while True:
+            try:
+                return await self._read_once(index, end)
+            except MissedTombstones as missed:  # deleted entries would come back, with their timers
+                log.warning("group %s: loading the state again, because %s", self._work.group, missed)
+
+    async def _read_once(self, index: int, end: int) -> tuple[Store, Record | None]:
+        place = TopicPartition(self.name, index)
+        store, progress = Store(is_ordered=self.operator.is_ordered), None
+        load, repaired = store.load, self.operator.repaired
+        async with aclosing(read_batches(self._cluster, place, None, end, needs_tombstones=True)) as batches:
             async for records in batches:
                 for record in records:
                     key, entry = record.key or b"", record.value
@@ -303,7 +302,9 @@ class StateTopic:
         data, count = None, _TAIL_OFFSETS
         while data is None and end > first:  # aborted transactions may follow the record
             start = max(first, end - count)
-            async with aclosing(self._batches(index, start, end)) as batches:
+            async with aclosing(
+                read_batches(self._cluster, TopicPartition(self.name, index), start, end)
+            ) as batches:
                 async for records in batches:
                     data = next((each.value for each in reversed(records) if each.key == PROGRESS_KEY), data)
             end, count = start, count * _TAIL_OFFSETS
@@ -357,6 +358,29 @@ class StateTopic:
         if reset is None:
             raise OffsetOutOfRange(f"the group has no offset for {view}, and auto_offset_reset is 'none'")
         return await OffsetFinder(self._cluster).find(view, reset)
+
+
+async def read_batches(
+    cluster: ClusterClient,
+    place: TopicPartition,
+    start: int | None,
+    end: int,
+    *,
+    needs_tombstones: bool = False,
+) -> AsyncGenerator[list[Record], None]:
+    """Yield the committed records of a partition from ``start``, or from its beginning, up to ``end``.
+
+    Raises:
+        MissedTombstones: With ``needs_tombstones``, compaction has overtaken the reader.
+    """
+    async with Consumer[bytes](cluster, (), ConsumerConfig(assign=(place,))) as consumer:
+        consumer._core.poll_stop_offsets = {place: end}
+        consumer._core.tombstones.is_enabled = needs_tombstones
+        consumer._core.on_missed_tombstones = raise_missed
+        if start is not None:
+            await consumer.seek(place, start)
+        while await consumer.position(place) < end:
+            yield await consumer.poll(_LOAD_POLL_S, _LOAD_RECORDS)
 
 
 def _guess_event_time(stored: Progress, store: Store, written_ms: int, work: Work) -> bool | None:

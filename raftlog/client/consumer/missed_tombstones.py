@@ -1,0 +1,122 @@
+"""Detects that compaction has removed tombstones which a reader had not reached yet.
+
+A fetch from the compacted part of a partition says where the removed tombstones end. A reader below that
+offset has not necessarily missed anything, because it needs only the tombstones of values that it has seen,
+and compaction removes a deleted value long before its tombstone. Each reader therefore remembers how far
+compaction had come when it began, and *needs* tombstones only from that offset on::
+
+    offsets    0 ……… position ……… needed from ……… end of the removed tombstones ………
+                                  └──────────── missed ────────────┘
+
+Until its position has passed that offset, a group stores the offset as a *note* in the metadata of its
+commits. A group that restarts during its first read thus raises no false alarm.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.net.rpc import FetchedPartition, GroupOffset
+from raftlog.record.types import TopicPartition
+
+_NOTE_PREFIX: Final = "raftlog.tombstones-from:"
+_NOTE: Final = re.compile(re.escape(_NOTE_PREFIX) + r"([0-9]{1,19})")
+
+
+class MissedTombstones(Exception):
+    """Compaction has removed at least one unread tombstone at these offsets. Users never get this error."""
+
+    def __init__(self, view: PartitionView, offsets: range) -> None:
+        super().__init__(
+            f"compaction has removed tombstones of {view} between offsets {offsets.start} and "
+            f"{offsets.stop - 1} before they were read"
+        )
+        self.view: Final = view
+        self.place: Final = TopicPartition(view.topic, view.index)
+        self.offsets: Final = offsets
+
+    @property
+    def warning(self) -> str:
+        """The message for a reader that continues without the tombstones."""
+        return (
+            f"{self}, so keys that were read earlier may have been deleted. If you keep a copy of the topic, "
+            "rebuild it from the beginning. To prevent this, raise the topic's delete_retention_ms"
+        )
+
+
+def format_note(needed_from: int, offset: int) -> str:
+    """Return the metadata to commit with ``offset``, which is empty once the note is no longer needed."""
+    return f"{_NOTE_PREFIX}{needed_from}" if needed_from > offset else ""
+
+
+def parse_note(metadata: str) -> int | None:
+    """Return the offset in a note, or None if the metadata is something else."""
+    found = _NOTE.fullmatch(metadata)
+    return None if found is None else int(found[1])
+
+
+def raise_missed(missed: MissedTombstones) -> None:
+    """Raise the error. This is ``on_missed_tombstones`` for a reader that starts over."""
+    raise missed
+
+
+class TombstoneWatch:
+    """Tracks the offset from which one reader needs the tombstones of each partition."""
+
+    def __init__(self) -> None:
+        self.is_enabled = True
+        """False for a reader that only looks at records, and keeps nothing that a tombstone would delete."""
+        self._needed_from: dict[tuple[bytes, int], int] = {}
+
+    def needed_from(self, view: PartitionView) -> int:
+        """Return the offset below which removed tombstones do not concern the reader."""
+        return self._needed_from.get((view.topic_id, view.index), 0)
+
+    def set_needed_from(self, view: PartitionView, offset: int) -> None:
+        """Set the offset that :meth:`needed_from` returns."""
+        self._needed_from[view.topic_id, view.index] = offset
+
+    def check(
+        self, view: PartitionView, offset: int, row: FetchedPartition, *, is_new_read: bool = False
+    ) -> MissedTombstones | None:
+        """Return what a reader at ``offset`` has missed according to the response to its fetch, if anything.
+
+        Args:
+            is_new_read: Whether the reader begins here. That is assumed at the start of the partition.
+        """
+        if row.tombstones is None or not self.is_enabled:
+            return None
+        needed_from = self.needed_from(view)
+        if is_new_read or offset <= row.log_start:
+            self.set_needed_from(view, max(needed_from, row.tombstones.unneeded_below, row.tombstones.end))
+            return None
+        missed = range(max(offset, needed_from), row.tombstones.end)
+        return MissedTombstones(view, missed) if missed else None
+
+    def accept(self, missed: MissedTombstones) -> None:
+        """Let the reader continue without these tombstones."""
+        self.set_needed_from(missed.view, missed.offsets.stop)
+
+    def with_notes(self, offsets: Iterable[GroupOffset]) -> list[GroupOffset]:
+        """Add notes to offsets that are about to be committed. The user's own metadata takes precedence."""
+        return [
+            msgspec.structs.replace(each, metadata=note)
+            if not each.metadata
+            and (note := format_note(self._needed_from.get((each.topic_id, each.partition), 0), each.offset))
+            else each
+            for each in offsets
+        ]
+
+    def take_note(self, committed: GroupOffset) -> GroupOffset:
+        """Adopt the note of a committed offset, if it has one, and return the offset without it."""
+        needed_from = parse_note(committed.metadata)
+        if needed_from is None:
+            return committed
+        key = committed.topic_id, committed.partition
+        self._needed_from[key] = max(needed_from, self._needed_from.get(key, 0))
+        return msgspec.structs.replace(committed, metadata="")
