@@ -29,7 +29,7 @@ from raftlog.storage import identity, manifest, snapshot_file
 from raftlog.storage.background_process import _Response
 from raftlog.storage.repair import missing_records
 from raftlog.storage.segments import index
-from raftlog.storage.volumes import compaction, volume_list
+from raftlog.storage.volumes import bundles, compaction, volume_list
 from raftlog.storage.volumes.inputs import SealedSegment
 
 PAGE: Final = Path(__file__).parents[1] / "docs" / "contributing" / "LAYOUTS.md"
@@ -221,6 +221,7 @@ def files_section() -> str:
     """Return the section on the bodies of checked files."""
     parts: dict[type, None] = {}
     rows = [(name, source(module), layout(cls, parts)) for name, (module, cls) in FILES.items()]
+    rows.append(("a bundle of volumes", source(bundles), layout(bundles.BundleContent, parts)))
     rows.append(("VOLUMES", source(volume_list), f"`{notation(tuple[Volume, ...], parts)}`"))
     rows.append(
         ("the index at the end of a tail", source(cuts), f"`{notation(tuple[cuts.Piece, ...], parts)}`")

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import CutIndex, ObjectRange, newest_cut
+from raftlog.archive.volumes import unbundle_all
 from raftlog.errors import DataNotFound, IncompatibleVersion, UnknownTopic
 from raftlog.record.volume import Volume
 from raftlog.state.image import Topic
@@ -141,7 +142,8 @@ class ArchivedTopics:
             aborted = tuple(state.aborted_in(end, last)) if is_committed else ()
             newest = NewestRecords(self._pieces.entry_places(topic_id, index), aborted)
             end = last
-        return ArchivedPartition(topic.name, topic_id, index, start, end, state.volumes, newest)
+        volumes = await unbundle_all(self._bucket, topic_id, index, state.volumes, start)
+        return ArchivedPartition(topic.name, topic_id, index, start, end, volumes, newest)
 
 
 async def list_clusters(bucket: Bucket) -> list[str]:

@@ -19,17 +19,19 @@ from hashlib import sha256
 from typing import Final, NamedTuple, TypeAlias
 
 from raftlog.archive.bucket import Bucket
-from raftlog.errors import CorruptBatch
+from raftlog.errors import CorruptBatch, DamagedData
 from raftlog.record.batch import BatchHeader
 from raftlog.record.find_time import find_time
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, iter_frames
 from raftlog.record.volume import Volume
+from raftlog.storage.volumes.bundles import decode_bundle, position_of
 from raftlog.storage.volumes.reader import damaged_frames
 from raftlog.storage.volumes.volume_file import TRAILER_BYTES, VolumeIndex, read_index
 
 VOLUMES: Final = "volumes"
 _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{64})\.vol")
 _VERIFY_CHUNK_BYTES: Final = 4 << 20
+_CONCURRENT_READS: Final = 32
 _SMALL_BYTES: Final = 1 << 20
 """A volume file up to this size is read with a single request."""
 _BYTES_PER_INDEX_BYTE: Final = 1024
@@ -66,6 +68,48 @@ def parse_volume_name(name: str) -> tuple[int, bytes] | None:
     """
     found = _NAME.fullmatch(name.rpartition("/")[2])
     return None if found is None else (int(found[1], 16), bytes.fromhex(found[2]))
+
+
+def base_offset_in_name(name: str) -> int | None:
+    """Return the base offset from the object name of a volume or of its marker, or None for another name."""
+    found = _NAME.match(name, name.rfind("/") + 1)
+    return None if found is None else int(found[1], 16)
+
+
+async def read_bundle(bucket: Bucket, topic_id: bytes, partition: int, bundle: Volume) -> tuple[Volume, ...]:
+    """Read a bundle from the archive, and return its volumes.
+
+    Raises:
+        DamagedData: The bundle is missing or damaged.
+        ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
+    """
+    name = volume_name(topic_id, partition, bundle)
+    try:
+        return decode_bundle(bundle, await bucket.read(name), f"{bucket.url}/{name}")
+    except FileNotFoundError as error:
+        raise DamagedData(
+            f"the archive is damaged: its object {error} is missing", path=name, position=0
+        ) from error
+
+
+async def unbundle_all(
+    bucket: Bucket, topic_id: bytes, partition: int, entries: Sequence[Volume], log_start: int
+) -> tuple[Volume, ...]:
+    """Return the volumes that a partition's list stands for, without those that retention has deleted.
+
+    Raises the same errors as :func:`read_bundle`.
+    """
+
+    async def unbundle(entry: Volume) -> Sequence[Volume]:
+        return await read_bundle(bucket, topic_id, partition, entry) if entry.is_bundle else (entry,)
+
+    if not any(each.is_bundle for each in entries):
+        return tuple(entries)
+    found: list[Volume] = []
+    for start in range(0, len(entries), _CONCURRENT_READS):
+        for some in await asyncio.gather(*map(unbundle, entries[start : start + _CONCURRENT_READS])):
+            found += some
+    return tuple(found[position_of(found, log_start) :])
 
 
 async def is_volume_intact(bucket: Bucket, topic_id: bytes, partition: int, volume: Volume) -> bool:

@@ -568,6 +568,8 @@ class ReplicaRow(Struct, frozen=True):
     """On a leader, the details of each follower in ``lagging``."""
     forgets_task_ids: bool = False
     """True if this replica leads a partition that has to forget the ids of finished tasks early."""
+    listed_volumes: int = 0
+    """The number of entries in the partition's list of volumes. A bundle of volumes is one entry."""
 
 
 class BrokerStatusResponse(Struct, frozen=True):

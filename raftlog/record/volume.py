@@ -6,14 +6,19 @@ A partition's state machine lists its volumes, and storage holds their files, so
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 
 class Volume(msgspec.Struct, frozen=True, array_like=True):
-    """Describes one volume file (a compacted or remote segment).
+    """Describes one volume file (a compacted or remote segment), or a *bundle* of archived volumes.
 
     A partition's volumes are contiguous: each begins at the previous one's ``end_offset``, and the log
     continues after the last one.
+
+    A bundle is a file with the descriptors of many volumes (``raftlog.storage.volumes.bundles``). Its
+    ``length`` and ``sha256`` describe that file, and its other fields sum up those volumes.
     """
 
     base_offset: int
@@ -51,3 +56,31 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
     """Whether this is an empty placeholder for records that were lost from every copy. Readers are notified
     of the loss.
     """
+    bundled_count: int = 0
+    """The number of volumes in a bundle, or 0 if this is not a bundle."""
+    bundled_bytes: int = 0
+    """The total size of the volumes in a bundle."""
+
+    @property
+    def is_bundle(self) -> bool:
+        """Whether this entry stands for many archived volumes."""
+        return self.bundled_count > 0
+
+    @property
+    def is_on_disk(self) -> bool:
+        """Whether every replica keeps the file on its disk."""
+        return not self.is_archived or self.bundled_count > 0
+
+    @property
+    def data_bytes(self) -> int:
+        """The size of the files that hold the records."""
+        return self.bundled_bytes or self.length
+
+
+LISTED_VOLUMES_MAX: Final = 100_000
+"""The number of entries in a partition's list of volumes at which archiving pauses. A bundle is one entry.
+
+A broker handles the whole list at once, which must take only a fraction of the election timeout.
+"""
+LISTED_VOLUMES_WARNING: Final = 20_000
+"""The number of entries from which the health check reports the partition."""

@@ -14,6 +14,7 @@ service is better than two diverging logs.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from typing import ClassVar, Final, TypeAlias
 
 import msgspec
@@ -92,7 +93,7 @@ _SCHEDULES_SNAPSHOT_VERSION: Final = 6
 _QUEUE_DETAILS_SNAPSHOT_VERSION: Final = 7
 """The snapshot version that adds the settings and lives of task queues, which need feature level 8."""
 _REMOVED_TOMBSTONES_SNAPSHOT_VERSION: Final = 8
-"""The snapshot version that adds what compaction has removed, which needs feature level 10."""
+"""The snapshot version that adds ``compacted`` and ``aborted_from``, which need feature level 10."""
 
 
 class SetLogStart(CommandStruct, frozen=True):
@@ -202,6 +203,18 @@ class NoteCompaction(CommandStruct, frozen=True):
     """The offset after the newest tombstone that compaction has removed, or 0 if it has removed none."""
 
 
+class ForgetAborted(CommandStruct, frozen=True):
+    """Forget the aborted transactions below ``offset``, where every replica reads from archived volumes.
+
+    Volumes contain no aborted records. Unlike :class:`VolumesOnly`, this says nothing about compaction. The
+    offset never decreases.
+    """
+
+    type = 24
+    needs_level = 10
+    offset: int
+
+
 Command: TypeAlias = (
     SetLogStart
     | ExpireProducers
@@ -223,6 +236,7 @@ Command: TypeAlias = (
     | DeleteSchedule
     | AnnounceOccurrence
     | NoteCompaction
+    | ForgetAborted
 )
 
 _codec: Final[CommandCodec[Command]] = CommandCodec(
@@ -250,6 +264,7 @@ _codec: Final[CommandCodec[Command]] = CommandCodec(
     DeleteSchedule,
     AnnounceOccurrence,
     NoteCompaction,
+    ForgetAborted,
 )
 
 
@@ -312,6 +327,7 @@ class _QueueDetailsSnapshot(_SchedulesSnapshot, frozen=True):
 
 class _RemovedTombstonesSnapshot(_QueueDetailsSnapshot, frozen=True):
     compacted: NoteCompaction | None
+    aborted_from: int
 
 
 class PartitionState:
@@ -332,6 +348,7 @@ class PartitionState:
 
     __slots__ = (
         "aborted",
+        "aborted_from",
         "applied_index",
         "compacted",
         "log_start",
@@ -353,6 +370,8 @@ class PartitionState:
         self.producers: dict[int, ProducerState] = {}
         self.open: dict[int, OpenTransaction] = {}
         self.aborted = AbortedRanges()
+        self.aborted_from = 0
+        """The offset of the last :class:`ForgetAborted` command."""
         self.queues = PartitionQueues()
         self.schedules = PartitionSchedules()
         self.volumes: tuple[Volume, ...] = ()
@@ -576,7 +595,7 @@ class PartitionState:
         if isinstance(command, SetVolumes):
             return self._check_volumes(command.volumes)
         if isinstance(command, AddVolumes):
-            return self._check_volumes(self.volumes + command.volumes)
+            return self._check_volumes(command.volumes, after=self.volumes[-1:])
         return None
 
     def _check_epoch(self, command: StageTasks) -> RaftlogError | None:
@@ -607,17 +626,23 @@ class PartitionState:
             )
         return None
 
-    def _check_volumes(self, volumes: tuple[Volume, ...]) -> RaftlogError | None:
+    def _check_volumes(
+        self, volumes: tuple[Volume, ...], after: tuple[Volume, ...] = ()
+    ) -> RaftlogError | None:
         """Return an error if these segment files (volumes) cannot replace the oldest part of the log.
 
         The files must cover consecutive offsets, beginning at or below the log start offset. They must reach
         at least as far as the current volumes, but not beyond the last stable offset.
+
+        Args:
+            after: The last of the current volumes, if the files are to be appended to those.
         """
+        volumes = after + volumes
         ends = [volume.end_offset for volume in volumes]
         min_end = self.volumes[-1].end_offset if self.volumes else 0
         if (
             volumes
-            and volumes[0].base_offset <= self.log_start
+            and (after or volumes[0].base_offset <= self.log_start)
             and all(volume.base_offset == end for volume, end in zip(volumes[1:], ends, strict=False))
             and min_end <= ends[-1] <= self.last_stable_offset
         ):
@@ -778,6 +803,10 @@ class PartitionState:
         if isinstance(command, VolumesOnly):
             self._set_volumes_only(command, time_ms)
             return None
+        if isinstance(command, ForgetAborted):
+            self.aborted_from = max(self.aborted_from, command.offset)
+            self.aborted.drop_below(command.offset)
+            return None
         if isinstance(command, NoteCompaction):
             known = self.compacted or command
             self.compacted = NoteCompaction(
@@ -819,7 +848,7 @@ class PartitionState:
         return None
 
     def _set_volumes(self, volumes: tuple[Volume, ...]) -> None:
-        self.volumes = tuple(volume for volume in volumes if volume.end_offset > self.log_start)
+        self.volumes = volumes[bisect_right(volumes, self.log_start, key=lambda each: each.end_offset) :]
 
     def _set_volumes_only(self, command: VolumesOnly, time_ms: int) -> None:
         known = self.volumes_only
@@ -859,6 +888,7 @@ class PartitionState:
         copied.producers = self.producers.copy()
         copied.open = self.open.copy()
         copied.aborted = self.aborted.copy()
+        copied.aborted_from = self.aborted_from
         copied.queues = self.queues.copy()
         copied.schedules = PartitionSchedules(*self.schedules.rows())
         copied.volumes = self.volumes
@@ -878,10 +908,11 @@ class PartitionState:
         )
         volumes = self.volumes, self.volumes_only
         details = self.queues.details()
-        if self.compacted is not None or details is not None or self.schedules or self.queues.outbox:
+        needs_level_10 = self.compacted is not None or self.aborted_from > 0
+        if needs_level_10 or details is not None or self.schedules or self.queues.outbox:
             rows = *state, *volumes, *self.queues.rows(), self.queues.outbox.row()
             schedules, announced = self.schedules.rows()
-            if self.compacted is not None:
+            if needs_level_10:
                 return msgspec.msgpack.encode(
                     _RemovedTombstonesSnapshot(
                         _REMOVED_TOMBSTONES_SNAPSHOT_VERSION,
@@ -890,6 +921,7 @@ class PartitionState:
                         announced,
                         details or PartitionDetails(0, (), ()),
                         self.compacted,
+                        self.aborted_from,
                     )
                 )
             if details is not None:
@@ -946,7 +978,7 @@ class PartitionState:
         if isinstance(state, _SchedulesSnapshot):
             restored.schedules = PartitionSchedules(state.schedules, state.announced)
         if isinstance(state, _RemovedTombstonesSnapshot):
-            restored.compacted = state.compacted
+            restored.compacted, restored.aborted_from = state.compacted, state.aborted_from
         return restored
 
     def __eq__(self, other: object) -> bool:

@@ -90,6 +90,8 @@ class StorageConfig:
     """
     volume_index_interval_bytes: int = 32 << 10
     """The distance in bytes between entries of a volume file's sparse index."""
+    volumes_per_bundle: int = 250
+    """The number of archived volumes that are described by one bundle (``volumes/bundles.py``)."""
     compaction_keys_bytes: int = 256 << 20
     """The memory budget for the keys in one pass of a compaction, at 24 bytes per key. More keys require
     several passes.

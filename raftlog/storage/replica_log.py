@@ -541,14 +541,16 @@ class ReplicaLog:
         terms = self._segment_by_offset(offset - 1).terms
         return terms[0][1] if len(terms) == 1 else None
 
-    async def find_time(self, timestamp_ms: int, limit_index: int) -> int | None:
+    async def find_time(self, timestamp_ms: int, limit_index: int, log_start: int = 0) -> int | None:
         """Return the base offset of the first batch up to ``limit_index`` whose greatest timestamp is at
         least ``timestamp_ms``, or None if there is none.
+
+        Volumes that end at or below the offset ``log_start`` are skipped, because they may be gone.
         """
         # A search for NO_TIMESTAMP itself would match every segment, even one without batches.
         timestamp_ms = max(timestamp_ms, NO_TIMESTAMP + 1)
         if self.volumes.listed:
-            found = await self.volumes.find_time(timestamp_ms, self.start_offset)
+            found = await self.volumes.find_time(timestamp_ms, self.start_offset, log_start)
             if found is not None:
                 return found
         if timestamp_ms > self.tail.base_time:
@@ -567,7 +569,7 @@ class ReplicaLog:
                     if segment.base_index >= self.first_index:
                         raise
                     # The segment was removed during the read, so search again.
-                    return await self.find_time(timestamp_ms, limit_index)
+                    return await self.find_time(timestamp_ms, limit_index, log_start)
         return None
 
     def newest_segment_times(self) -> tuple[int, int]:

@@ -359,7 +359,7 @@ class _Verifier:
             self._problem(error, Outcome.REPAIR)
             return
         for volume in listed:
-            if volume.is_archived:
+            if not volume.is_on_disk:
                 continue
             path = volume_path(spec.replica_id, volume)
             try:

@@ -42,6 +42,7 @@ PROBLEM_KINDS: Final = {
     "controller": ProblemKind("The metadata actor is silent.", ("RaftlogControllerDown",)),
     "certificate": ProblemKind("A certificate has expired, or expires soon."),
     "archive": ProblemKind("The archive is behind, loses objects, cannot be written or was taken over."),
+    "volumes": ProblemKind("A partition is approaching the limit on its archived volumes."),
     # Results that may be wrong.
     "skipped": ProblemKind("Records were deleted before a processor or a queue had processed them."),
     "table": ProblemKind("A write to a table may have stored wrong values."),

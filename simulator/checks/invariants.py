@@ -68,6 +68,7 @@ from raftlog.record.frame import FrameKind
 from raftlog.storage.replica_log import ConfirmInstall, ReplicaLog
 from raftlog.storage.snapshot_file import LogSnapshot
 from raftlog.storage.volumes.replica_volumes import cover
+from simulator.checks.bundles import files_of
 from simulator.checks.expiry import Expiry
 from simulator.checks.observed_state import (
     Event,
@@ -456,7 +457,7 @@ class InvariantChecker:
         archive = getattr(view.replica.host, "archive", None)
         if archive is None:
             return  # The broker is still starting, and has not opened its archive yet.
-        for volume in log.volumes.listed:
+        for volume in files_of(view.replica, log.volumes.listed, start):
             is_needed = volume.end_offset > start and volume.base_offset < log.start_offset
             name = volume_name(log.spec.topic_id, log.spec.partition, volume)
             if volume.is_archived and is_needed and not archive.bucket.has(name):

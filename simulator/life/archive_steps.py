@@ -12,6 +12,7 @@ from raftlog import aio
 from raftlog.archive.cuts import CUTS
 from raftlog.archive.volumes import VOLUMES, volume_name
 from raftlog.errors import DamagedData
+from simulator.checks.bundles import files_of
 from simulator.checks.observed_state import Violation
 from simulator.environment.short_intervals import FRESH_S, KEPT_S, LOOK_S
 from simulator.life.programs import ORDERS, SEGMENTS, Programs
@@ -125,7 +126,7 @@ class ArchiveSteps:
             start = max(
                 each.log.start_offset for each in replicas if each.log.spec.partition == spec.partition
             )
-            for volume in replica.machine.volumes:
+            for volume in files_of(replica, replica.machine.volumes, replica.machine.log_start):
                 if volume.base_offset >= start:
                     found.add(volume_name(spec.topic_id, spec.partition, volume))
         return sorted(found)
@@ -191,7 +192,7 @@ class ArchiveSteps:
         return all(
             archive.content(volume_name(each.log.spec.topic_id, each.log.spec.partition, volume)) is not None
             for each in self._site.replicas()
-            for volume in each.machine.volumes
+            for volume in files_of(each, each.machine.volumes, each.machine.log_start)
         )
 
     def _start_without_store(self) -> None:

@@ -11,6 +11,7 @@ from raftlog import aio
 from raftlog.archive.cuts import RUNNING, Cut, cut_name
 from raftlog.archive.volumes import VOLUMES, volume_name
 from raftlog.errors import DamagedData
+from simulator.checks.bundles import files_of
 from simulator.checks.observed_state import Violation
 from simulator.life.programs import EVENTS, PARTITIONS, PAYMENTS, SCRATCH, Programs
 from simulator.life.site import Site
@@ -187,7 +188,7 @@ class Restores:
     def _allow_volume(self, name: str) -> None:
         for replica in self._site.replicas():
             spec = replica.log.spec
-            for volume in replica.machine.volumes:
+            for volume in files_of(replica, replica.machine.volumes, replica.machine.log_start):
                 if volume_name(spec.topic_id, spec.partition, volume) == name:
                     offsets = range(volume.base_offset, volume.end_offset)
                     self._programs.ledger.allow_loss_at(spec.topic, spec.partition, offsets)

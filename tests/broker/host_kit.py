@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
@@ -25,9 +26,16 @@ class Host:
     """A cluster with one topic, which has one partition and small segments."""
 
     def __init__(
-        self, seed: int = 1, brokers: int = 3, *, topic: Mapping[str, Any] | None = None, **broker: Any
+        self,
+        seed: int = 1,
+        brokers: int = 3,
+        *,
+        topic: Mapping[str, Any] | None = None,
+        storage: Mapping[str, Any] | None = None,
+        **broker: Any,
     ) -> None:
         self.cluster = SimCluster(seed, brokers, config=BrokerConfig(**broker))
+        self.cluster.storage = replace(self.cluster.storage, **(storage or {}))
         self.loop = self.cluster.loop
         self.cluster.start()
         self._settings = {"segment_bytes": SEGMENT_BYTES, **(topic or {})}

@@ -149,8 +149,12 @@ class _Tracer:
     def __init__(self) -> None:
         self.totals: dict[int, list[int]] = {}
         """The lines and the allocated bytes of each function, by the id of its code."""
-        self._accounts: list[list[int] | None] = [None]
-        """For each frame on the stack, the totals that its work is added to, or None if it is not counted."""
+        self._accounts: dict[int, list[int] | None] = {}
+        """The totals that each frame's work is added to, or None if it is not counted, by the frame's id.
+
+        This is not a stack, because calls and returns do not pair up when a nested coroutine is cancelled.
+        """
+        self._account: list[int] | None = None
         self._memory = 0
 
     def on_call(self, frame: FrameType, event: str, argument: object) -> object:
@@ -164,8 +168,8 @@ class _Tracer:
         elif code.co_filename.startswith(_SCAFFOLDING):
             account = None
         else:  # The work of a library, or of a generated method, is charged to its caller.
-            account = self._accounts[-1]
-        self._accounts.append(account)
+            account = self._account
+        self._account = self._accounts[id(frame)] = account
         frame.f_trace_lines = account is not None
         self._reset_memory()
         return self._on_event
@@ -173,14 +177,16 @@ class _Tracer:
     def _on_event(self, frame: FrameType, event: str, argument: object) -> object:
         self._charge_memory()
         if event == "return":  # A generator or a coroutine also returns whenever it is suspended.
-            self._accounts.pop()
-        elif event == "line":
-            self._accounts[-1][0] += 1
+            self._account = self._accounts.get(id(frame.f_back))
+        else:
+            self._account = self._accounts.get(id(frame))
+            if event == "line" and self._account is not None:
+                self._account[0] += 1
         self._reset_memory()
         return self._on_event
 
     def _charge_memory(self) -> None:
-        if (account := self._accounts[-1]) is not None:
+        if (account := self._account) is not None:
             allocated = tracemalloc.get_traced_memory()[1] - self._memory
             if allocated > _TRACING_BYTES:
                 account[1] += allocated

@@ -42,6 +42,11 @@ _LIMITS: Final = {
             "{state.partition.PartitionState.PRODUCERS_MAX}. Beyond this number, the partition forgets the "
             "producer that has been idle longest and has no open transaction."
         ),
+        "Number of entries in a partition's list of archived volumes": (
+            "{record.volume.LISTED_VOLUMES_MAX}. One entry describes up to "
+            "{storage.config.StorageConfig.volumes_per_bundle} "
+            "[volumes](archive.md#how-many-volumes-can-a-partition-have)."
+        ),
         "Number of brokers that raftlog starts automatically": "One on each node, up to "
         "{sizing.USUAL_NODES} brokers. If the amount of data or the load requires more, raftlog uses up to "
         "{sizing.BROKERS_MAX}. To choose the number yourself, pass `brokers` to `raftlog.start`.",

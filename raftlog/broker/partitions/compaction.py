@@ -36,9 +36,10 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from raftlog.archive.volumes import volume_name
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.partitions.removed_tombstones import compaction_so_far
-from raftlog.broker.partitions.retention import Retention, StoredVolume
+from raftlog.broker.partitions.retention import Retention
 from raftlog.broker.partitions.volume_transfer import VOLUME_CHUNK_BYTES, VolumeTransfer
 from raftlog.broker.queues.queue_compaction import (
     QUEUE_COMPACTION_LEVEL,
@@ -51,22 +52,18 @@ from raftlog.errors import (
     ArchiveRefused,
     ArchiveUnavailable,
     Busy,
-    CorruptBatch,
     DamagedData,
     IncompatibleVersion,
     RaftlogError,
 )
 from raftlog.net.rpc_repair import VolumeBytesRequest, VolumeBytesResponse, VolumesResponse
-from raftlog.raft.types import Entry
-from raftlog.record.batch import BatchHeader
-from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, iter_frames
-from raftlog.record.record_keys import keys_of
+from raftlog.record.frame import Buffer
 from raftlog.record.runs import Runs
 from raftlog.record.volume import Volume
 from raftlog.state.partition import NoteCompaction, PartitionState, SetVolumes, VolumesOnly
 from raftlog.storage.segments.missing import MissingRecords
 from raftlog.storage.segments.ranges import count_below_offset, count_older, sum_bytes
-from raftlog.storage.segments.segment import Segment, batch_fields
+from raftlog.storage.segments.segment import Segment
 from raftlog.storage.snapshot_file import LogSnapshot
 from raftlog.storage.volumes.compaction import must_be_read
 from raftlog.storage.volumes.replica_volumes import cover
@@ -79,7 +76,6 @@ After that time, the leader compacts its own data. The same value is the backoff
 """
 READER_PAUSE_MS: Final = 10_000
 """Volume files are not replaced until this long after another replica last downloaded from them."""
-_READ_BYTES: Final = 1 << 20
 VOLUMES_ONLY_PER_RETENTION: Final = 16
 """The maximum number of ``VolumesOnly`` commands that a leader proposes within one ``delete_retention_ms``.
 
@@ -179,24 +175,15 @@ class PartitionCompaction:
         self._log = partition.log
         self._volumes = partition.log.volumes
         self._replica_id: Final = partition.log.spec.replica_id
-        self._transfer = VolumeTransfer(self._host.router, self._replica_id, partition.hosts, self._volumes)
+        self._transfer = VolumeTransfer(
+            self._host.router, self._replica_id, partition.hosts, self._volumes, self._read_archived
+        )
         self.changing: Final = asyncio.Lock()
         """Held while volume files are being built, fetched or replaced."""
         self.queue_compaction: Final = QueueCompaction(partition, self._volumes.volume_target_bytes)
         self._compaction_task: asyncio.Task[list[Volume]] | None = None
         self._last_download_ms = -READER_PAUSE_MS
         """When another replica last downloaded part of a volume file from this one."""
-        self._last_entry_ms_by_volume: dict[Volume, int] = {}
-        """Caches the log time of the last entry in each volume file."""
-        self._oldest_batch_cache = -1, 0
-        """A cached (log start offset, timestamp of the batch at that offset). With it, time-based retention
-        can tell that nothing has expired without reading a volume file.
-        """
-        self._count_resume_point: tuple[Volume | None, int, int] = None, 0, 0
-        """How far the records of the first volume file have been counted, so that the next count can resume
-        there. The items are the file, the offset that was reached, and the number of records before that
-        offset.
-        """
         self._paused_until_ms = 0
         """After a failure, compaction is not retried before this time."""
         self._volumes_missing_since_ms = -1
@@ -320,95 +307,6 @@ class PartitionCompaction:
         async with self.changing:
             return await self._adopt_volumes_of(self._partition.node.leader, snapshot.next_offset)
 
-    async def describe_stored(self) -> list[StoredVolume]:
-        """Describe the volume files that precede the local log, so that retention can decide which to delete.
-
-        Each description has the file's end offset, its size, and the log time of its last batch.
-        """
-        volumes, found = self._volumes, []
-        for volume in volumes.listed:
-            if volume.end_offset > self._log.start_offset:
-                break
-            if volume.last_batch_ms:
-                found.append(StoredVolume(volume.end_offset, volume.length, volume.last_batch_ms))
-                continue
-            if volume not in self._last_entry_ms_by_volume:
-                frames = await volumes.read(volume.end_offset - 1, 1)
-                *_, (last, _) = iter_frames(frames[-1], check=False)
-                self._last_entry_ms_by_volume = {
-                    each: time
-                    for each, time in self._last_entry_ms_by_volume.items()
-                    if each in volumes.listed
-                }
-                self._last_entry_ms_by_volume[volume] = last.leader_time_ms
-            found.append(
-                StoredVolume(volume.end_offset, volume.length, self._last_entry_ms_by_volume[volume])
-            )
-        return found
-
-    async def find_expired(self, old_ms: int, due_ms: int) -> int:
-        """Return the offset up to which the records in volume files have expired, for time-based retention.
-
-        Compaction merges old records with new ones, so a file may never expire as a whole and has to be
-        searched. Archived files are not searched: they do expire as a whole, and a search would require
-        downloads.
-
-        Args:
-            old_ms: Records with a log time before this have expired.
-            due_ms: A time before ``old_ms`` that limits how often the search runs. If the oldest record is
-                not older than this, the current log start offset is returned.
-        """
-        start = self._partition.machine.log_start
-        if any(volume.is_archived for volume in self._volumes.listed):
-            return start
-        end = min(self._volumes.end_offset, self._log.start_offset)
-        if start >= end:
-            return start
-        if self._oldest_batch_cache[0] != start:
-            self._oldest_batch_cache = start, (await self._batch_from(start)).leader_time_ms
-        if self._oldest_batch_cache[1] >= due_ms:
-            return start
-        while start < end:  # binary search, since log times never decrease
-            middle = (start + end) // 2
-            batch = await self._batch_from(middle)
-            if batch.leader_time_ms < old_ms:
-                start = batch_fields(batch.frame)[0]
-            else:
-                end = middle
-        return start
-
-    async def _batch_from(self, offset: int) -> Entry:
-        """Return the batch from a volume file that contains this offset, or else the next batch after it."""
-        (frames,) = await self._volumes.read(offset, 1)
-        return Entry.parse(frames, check=False)
-
-    async def count_gaps_below_start(self) -> int:
-        """Return how many offsets below the log start offset have no record in the first volume file.
-
-        Such offsets belong to transaction markers or to records that compaction removed. The result is 0 if
-        the log start offset is not inside that file.
-        """
-        start = self._partition.machine.log_start
-        volume = next(iter(self._volumes.listed), None)
-        if volume is None or not volume.base_offset < start < volume.end_offset <= self._log.start_offset:
-            return 0
-        known, offset, records = self._count_resume_point
-        if known != volume or offset > start:
-            offset, records = volume.base_offset, 0
-        within = None
-        while within is None:
-            (frames,) = await self._volumes.read(offset, _READ_BYTES)
-            for frame, at in iter_frames(frames, check=False):
-                header = BatchHeader.parse(frames, at + FRAME_HEADER_BYTES)
-                if header.next_offset > start:
-                    within = _count_records_below(
-                        frames[at + FRAME_HEADER_BYTES : at + frame.length], header, start
-                    )
-                    break
-                offset, records = header.next_offset, records + header.record_count
-        self._count_resume_point = volume, offset, records
-        return max(start - volume.base_offset - records - within, 0)
-
     def describe(self) -> VolumesResponse:
         """Describe this replica's volume files and start offsets, in response to another replica's
         request.
@@ -421,7 +319,7 @@ class PartitionCompaction:
 
     async def serve_bytes(self, request: VolumeBytesRequest) -> tuple[VolumeBytesResponse, bytes]:
         """Read a chunk of a volume file for another replica."""
-        if request.volume not in self._volumes.listed or request.position < 0:
+        if not self._volumes.is_listed(request.volume) or request.position < 0:
             return VolumeBytesResponse(), b""
         self._last_download_ms = self._host.now_ms()
         size = max(0, min(request.bytes_max, VOLUME_CHUNK_BYTES))
@@ -517,7 +415,8 @@ class PartitionCompaction:
         """
         if self._host.archive is None:
             return
-        files = [_as_local(volume) for volume in self._volumes.listed]
+        volumes = self._volumes.walk(self._volumes.listed, self._partition.machine.log_start)
+        files = [_as_local(volume) async for volume in volumes]
         await self._get_from_archive(files)
         if await self._volumes.replace(files, self._partition.machine.log_start):
             self._propose_own_volumes()
@@ -534,6 +433,15 @@ class PartitionCompaction:
                         path=source.path,
                         position=0,
                     )
+
+    async def _read_archived(self, volume: Volume, position: int, size: int) -> Buffer:
+        """Read part of a file from the archive, or return b"" if that is not possible now."""
+        archive, spec = self._host.archive, self._log.spec
+        if archive is not None:
+            with suppress(RaftlogError, FileNotFoundError):
+                name = volume_name(spec.topic_id, spec.partition, volume)
+                return await archive.bucket.read(name, position, size)
+        return b""
 
     def stop(self) -> None:
         """Cancel any running compaction, because this replica is no longer the leader."""
@@ -553,7 +461,7 @@ class PartitionCompaction:
             # Compare only the files on disk. Archived files are added so often that the replica's own list of
             # them lags behind.
             not partition.settings.is_compacted
-            and _local_volumes(volumes.listed) == _local_volumes(staged.volumes)
+            and _files_on_disk(volumes.listed) == _files_on_disk(staged.volumes)
         )
         if has_named and not volumes.needs_volumes:
             self._volumes_missing_since_ms = -1
@@ -609,7 +517,7 @@ class PartitionCompaction:
             raise
         if finished is not None:
             try:
-                await self._commit(made, made, finished)
+                await self.commit_volumes(made, made, finished)
             finally:
                 await volumes.remove(made)
         elif await volumes.replace(made, machine.log_start):
@@ -653,7 +561,9 @@ class PartitionCompaction:
         ):
             return
         files = _local_volumes(staged.volumes)
-        if not files and not (staged.queues and Retention.of(partition.settings).has_limit):
+        may_compact = files or (staged.queues and Retention.of(partition.settings).has_limit)
+        if not may_compact and not await self._volumes.find_lacking(staged.volumes):
+            self._volumes_missing_since_ms = -1
             return
         if files:
             await self._report_volumes_only(min(self._log.start_offset, files[-1].end_offset))
@@ -666,7 +576,13 @@ class PartitionCompaction:
             staged = partition.check_serving()
             held = min(partition.machine.last_stable_offset, self.queue_compaction.retention_held_below())
             segments = _sealed_segments(self._log.segments, _end_of(staged), held)
-            due = self.queue_compaction.choose(staged.volumes, segments if self._host.archive is None else [])
+            segments = segments if self._host.archive is None else []
+            due = self.queue_compaction.choose(staged.volumes, segments)
+            while due is not None and any(each.is_bundle for each in due[0].volumes):
+                # Plan again with the volumes of that bundle, which is dissolved if one of them is rewritten.
+                before, (bundle,), _, after = due[0]
+                bundled = await self._volumes.unbundle(bundle, partition.machine.log_start)
+                due = self.queue_compaction.choose((*before, *bundled, *after), segments)
             if due is not None:
                 await self._compact_queues(*due)
 
@@ -706,7 +622,7 @@ class PartitionCompaction:
             if self._host.archive is not None and size > self._volumes.volume_target_bytes:
                 # Keep large volume files only in the archive, because they may not fit on the brokers' disks.
                 made = [msgspec.structs.replace(each, is_archived=True) for each in files]
-            await self._commit((*rewrite.before, *made, *rewrite.after), made, finished)
+            await self.commit_volumes((*rewrite.before, *made, *rewrite.after), made, finished)
         except (ArchiveUnavailable, ArchiveRefused):
             self._paused_until_ms = self._host.now_ms() + PATIENCE_MS
             raise
@@ -735,13 +651,13 @@ class PartitionCompaction:
             same = {each.sha256 for each in made}
             await self._volumes.remove([each for each in fetched if each.sha256 not in same])
 
-    async def _commit(
-        self, volumes: Sequence[Volume], made: Sequence[Volume], finished: RemovableTasks | None
+    async def commit_volumes(
+        self, volumes: Sequence[Volume], made: Sequence[Volume] = (), finished: RemovableTasks | None = None
     ) -> None:
         """Commit a ``SetVolumes`` command for these volume files, and then switch this replica to them.
 
-        The files may omit the tasks in ``finished``. If a task queue has since been created or reset and may
-        need those tasks, nothing is committed.
+        The caller must hold ``changing``. The files in ``made`` may omit the tasks in ``finished``. If a task
+        queue has since been created or reset and may need those tasks, nothing is committed.
         """
         partition, command = self._partition, SetVolumes(tuple(volumes))
         staged = partition.check_serving()
@@ -798,15 +714,21 @@ class PartitionCompaction:
             retention_ms // VOLUMES_ONLY_PER_RETENTION
         ):
             return
-        for member in partition.node.conf.members:
-            if member != self._replica_id:
-                try:
-                    reached = min(reached, (await self._transfer.ask(member)).start_offset)
-                except RaftlogError:
-                    return
+        reached = min(reached, await self.find_lowest_log_start())
         if reached > offset:
             expired_ms = partition.leader_time_ago(retention_ms)
             self._propose(partition.check_serving(), VolumesOnly(reached, expired_ms))
+
+    async def find_lowest_log_start(self) -> int:
+        """Return the offset below which no replica has segments, or 0 if a replica does not respond."""
+        lowest = self._log.start_offset
+        for member in self._partition.node.conf.members:
+            if member != self._replica_id:
+                try:
+                    lowest = min(lowest, (await self._transfer.ask(member)).start_offset)
+                except RaftlogError:
+                    return 0
+        return lowest
 
 
 def _end_of(state: PartitionState) -> int:
@@ -828,14 +750,9 @@ def _local_volumes(volumes: Sequence[Volume]) -> list[Volume]:
     return [each for each in volumes if not each.is_archived]
 
 
+def _files_on_disk(volumes: Sequence[Volume]) -> list[Volume]:
+    return [each for each in volumes if each.is_on_disk]
+
+
 def _as_local(volume: Volume) -> Volume:
     return msgspec.structs.replace(volume, is_archived=False)
-
-
-def _count_records_below(batch: Buffer, header: BatchHeader, end: int) -> int:
-    """Return the number of records in a batch whose offsets are below ``end``."""
-    offsets = max(end - header.base_offset, 0)
-    if offsets and header.record_count < header.next_offset - header.base_offset:
-        with suppress(CorruptBatch):
-            return sum(offset < end for offset, _ in keys_of(batch, header))
-    return offsets

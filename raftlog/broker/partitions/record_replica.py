@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from itertools import islice, takewhile
+from contextlib import aclosing
 from typing import Any, Final
 
 from raftlog.broker.partitions.assigned_replica import AssignedReplica
@@ -38,23 +37,43 @@ class RecordReplica(AssignedReplica[PartitionState]):
         Raises the same errors as :meth:`ReplicaLog.read <raftlog.storage.replica_log.ReplicaLog.read>`.
         """
         found = await self.log.read(offset, self.node.applied, bytes_max)
-        if offset < self.machine.volumes_only_offset and not isinstance(found, VolumeFrames):
-            # Compaction replaced this part of the log during the read. The state no longer says which of the
-            # batches just read were aborted, so read again, from the compacted files.
+        aborted_from = max(self.machine.volumes_only_offset, self.machine.aborted_from)
+        if offset < aborted_from and not isinstance(found, VolumeFrames):
+            # Volumes replaced this part of the log during the read. The state no longer says which of the
+            # batches just read were aborted, so read again, from the volumes.
             found = await self.log.read(offset, self.node.applied, bytes_max)
         return found
 
-    def find_volumes(self, start: int, end: int) -> tuple[Volume, ...]:
+    async def find_volumes(self, start: int, end: int) -> tuple[Volume, ...]:
         """Return the archived volume files for the offsets from ``start`` to ``end``, beginning with the one
         that contains ``start``. The result may cover only the first part of the range.
+
+        Raises:
+            DamagedData: This replica has yet to fetch one of the bundles that describe those volumes.
         """
-        volumes = self.machine.volumes
-        first = bisect_right(volumes, start, key=lambda volume: volume.end_offset)
-        some = takewhile(
-            lambda volume: volume.is_archived and volume.base_offset < end and not volume.is_lost,
-            islice(volumes, first, None),
+        found: list[Volume] = []
+        async with aclosing(self.log.volumes.walk(self.machine.volumes, start)) as volumes:
+            async for volume in volumes:
+                if not volume.is_archived or volume.base_offset >= end or volume.is_lost:
+                    break
+                found.append(volume)
+                if len(found) == _VOLUMES_PER_RESPONSE_MAX:
+                    break
+        return tuple(found)
+
+    def find_unreadable_volume(self, offset: int) -> Volume | None:
+        """Return the archived volume to blame after a read at ``offset`` has raised DamagedData.
+
+        The result is None if the damage is on this replica's disk, where it will be repaired. That includes a
+        damaged bundle: an intact one would still be in memory from the read.
+        """
+        if offset >= self.log.start_offset:
+            return None
+        volume = self.log.volumes.try_find(self.machine.volumes, offset)
+        is_read = volume == self.log.volumes.try_find(self.log.volumes.listed, offset)
+        return (
+            volume if volume is not None and is_read and volume.is_archived and not volume.is_lost else None
         )
-        return tuple(islice(some, _VOLUMES_PER_RESPONSE_MAX))
 
     def end_segment(self) -> None:
         """Roll the active segment, if it has any records. Only the leader can do this.

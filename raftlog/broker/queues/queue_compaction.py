@@ -224,7 +224,16 @@ class QueueCompaction:
         parts += [self._estimate_rewrite(each, finished, counted_from) for each in segments]
         count = len(volumes)
         first = next((number for number in range(count) if self._is_due(parts[number])), count)
-        end = next((number for number in range(first, count) if not self._is_due(parts[number])), None)
+        if first < count and volumes[first].is_bundle:  # The caller plans again with the bundled volumes.
+            return Rewrite(volumes[:first], volumes[first : first + 1], (), volumes[first + 1 :])
+        end = next(
+            (
+                number
+                for number in range(first, count)
+                if volumes[number].is_bundle or not self._is_due(parts[number])
+            ),
+            None,
+        )
         if end is None:
             end = count + self._count_segments_to_rewrite(parts[count:])
         if first == end:
@@ -246,7 +255,7 @@ class QueueCompaction:
         """
         start, end, left = part.base_offset, part.end_offset, _count_unfinished(part, finished)
         if isinstance(part, Volume):
-            size, count = part.length, part.record_count
+            size, count = part.data_bytes, part.record_count
             left += self._unremovable_counts.get(part, 0)
             fetched = size if part.is_archived and left else 0
         else:
@@ -282,7 +291,8 @@ class QueueCompaction:
         if volume.end_offset != following.base_offset:
             return True  # The volume file overlaps the next segment, so the two must be rewritten together.
         limit = _SMALL_BYTES if volume.is_archived else max(_SMALL_BYTES, 2 * kept_bytes)
-        return not volume.is_lost and volume.length <= limit and volume.length < self._volume_bytes
+        is_small = volume.length <= limit and volume.length < self._volume_bytes
+        return is_small and not (volume.is_lost or volume.is_bundle)
 
 
 def _count_unfinished(part: Volume | Segment, finished: Runs) -> int:

@@ -93,9 +93,8 @@ class TaskFinder:
         Return False if this offset is not in such a range.
         """
         lost = self._replica.log.missing_ranges()
-        if offset < self._replica.log.start_offset:  # a volume file is missing from the archive
-            volumes = self._replica.find_volumes(offset, offset + 1)
-            lost += [(volume.base_offset, volume.end_offset) for volume in volumes]
+        if volume := self._replica.find_unreadable_volume(offset):
+            lost.append((volume.base_offset, volume.end_offset))
         for first, end in lost:
             if first <= offset < end:
                 self.unread.remove(first, end)

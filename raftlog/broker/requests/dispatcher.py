@@ -40,7 +40,7 @@ from raftlog.broker.requests.status import (
     replica_row,
     shown_settings,
 )
-from raftlog.errors import Busy, ConfigError, ProtocolError, RaftlogError
+from raftlog.errors import Busy, ConfigError, DamagedData, ProtocolError, RaftlogError
 from raftlog.net import rpc
 from raftlog.net.rpc_archive import (
     ArchivedRequest,
@@ -381,11 +381,17 @@ class RequestDispatcher:
         end = max(
             [replica.log.volumes.end_offset, *(each.end_offset for each in replica.machine.volumes[-1:])]
         )
-        if archive is None:
-            reply.ok(rpc.ArchivedVolumesResponse(volumes_end=end))
-        else:
-            volumes = replica.find_volumes(request.start, request.end)
-            reply.ok(rpc.ArchivedVolumesResponse(archive.bucket.url, volumes, end))
+
+        async def list_volumes() -> rpc.ArchivedVolumesResponse:
+            if archive is None:
+                return rpc.ArchivedVolumesResponse(volumes_end=end)
+            try:
+                volumes = await replica.find_volumes(request.start, request.end)
+            except DamagedData as error:
+                raise Busy(f"{replica.name} is fetching its list of archived files; try again") from error
+            return rpc.ArchivedVolumesResponse(archive.bucket.url, volumes, end)
+
+        self._broker.spawn(respond_with(reply, list_volumes))
 
     # -- metadata --------------------------------------------------------------------------------------------
 

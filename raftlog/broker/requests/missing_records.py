@@ -44,9 +44,8 @@ def _find_lost_range(replica: PartitionReplica, offset: int, error: DamagedData)
     for first, following in replica.log.missing_ranges():
         if first <= offset < following:
             return following, "damaged, and no other replica has them"
-    if offset < replica.log.start_offset:
-        for volume in replica.find_volumes(offset, offset + 1):
-            return volume.end_offset, f"damaged or missing in the archive: {error.message}"
+    if volume := replica.find_unreadable_volume(offset):
+        return volume.end_offset, f"damaged or missing in the archive: {error.message}"
     return None
 
 

@@ -100,7 +100,7 @@ async def find_record(host: OffsetHost, replica: PartitionReplica, timestamp_ms:
         StorageFailed, DamagedData, OffsetOutOfRange: The log cannot be read.
     """
     log, machine, limit = replica.log, replica.machine, replica.node.applied
-    found = await log.find_time(timestamp_ms, limit)
+    found = await log.find_time(timestamp_ms, limit, machine.log_start)
     if found is None:
         return None
     # The time index points to a batch that usually contains the record. Read further batches if retention has

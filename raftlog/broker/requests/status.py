@@ -134,6 +134,7 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         missing=log.missing_ranges(start),
         followers=followers,
         forgets_task_ids=forgets_task_ids(broker, replica),
+        listed_volumes=len(log.volumes.listed),
     )
 
 

@@ -67,6 +67,10 @@ class PartitionDescription(Description, frozen=True):
     """
     forgets_task_ids: bool = False
     """True if the partition has no room for more task ids, and so forgets those of finished tasks early."""
+    listed_volumes: int = 0
+    """The length of the partition's list of volumes (files of older records), which has a limit. A bundle of
+    archived volumes counts as one.
+    """
 
     _first_fields = 14
 
@@ -471,6 +475,7 @@ def _describe_partition(
         faults={broker: rows[broker].fault for broker in replicas if broker in rows and rows[broker].fault},
         missing=[] if best is None else best.missing,
         forgets_task_ids=best is not None and best.forgets_task_ids,
+        listed_volumes=0 if best is None else best.listed_volumes,
         replica_states=describe_replicas(replicas, leader, rows, answers),
     )
 

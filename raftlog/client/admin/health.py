@@ -32,6 +32,7 @@ from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import WORKERS, QueueAdmin, QueueDescription
 from raftlog.client.admin.topics import Admin
+from raftlog.client.admin.volume_lists import long_volume_lists
 from raftlog.client.admin.wrong_results import find_wrong_results
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.leaderless import (
@@ -168,6 +169,7 @@ def judge(
         *_single_node_risks(cluster, all_topics),
         *certificates(cluster),
         *archive_problems(cluster),
+        *(Problem("volumes", "attention", *each) for each in long_volume_lists(topics)),
         *(
             Problem(kind, "attention", what, do)
             for kind, what, do in find_wrong_results(topics, groups, queues)

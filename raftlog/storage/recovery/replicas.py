@@ -228,7 +228,7 @@ async def recover_replica(
         referred.add(list_path)
         try:
             volumes = await load_volume_list(disk, spec.replica_id)
-            referred |= {volume_path(spec.replica_id, each) for each in volumes}
+            referred |= {volume_path(spec.replica_id, each) for each in volumes if each.is_on_disk}
         except DamagedData:
             # The list of volume files is corrupt, and will be fetched from a peer. Keep the files themselves,
             # since most are still needed.
@@ -237,7 +237,7 @@ async def recover_replica(
     missing = {
         each
         for each in volumes or ()
-        if not each.is_archived and volume_path(spec.replica_id, each) not in present
+        if each.is_on_disk and volume_path(spec.replica_id, each) not in present
     }
     leftovers = [
         path

@@ -131,7 +131,7 @@ class DamageRegistry:
         (``broker/partitions/compaction.py``).
         """
         log = self._logs.get(replica_id)
-        if log is not None and volume in log.volumes.listed and volume not in log.volumes.damaged:
+        if log is not None and log.volumes.is_listed(volume) and volume not in log.volumes.damaged:
             log.volumes.damaged.add(volume)
             self.on_damage_found(replica_id)
 

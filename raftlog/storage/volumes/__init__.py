@@ -4,6 +4,6 @@ A volume consists of *frames* (encoded log entries). Its sparse index divides th
 consecutive frames that each have a checksum.
 
 This package imports the lower storage layers, including ``segments``. Start reading at ``volume_file`` (names
-and layout), then ``compaction`` (which records are removed, and how they are found), ``reader`` and
-``transfer`` (copying between brokers).
+and layout), then ``compaction`` (which records are removed, and how they are found), ``reader``, ``transfer``
+(copying between brokers) and ``bundles`` (how the list of volumes stays short).
 """

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from raftlog.errors import ArchiveUnavailable, DamagedData
 from raftlog.record.frame import Buffer, frame_length
@@ -17,7 +17,12 @@ from raftlog.record.volume import Volume
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import Disk, ReadableFile
 from raftlog.storage.segments.segment import batch_base_offset, batch_fields
+from raftlog.storage.volumes.bundles import decode_bundle
+from raftlog.storage.volumes.transfer import read_volume_chunk
 from raftlog.storage.volumes.volume_file import VolumeIndex, read_index, volume_path
+
+_CACHED_BUNDLES_MAX: Final = 128
+"""A decoded bundle takes about 100 KB of memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +90,34 @@ class VolumeReader:
         self.on_archived_damage: Callable[[int, Volume], None] = lambda replica_id, volume: None
         """Called with the replica id and the volume when damage is found in a volume file in the archive."""
         self._open_volumes: OrderedDict[str, OpenVolume] = OrderedDict()
+        self._bundles: OrderedDict[bytes, tuple[Volume, ...]] = OrderedDict()
+        """The volumes of the most recently used bundles, by the SHA-256 of the bundle."""
+
+    def try_read_bundle(self, bundle: Volume) -> tuple[Volume, ...] | None:
+        """Return the volumes in a bundle, or None if they are not in memory."""
+        volumes = self._bundles.get(bundle.sha256)
+        if volumes is not None:
+            self._bundles.move_to_end(bundle.sha256)
+        return volumes
+
+    async def read_bundle(self, replica_id: int, bundle: Volume) -> tuple[Volume, ...]:
+        """Return the volumes in a bundle.
+
+        Raises:
+            DamagedData: The bundle's file is missing or damaged.
+        """
+        volumes = self.try_read_bundle(bundle)
+        if volumes is None:
+            data = await read_volume_chunk(self._disk, replica_id, bundle, 0, bundle.length)
+            try:
+                volumes = decode_bundle(bundle, data, volume_path(replica_id, bundle))
+            except DamagedData:
+                self._on_damage(replica_id, bundle)
+                raise
+            self._bundles[bundle.sha256] = volumes
+            if len(self._bundles) > _CACHED_BUNDLES_MAX:
+                self._bundles.popitem(last=False)
+        return volumes
 
     def try_read(
         self, replica_id: int, volume: Volume, offset: int, bytes_max: int

@@ -14,9 +14,9 @@ them yet is not missing any records.
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import replace
+from typing import Final
 
 from raftlog.errors import DamagedData
 from raftlog.record.frame import Buffer
@@ -26,11 +26,14 @@ from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
 from raftlog.storage.segments.segment import Segment, replica_folder
 from raftlog.storage.volumes import compaction
+from raftlog.storage.volumes.bundles import entry_at, position_of
 from raftlog.storage.volumes.reader import VolumeReader
 from raftlog.storage.volumes.restore import restore_volume
 from raftlog.storage.volumes.transfer import IncomingVolume, has_volume, read_volume_chunk
 from raftlog.storage.volumes.volume_file import ReadPart, is_volume_name, volume_path
 from raftlog.storage.volumes.volume_list import store_volume_list
+
+_VOLUMES_PER_YIELD: Final = 2000
 
 
 class VolumeFrames(list[Buffer]):
@@ -48,7 +51,7 @@ class ReplicaVolumes:
     """Manages the volume files of one replica.
 
     Args:
-        listed: The volumes that the replica reads, oldest first, as stored in its list on disk.
+        listed: The volumes and bundles that the replica reads, oldest first, as stored in its list on disk.
 
     Attributes:
         damaged: The listed volumes in which damage was found. They stay here until they are fetched again.
@@ -75,6 +78,8 @@ class ReplicaVolumes:
         self._spec = spec
         self._reader = reader
         self._replace_lock = asyncio.Lock()
+        self._may_have_leftovers = True
+        """False if no file was fetched since the folder was last cleaned up."""
 
     @property
     def end_offset(self) -> int:
@@ -106,13 +111,46 @@ class ReplicaVolumes:
             if volume.end_offset <= end
         )
 
+    # -- bundles ---------------------------------------------------------------------------------------------
+
+    async def unbundle(self, entry: Volume, start: int = 0) -> Sequence[Volume]:
+        """Return the volumes that a list entry stands for, without those that end at or below ``start``.
+
+        Raises:
+            DamagedData: The entry is a bundle, and this replica has no intact copy of it at present.
+        """
+        volumes = (
+            await self._reader.read_bundle(self._spec.replica_id, entry) if entry.is_bundle else (entry,)
+        )
+        return volumes[position_of(volumes, start) :]
+
+    async def walk(self, entries: Sequence[Volume], start: int) -> AsyncGenerator[Volume, None]:
+        """Yield the volumes of a list that end after ``start``. Raises what :meth:`unbundle` raises."""
+        for entry in entries[position_of(entries, start) :]:
+            if entry.is_bundle:
+                await asyncio.sleep(0)  # A bundle may be in memory, and a list may have thousands.
+            for volume in await self.unbundle(entry, start):
+                yield volume
+
+    def try_find(self, entries: Sequence[Volume], offset: int) -> Volume | None:
+        """Return the volume of a list that covers ``offset``, or None if there is none, or if it is in a
+        bundle that is not in memory.
+        """
+        entry = entry_at(entries, offset)
+        if entry is not None and entry.is_bundle:
+            return entry_at(self._reader.try_read_bundle(entry) or (), offset)
+        return entry
+
     # -- reads -----------------------------------------------------------------------------------------------
 
     def try_read(self, offset: int, bytes_max: int) -> VolumeFrames | None:
         """Return encoded entries, starting with the batch that contains or follows ``offset``, or None if
         reading would block.
         """
-        found = self._reader.try_read(self._spec.replica_id, self._volume_at(offset), offset, bytes_max)
+        volume = self.try_find((self._entry_at(offset),), offset)
+        if volume is None:
+            return None
+        found = self._reader.try_read(self._spec.replica_id, volume, offset, bytes_max)
         return None if found is None else VolumeFrames(found)
 
     async def read(self, offset: int, bytes_max: int) -> VolumeFrames:
@@ -122,16 +160,17 @@ class ReplicaVolumes:
             DamagedData: The volume file is missing, or is damaged at that offset.
         """
         while True:
-            volume = self._volume_at(offset)
+            entry = self._entry_at(offset)
             try:
+                volume = (await self.unbundle(entry, offset))[0]
                 found = await self._reader.read(self._spec.replica_id, volume, offset, bytes_max)
             except DamagedData:
-                if volume in self.listed:
+                if self.is_listed(entry):
                     raise
             else:
                 return VolumeFrames(found)
             finally:
-                self._close_if_removed(volume)
+                self._close_if_removed(entry)
 
     def check_not_lost(self, offset: int) -> None:
         """Check that the records at this offset have not been permanently lost.
@@ -139,49 +178,55 @@ class ReplicaVolumes:
         Raises:
             DamagedData: The records are lost.
         """
-        number = self._number_at(offset)
+        number = position_of(self.listed, offset)
         if number < len(self.listed) and self.listed[number].is_lost:
             what = f"the records at offset {offset} are lost: no copy of them exists any more"
             raise DamagedData(what, replica_id=self._spec.replica_id)
 
-    async def find_time(self, timestamp_ms: int, end: int) -> int | None:
+    async def find_time(self, timestamp_ms: int, end: int, start: int = 0) -> int | None:
         """Return the base offset of the first batch below ``end`` with a timestamp of at least
         ``timestamp_ms``, or None if there is none. Raises the same errors as :meth:`read`.
+
+        Volumes that end at or below ``start`` are not searched.
         """
-        for volume in self.listed:
-            if volume.base_offset < end and volume.max_timestamp >= timestamp_ms:
+        for entry in self.listed:
+            if entry.base_offset < end and entry.max_timestamp >= timestamp_ms:
                 try:
-                    found = await self._reader.find_time(self._spec.replica_id, volume, timestamp_ms)
+                    for volume in await self.unbundle(entry, start):
+                        found = await self._reader.find_time(self._spec.replica_id, volume, timestamp_ms)
+                        if found is not None:
+                            return found if found < end else None
                 except DamagedData:
-                    if volume in self.listed:
+                    if self.is_listed(entry):
                         raise
                     # The volumes were replaced during the read, so search again.
-                    return await self.find_time(timestamp_ms, end)
+                    return await self.find_time(timestamp_ms, end, start)
                 finally:
-                    self._close_if_removed(volume)
-                if found is not None:
-                    return found if found < end else None
+                    self._close_if_removed(entry)
         return None
 
     def next_volume(self, offset: int) -> Volume | None:
-        """Return the volume file to prefetch for a reader at this offset, or None if there is nothing to
-        prefetch yet.
+        """Return the volume file or bundle to prefetch for a reader at this offset, or None if there is
+        nothing to prefetch yet.
 
-        The next volume is returned once the reader is more than halfway through the current one.
+        The next one is returned once the reader is more than halfway through the current volume.
         """
-        number = self._number_at(offset)
-        if number + 1 >= len(self.listed):
+        present = self.try_find(self.listed, offset)
+        if present is None or 2 * offset <= present.base_offset + present.end_offset:
             return None
-        present = self.listed[number]
-        return self.listed[number + 1] if 2 * offset > present.base_offset + present.end_offset else None
+        following = entry_at(self.listed, present.end_offset)
+        if following is None or following.base_offset == present.end_offset:
+            return following
+        return self.try_find(self.listed, present.end_offset)
 
-    def _number_at(self, offset: int) -> int:
-        return bisect_right(self.listed, offset, key=lambda volume: volume.end_offset)
+    def is_listed(self, entry: Volume) -> bool:
+        """Return whether this volume or bundle is an entry of the replica's list."""
+        return entry_at(self.listed, entry.base_offset) == entry
 
-    def _volume_at(self, offset: int) -> Volume:
-        number = self._number_at(offset)
-        if number < len(self.listed) and self.listed[number].base_offset <= offset:
-            return self.listed[number]
+    def _entry_at(self, offset: int) -> Volume:
+        entry = entry_at(self.listed, offset)
+        if entry is not None:
+            return entry
         spec = self._spec
         raise DamagedData(
             f"cannot read offset {offset} of {spec.topic}-{spec.partition} yet: replica {spec.replica_id} "
@@ -189,12 +234,12 @@ class ReplicaVolumes:
             replica_id=spec.replica_id,
         )
 
-    def _close_if_removed(self, volume: Volume) -> None:
+    def _close_if_removed(self, entry: Volume) -> None:
         """Close a volume file that was removed while a read was opening it. Nothing else would close it, and
         its disk space would not be freed.
         """
-        if self.is_removed or volume not in self.listed:
-            self._reader.close_volume(self._spec.replica_id, volume)
+        if self.is_removed or not self.is_listed(entry):
+            self._reader.close_volume(self._spec.replica_id, entry)
 
     def close(self) -> None:
         """Close the replica's volume files."""
@@ -209,7 +254,20 @@ class ReplicaVolumes:
         """
         if volume in self.damaged:
             return False
-        return volume.is_archived or await has_volume(self._disk, self._spec.replica_id, volume)
+        return not volume.is_on_disk or await has_volume(self._disk, self._spec.replica_id, volume)
+
+    async def find_lacking(self, volumes: Sequence[Volume]) -> list[Volume]:
+        """Return those of these volume files that the replica has to fetch before it can switch to them."""
+        # A listed bundle is not looked up on the disk, because that would take longer as the partition ages.
+        # If its file has disappeared, the next read reports it as damaged.
+        unchecked = set(volumes).difference(each for each in self.listed if each.is_archived)
+        unchecked |= self.damaged.intersection(volumes)
+        in_order = sorted(unchecked, key=lambda each: each.base_offset)
+        return [each for each in in_order if not await self.has(each)]
+
+    async def store_bundle(self, bundle: Volume, data: bytes) -> None:
+        """Write the file of a new bundle, in preparation for :meth:`replace`."""
+        await self._disk.replace_file(volume_path(self._spec.replica_id, bundle), data)
 
     async def replace(self, volumes: Sequence[Volume], log_start: int) -> bool:
         """Switch to these volume files and remove the others. A crash leaves either the old list or the new
@@ -229,25 +287,29 @@ class ReplicaVolumes:
         async with self._replace_lock:
             if self.is_removed or not cover(volumes, log_start, self.end_offset):
                 return False
-            for volume in volumes:
-                if not await self.has(volume):
-                    return False
+            if await self.find_lacking(volumes):
+                return False
             before, after = self.listed, tuple(volumes)
             await store_volume_list(self._disk, self._spec.replica_id, after)
             self.listed = after
-            self.damaged &= set(after)
-            await self.remove([volume for volume in before if volume not in after])
+            kept = set(after)
+            self.damaged &= kept
+            await self.remove([volume for volume in before if volume not in kept])
             await self.remove_leftovers()
             return True
 
     async def remove(self, volumes: Sequence[Volume]) -> None:
         """Remove these volume files, except any that the replica currently reads."""
         replica_id = self._spec.replica_id
-        read = {volume_path(replica_id, volume) for volume in self.listed if not volume.is_archived}
-        for volume in volumes:
-            if volume not in self.listed:
+        for number, volume in enumerate(volumes, 1):
+            if number % _VOLUMES_PER_YIELD == 0:
+                await asyncio.sleep(0)
+            listed = entry_at(self.listed, volume.base_offset)
+            if listed != volume:
                 self._reader.close_volume(replica_id, volume)
-                if volume_path(replica_id, volume) not in read:
+                # The list may have the same file with other flags.
+                is_read = listed is not None and listed.is_on_disk and listed.sha256 == volume.sha256
+                if volume.is_on_disk and not is_read:
                     await self._disk.remove(volume_path(replica_id, volume))
 
     async def remove_leftovers(self, wanted: Sequence[Volume] = ()) -> None:
@@ -260,8 +322,11 @@ class ReplicaVolumes:
             # Remove nothing. The replica may have lost only its list of volumes, and may still need the
             # intact files.
             return
+        if not self._may_have_leftovers and all(each.is_archived for each in self.listed):
+            return  # Listing the folder would take longer the more segments there are.
+        self._may_have_leftovers = bool(wanted)
         replica_id = self._spec.replica_id
-        kept = {volume_path(replica_id, volume) for volume in (*self.listed, *wanted)}
+        kept = {volume_path(replica_id, volume) for volume in (*self.listed, *wanted) if volume.is_on_disk}
         folder = replica_folder(replica_id)
         for name in await self._disk.list(folder):
             if is_volume_name(name) and f"{folder}/{name}" not in kept:
@@ -392,6 +457,7 @@ class ReplicaVolumes:
         """Fetch a volume file that is missing or damaged on this disk, in preparation for :meth:`replace`.
         See :func:`~raftlog.storage.volumes.restore.restore_volume`.
         """
+        self._may_have_leftovers = True
         if not await restore_volume(self._disk, self._spec, volume, sources):
             return False
         if volume in self.damaged:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
+from hashlib import sha256
 from typing import Final
 
 from raftlog.errors import DamagedData
@@ -47,6 +48,8 @@ async def restore_volume(disk: Disk, spec: ReplicaSpec, volume: Volume, sources:
         return await read_volume_chunk(disk, spec.replica_id, volume, position, size)
 
     everywhere = [_Source(read) for read in (read_here, *sources)]
+    if volume.is_bundle:
+        return await _restore_bundle(disk, spec, volume, everywhere)
     index = await _find_index(spec, volume, everywhere)
     if index is None:
         return False
@@ -81,6 +84,16 @@ class _Source:
                 break
             data += more
         return data
+
+
+async def _restore_bundle(disk: Disk, spec: ReplicaSpec, bundle: Volume, sources: Sequence[_Source]) -> bool:
+    """Copy a bundle from the first source that has it intact. A bundle is small, so it is not split."""
+    for source in sources:
+        data = await source.read(0, bundle.length)
+        if sha256(data).digest() == bundle.sha256:
+            await disk.replace_file(volume_path(spec.replica_id, bundle), bytes(data))
+            return True
+    return False
 
 
 async def _find_index(spec: ReplicaSpec, volume: Volume, sources: Sequence[_Source]) -> VolumeIndex | None:

@@ -19,6 +19,8 @@ from raftlog.storage.segments.segment import replica_folder
 
 _MAGIC: Final = b"RLOGVOLS"
 _VERSION: Final = 1
+_BUNDLES_VERSION: Final = 2
+"""The version of a list that contains bundles, which an older release would mistake for volumes."""
 
 
 def volume_list_path(replica_id: int) -> str:
@@ -39,10 +41,11 @@ async def load_volume_list(disk: Disk, replica_id: int) -> tuple[Volume, ...]:
         data = await disk.read_file(path)
     except FileNotFoundError:
         return ()
-    return decode_checked_as(tuple[Volume, ...], _MAGIC, _VERSION, data, path)
+    return decode_checked_as(tuple[Volume, ...], _MAGIC, _BUNDLES_VERSION, data, path)
 
 
 async def store_volume_list(disk: Disk, replica_id: int, volumes: tuple[Volume, ...]) -> None:
     """Replace the replica's list of volume files atomically and durably."""
-    data = encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(volumes))
+    version = _BUNDLES_VERSION if any(each.is_bundle for each in volumes) else _VERSION
+    data = encode_checked(_MAGIC, version, msgspec.msgpack.encode(volumes))
     await disk.replace_file(volume_list_path(replica_id), data)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -32,7 +33,8 @@ def close_clusters(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
     monkeypatch.setattr(SimCluster, "__init__", note)
     yield
-    last[0].close()
+    for cluster in last:
+        cluster.close()
 
 
 class Site:
@@ -42,10 +44,16 @@ class Site:
     """
 
     def __init__(
-        self, seed: int, brokers: int = 1, store: SimStore | None = None, url: str = "sim://a"
+        self,
+        seed: int,
+        brokers: int = 1,
+        store: SimStore | None = None,
+        url: str = "sim://a",
+        storage: Any = None,
     ) -> None:
         config = BrokerConfig(archive=url, archive_interval_ms=1000, internal_partitions=1)
         self.cluster, self.url = SimCluster(seed, brokers, config=config), url
+        self.cluster.storage = replace(self.cluster.storage, **(storage or {}))
         # Disable the simulator's invariant checks, because these tests lose data on purpose.
         self.cluster.loop.on_step = None
         self.cluster.store.on_remove = lambda name: None

@@ -20,9 +20,9 @@ from tests.broker.host_kit import SEGMENT_BYTES, TOPIC, Host
 class Kept(Host):
     """A cluster with an archive, and one topic whose replicas keep all records locally."""
 
-    def __init__(self, seed: int, brokers: int = 3, **topic: Any) -> None:
+    def __init__(self, seed: int, brokers: int = 3, storage: Any = None, **topic: Any) -> None:
         settings = {"archive": "sim://bucket/folder", "archive_interval_ms": 60_000, "internal_partitions": 1}
-        super().__init__(seed, brokers, topic=topic, **settings)
+        super().__init__(seed, brokers, topic=topic, storage=storage, **settings)
         # Disable the simulator's invariant checks, because these tests lose data on purpose.
         self.loop.on_step = None
 

@@ -55,6 +55,7 @@ class Kept(QueueWorld):
             flush_bytes=64 << 10,
             reserve_bytes=512 << 10,
             volume_bytes=volume_bytes,
+            volumes_per_bundle=2,
         )
         settings = {"segment_bytes": SEGMENT_BYTES, "retention_ms": 1_000, **topic}
         super().__init__(brokers, topic_config=settings, storage=storage, config=config)
@@ -382,6 +383,15 @@ def test_archive_drops_finished_tasks_too_and_keeps_archiving_new_ones(left: tup
         world.finish(range(200, 280))
         world.until_left(len(left), 150.0)
         assert world.offsets() == list(left)
+
+
+def test_finished_tasks_are_removed_from_bundled_volumes() -> None:
+    with Kept(config=ARCHIVE, volume_bytes=SEGMENT_BYTES) as world:
+        world.fill(600)
+        world.until(lambda: sum(each.is_bundle for each in world.head.machine.volumes) > 3, 90.0)
+        world.finish_but(3, 250)
+        world.until_left(2, 300.0)
+        assert world.offsets() == [3, 250]
 
 
 @pytest.mark.slow

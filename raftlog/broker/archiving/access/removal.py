@@ -93,6 +93,10 @@ class UnneededObjects:
             for name, markers in unneeded_items.items()
         }
 
+    def names(self) -> list[str]:
+        """Return the names of all items that are waiting to be removed."""
+        return list(self._items)
+
     def keep(self, names: Iterable[str]) -> None:
         """Stop tracking these items, for example because they turn out to be needed."""
         for name in names:

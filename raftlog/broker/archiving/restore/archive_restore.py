@@ -54,6 +54,7 @@ from raftlog.util.ensure import ensure
 
 _CACHE_BYTES: Final = 16 << 20
 _ENTRIES_PER_APPEND: Final = 1000
+_CONCURRENT_BUNDLES: Final = 16
 
 
 async def restore_broker(
@@ -256,8 +257,9 @@ async def _download_volumes(
     disk: Disk, bucket: Bucket, spec: ReplicaSpec, volumes: tuple[Volume, ...]
 ) -> None:
     """Write the partition's list of volume files, and download those that replicas must keep on disk."""
-    for volume in volumes:
-        if not volume.is_archived and not await has_volume(disk, spec.replica_id, volume):
+
+    async def download(volume: Volume) -> None:
+        if not await has_volume(disk, spec.replica_id, volume):
             name = volume_name(spec.topic_id, spec.partition, volume)
             source = ArchivedFile(ChunkCache(bucket, _CACHE_BYTES), name, volume.length)
             if not await restore_volume(disk, spec, volume, [source.read]):
@@ -266,5 +268,16 @@ async def _download_volumes(
                     path=name,
                     position=0,
                 )
+
+    for volume in volumes:
+        if not volume.is_archived:
+            await download(volume)
+    bundles = [each for each in volumes if each.is_bundle]
+    for start in range(0, len(bundles), _CONCURRENT_BUNDLES):
+        some = bundles[start : start + _CONCURRENT_BUNDLES]
+        # Let all downloads end before an error is raised, so that none outlives the restore.
+        for error in await asyncio.gather(*map(download, some), return_exceptions=True):
+            if error is not None:
+                raise error
     if volumes:
         await store_volume_list(disk, spec.replica_id, volumes)

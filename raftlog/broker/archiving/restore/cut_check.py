@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -33,17 +33,20 @@ from raftlog.archive.cuts import (
     write_tail,
 )
 from raftlog.archive.log_salvage import LogSalvager, cut_lineage, read_spare
-from raftlog.archive.volumes import VOLUMES, volume_name, volumes_folder
-from raftlog.broker.archiving.restore.partition_salvage import PartitionSalvage, has_holes, is_volume_usable
+from raftlog.archive.volume_listing import VolumeListing, list_volumes
+from raftlog.archive.volumes import VOLUMES, read_bundle, volumes_folder
+from raftlog.broker.archiving.restore.partition_salvage import PartitionSalvage, find_unusable, has_holes
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC
 from raftlog.config import TopicConfig
 from raftlog.errors import DamagedData, IncompatibleVersion
 from raftlog.raft.types import ConfState
 from raftlog.record.gap import GAP_OFFSETS
+from raftlog.record.volume import Volume
 from raftlog.state.command import ApplyMismatch
 from raftlog.state.groups import GroupsState
 from raftlog.state.image import Topic
 from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID, MetadataState
+from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_state
 from raftlog.state.transactions import TransactionsState
 from raftlog.storage.snapshot_file import LogSnapshot
@@ -52,6 +55,7 @@ _METADATA: Final = METADATA_TOPIC_ID, 0
 _GROUPS_PER_BATCH: Final = 64
 """The maximum number of Raft groups that are read concurrently."""
 _BYTES_PER_BATCH: Final = 64 << 20
+_OBJECTS_IN_MEMORY_MAX: Final = 20_000
 _LOSS_MESSAGES_MAX: Final = 100
 _LISTED_NAMES_MAX: Final = 10
 
@@ -158,7 +162,8 @@ class _CutCheck:
         self._created_ms = 0
         self._salvager: LogSalvager | None = None
         self._read_lock = asyncio.Lock()
-        self._volumes: dict[str, list[ListedObject]] = defaultdict(list)
+        self._volumes: dict[str, list[ListedObject]] | None = None
+        """The objects in each partition's folder, or None if there are too many to keep them all."""
         self._groups_to_archive: list[GroupToArchive] = []
         self._is_repaired = False
         self._partition_end_offsets: list[tuple[bytes, int, int]] = []
@@ -167,9 +172,7 @@ class _CutCheck:
 
     async def run(self) -> Cut:
         metadata = await self._check_metadata()
-        async for part in self._bucket.list(VOLUMES):
-            for each in part:
-                self._volumes[each.name.rpartition("/")[0]].append(each)
+        self._volumes = await _list_small_archive(self._bucket)
         topics = {
             (t.topic_id, index): t for t in metadata.topics.values() for index in range(len(t.partitions))
         }
@@ -314,16 +317,19 @@ class _CutCheck:
     async def _check_partition(
         self, topic: Topic, group: Group, name: str, salvaged: GroupContents, whole: GroupContents | None
     ) -> None:
-        listed = self._volumes.get(volumes_folder(*group), [])
         is_sure = salvaged is whole
         is_compacted = TopicConfig.model_validate(topic.config).is_compacted
-        unnamed = [] if is_sure else self._volumes_at_cut(listed)
-        salvage = PartitionSalvage(self._bucket, group, salvaged, unnamed, is_compacted=is_compacted)
-        volumes, sizes = salvage.state.volumes, {each.name: each.size for each in listed}
+        salvage = PartitionSalvage(self._bucket, group, salvaged, is_compacted=is_compacted)
         stable = salvage.state.last_stable_offset
-        damaged = [each for each in volumes if not await is_volume_usable(self._bucket, group, each)]
-        gone = [v for v in volumes if v.is_archived and sizes.get(volume_name(*group, v)) != v.length]
-        found = await salvage.run(damaged)
+        damaged = await find_unusable(self._bucket, group, salvage.state.volumes)
+        listing = await self._list(group, salvage.state, {each for each in damaged if each.is_bundle})
+        gone = await self._find_gone(listing, damaged)
+        listed = list(listing.objects())
+        found = await salvage.run(damaged, listed, [] if is_sure else self._volumes_at_cut(listed))
+        for bundle in listing.suspect_bundles():
+            self._missing_data_messages.append(
+                f"{name} may lack records between offsets {bundle.base_offset} and {bundle.end_offset - 1}"
+            )
         self._partition_end_offsets.append((*group, stable if found.contents is salvaged else found.end))
         for start, end in [*found.lost, *((each.base_offset, each.end_offset) for each in gone)]:
             self._missing_data_messages.append(f"{name} lacks the records at offsets {start} to {end - 1}")
@@ -336,11 +342,48 @@ class _CutCheck:
                 await self._bucket.put(path, *content)
             self._replace(group, found.contents)
 
+    async def _list(self, group: Group, state: PartitionState, opened: set[Volume]) -> VolumeListing:
+        """List the partition's objects, and keep those of the ``opened`` bundles by name."""
+        if self._volumes is None:
+            return await list_volumes(self._bucket, group, state.volumes, state.log_start, opened)
+        listing = VolumeListing(group, state.volumes, state.log_start, set(state.volumes))
+        for each in self._volumes.get(volumes_folder(*group), ()):
+            listing.add(each)
+        return listing
+
+    async def _find_gone(self, listing: VolumeListing, damaged: Collection[Volume]) -> list[Volume]:
+        """Return the archived volumes that the partition needs, but that the listing lacks."""
+        expected = [each for each in listing.volumes if not each.is_on_disk]
+        gone = [each for each in expected if not listing.has(each)]
+        for bundle in listing.opened:
+            if bundle not in damaged:
+                bundled = await read_bundle(self._bucket, *listing.group, bundle)
+                gone += [
+                    each for each in bundled if each.end_offset > listing.log_start and not listing.has(each)
+                ]
+        return gone
+
     def _volumes_at_cut(self, listed: list[ListedObject]) -> list[ListedObject]:
         """Return the listed volume files that already existed when the cut (cluster snapshot) was created."""
         if self._cut.number >= max(self._cuts, default=0):
             return listed
         return [each for each in listed if each.modified_ms <= self._created_ms]
+
+
+async def _list_small_archive(bucket: Bucket) -> dict[str, list[ListedObject]] | None:
+    """Return the objects in each partition's folder, or None if the archive has too many.
+
+    One listing for all partitions saves many requests if the partitions are small.
+    """
+    folders: dict[str, list[ListedObject]] = defaultdict(list)
+    count = 0
+    async for page in bucket.list(VOLUMES):
+        count += len(page)
+        if count > _OBJECTS_IN_MEMORY_MAX:
+            return None
+        for each in page:
+            folders[each.name.rpartition("/")[0]].append(each)
+    return folders
 
 
 def _last_index(contents: GroupContents) -> int:

@@ -13,6 +13,7 @@ continues from a snapshot after them, as it does after a clean stop.
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -39,6 +40,7 @@ from raftlog.storage.volumes.layout import VolumeLayout
 from raftlog.storage.volumes.volume_file import TRAILER_BYTES, decode_trailer, encode_header
 
 _GRANULE_BYTES: Final = StorageConfig().volume_index_interval_bytes
+_CONCURRENT_BUNDLES: Final = 16
 
 
 class Salvaged(NamedTuple):
@@ -80,7 +82,6 @@ class PartitionSalvage:
     Args:
         group: The partition's topic id and number.
         contents: The snapshot and entries that are left of its log.
-        listed: The objects in the archive folder that holds the partition's volume files.
         is_compacted: True if the topic is compacted.
     """
 
@@ -89,14 +90,12 @@ class PartitionSalvage:
         bucket: Bucket,
         group: Group,
         contents: GroupContents,
-        listed: Sequence[ListedObject],
         *,
         is_compacted: bool,
     ) -> None:
         self._bucket = bucket
         self._group = group
         self._contents = contents
-        self._listed_objects = listed
         self._new_volumes: dict[str, list[Buffer]] = {}
         self.state, self._batches = _replay(contents)
         """The partition's state and record batches, rebuilt by replaying the log entries that survived."""
@@ -109,20 +108,31 @@ class PartitionSalvage:
         self._terms = {each.term: each.index for each in known if each is not None}
         """Maps each term to the lowest index that is known to have that term."""
 
-    async def run(self, damaged: Collection[Volume]) -> Salvaged:
+    async def run(
+        self, damaged: Collection[Volume], listed: Sequence[ListedObject], candidates: Sequence[ListedObject]
+    ) -> Salvaged:
         """Salvage the partition, and return its new contents together with what was lost.
 
         Args:
             damaged: The volume files that the partition's state lists but that cannot be used.
+            listed: Objects in the partition's folder, including all those in the range of a damaged bundle.
+            candidates: The objects that may hold records after those which the state knows of.
 
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
         state, contents = self.state, self._contents
-        volumes = [self._placeholder_for(each) if each in damaged else each for each in state.volumes]
+        volumes: list[Volume] = []
+        for each in state.volumes:
+            if each not in damaged:
+                volumes.append(each)
+            elif each.is_bundle:
+                await self._extend_without_bundle(volumes, each, listed)
+            else:
+                volumes.append(self._placeholder_for(each))
         at = volumes[-1].end_offset if volumes else 0
         # For a compacted topic, search from offset 0, because compaction replaces older volumes.
-        found = await self._find_volumes(at if self._is_archived else 0)
+        found = await self._find_volumes(candidates, at if self._is_archived else 0)
         end = max([state.next_offset, *(each.end_offset for each in found)])
         if not damaged and not has_holes(contents) and end == state.next_offset:
             return Salvaged(contents, end, [], {})
@@ -162,14 +172,30 @@ class PartitionSalvage:
 
     # -- volumes ---------------------------------------------------------------------------------------------
 
-    async def _find_volumes(self, start: int) -> list[Volume]:
-        """Return the usable volume files in the archive from offset ``start`` on. Of several that start at
-        the same offset, the most recently written one is preferred.
+    async def _extend_without_bundle(
+        self, volumes: list[Volume], bundle: Volume, listed: Sequence[ListedObject]
+    ) -> None:
+        """Append the volumes of a damaged bundle to ``volumes``. Each volume's file describes itself."""
+        found = await self._find_volumes(listed, bundle.base_offset, bundle)
+        # The files do not say when their last batch was appended, so they expire with the bundle's newest.
+        kept = deque(
+            msgspec.structs.replace(each, is_archived=True, last_batch_ms=bundle.last_batch_ms)
+            for each in found
+        )
+        self._extend_volumes(volumes, kept, bundle.end_offset)
+
+    async def _find_volumes(
+        self, listed: Sequence[ListedObject], start: int, bundle: Volume | None = None
+    ) -> list[Volume]:
+        """Return the usable volume files among ``listed`` from offset ``start`` on, and only those within
+        ``bundle`` if that is given. Of several that start at the same offset, the most recently written one
+        is preferred.
         """
         named = [
             (name, each)
-            for each in self._listed_objects
+            for each in listed
             if (name := parse_volume_name(each.name)) is not None
+            and (bundle is None or name[0] < bundle.end_offset)
         ]
         found: list[Volume] = []
         for (base_offset, digest), each in sorted(
@@ -181,8 +207,12 @@ class PartitionSalvage:
             with suppress(DamagedData, FileNotFoundError):
                 trailer, crc = decode_trailer(await self._bucket.read(each.name, at), each.name, at)
                 volume = self._with_archived_flag(trailer.volume(each.size, digest, crc))
-                is_wanted = volume.record_count and not self._is_abandoned(volume)
-                if is_wanted and await is_volume_usable(self._bucket, self._group, volume):
+                is_wanted = volume.record_count if bundle is None else volume.end_offset <= bundle.end_offset
+                if (
+                    is_wanted
+                    and not self._is_abandoned(volume)
+                    and await _is_usable(self._bucket, self._group, volume)
+                ):
                     found.append(volume)
                     start = volume.end_offset
         return found
@@ -259,14 +289,26 @@ class PartitionSalvage:
         return volume
 
 
-async def is_volume_usable(bucket: Bucket, group: Group, volume: Volume) -> bool:
-    """Return whether a volume file is intact. Only volumes that replicas copy to their disks are verified
-    here. The others are verified when they are read, and count as intact.
+async def find_unusable(bucket: Bucket, group: Group, volumes: Sequence[Volume]) -> set[Volume]:
+    """Return those of these files that are damaged or missing in the archive. Only the files that replicas
+    copy to their disks are verified here. The others are verified when they are read.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
-    return volume.is_archived or await is_volume_intact(bucket, *group, volume)
+    unusable = {
+        each for each in volumes if not each.is_archived and not await _is_usable(bucket, group, each)
+    }
+    bundles = [each for each in volumes if each.is_bundle]
+    for start in range(0, len(bundles), _CONCURRENT_BUNDLES):
+        some = bundles[start : start + _CONCURRENT_BUNDLES]
+        results = await asyncio.gather(*(_is_usable(bucket, group, each) for each in some))
+        unusable.update(each for each, is_usable in zip(some, results, strict=True) if not is_usable)
+    return unusable
+
+
+async def _is_usable(bucket: Bucket, group: Group, volume: Volume) -> bool:
+    return not volume.is_on_disk or await is_volume_intact(bucket, *group, volume)
 
 
 def _first_replaceable_index(named: Sequence[Volume], found: Sequence[Volume], log_start: int) -> int:

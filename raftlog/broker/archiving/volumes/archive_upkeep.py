@@ -13,15 +13,17 @@ import asyncio
 import logging
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from itertools import chain, islice
 from typing import Final, Protocol, TypeAlias
 
+from raftlog.archive.volume_listing import VolumeListing
 from raftlog.archive.volumes import VOLUMES, is_volume_intact, volumes_folder
 from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.archiving.access.removal import KnownCuts, UnneededObjects, split_marker
 from raftlog.broker.archiving.access.scrub import Scrub
 from raftlog.broker.archiving.volumes.volume_upkeep import VolumeUpkeep
-from raftlog.errors import RaftlogError
+from raftlog.errors import DamagedData, RaftlogError
 from raftlog.raft.raw_node import RawNode
 from raftlog.record.volume import Volume
 from raftlog.state.metadata import MetadataState
@@ -121,7 +123,10 @@ class ArchiveUpkeep:
         requests = 0
         topics: dict[str, set[int]] = {}
         upkeeps = {volumes_folder(*group): upkeep for group, upkeep in self._find_upkeeps().items()}
-        sizes: dict[str, dict[str, int]] = {folder: {} for folder in upkeeps}
+        listings: dict[str, VolumeListing] = {}
+        for folder, upkeep in upkeeps.items():
+            listings[folder] = upkeep.begin_listing()
+            await asyncio.sleep(0)
         async for part in self._archive.bucket.list(VOLUMES):
             requests += 1
             for each in part:
@@ -129,11 +134,12 @@ class ArchiveUpkeep:
                 topic, _, rest = object_name.removeprefix(f"{VOLUMES}/").partition("/")
                 if _TOPIC.fullmatch(topic):  # Other names were not written by raftlog.
                     topics.setdefault(topic, set()).update([number] if rest == _ALL_FILES else [])
-                if (folder := each.name.rpartition("/")[0]) in sizes:
-                    sizes[folder][each.name] = each.size
+                if (folder := each.name.rpartition("/")[0]) in listings:
+                    listings[folder].add(each)
         # A listing has no order, so a partition's files are known only when the whole listing has arrived.
         for folder, upkeep in upkeeps.items():
-            upkeep.compare(sizes.pop(folder))
+            with suppress(DamagedData):  # The replica is fetching a bundle, and takes part in the next scan.
+                await upkeep.compare(listings.pop(folder))
             await asyncio.sleep(0)
         await self._note_deleted_topics(topics)
         await self._scrub_volumes()
@@ -146,7 +152,10 @@ class ArchiveUpkeep:
         records.
         """
         upkeeps = self._find_upkeeps()
-        sizes = {(group, each): each.length for group in upkeeps for each in upkeeps[group].repairable()}
+        sizes: dict[tuple[tuple[bytes, int], Volume], int] = {}
+        for group, upkeep in upkeeps.items():
+            with suppress(DamagedData):
+                sizes.update(((group, each), each.length) for each in await upkeep.repairable())
         for group, volume in self._scrub.next(sizes):
             if not await is_volume_intact(self._archive.bucket, *group, volume):
                 upkeeps[group].found_damage(volume)
@@ -190,7 +199,8 @@ class ArchiveUpkeep:
         await self._deleted_topics.mark(cuts)
         for name in self._deleted_topics.due(cuts):
             folder = name.removesuffix(f"/{_ALL_FILES}")
-            objects = [each.name async for part in self._archive.bucket.list(folder) for each in part]
-            await self._deleted_topics.remove(
-                [name], [each for each in objects if split_marker(each)[0] != name]
-            )
+            pages = self._archive.bucket.list(folder)
+            objects = [
+                each.name async for page in pages for each in page if split_marker(each.name)[0] != name
+            ]
+            await self._deleted_topics.remove([name], objects)

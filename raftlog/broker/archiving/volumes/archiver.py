@@ -13,6 +13,8 @@ the disks.
    leader is harmless: nothing ever refers to it.
 3. Each replica deletes its oldest archived segments when the topic's local retention says so or its disk is
    nearly full. It first verifies that the archive has the volumes (``volume_upkeep.py``).
+4. The leader keeps the partition's state small. It bundles old volumes (``bundling.py``), and forgets the
+   aborted transactions whose segments all replicas have deleted.
 
 Compacted topics are not offloaded yet: their replicas keep all volumes on disk. Replicas also keep the few
 unfinished tasks that outlive retention (``broker/queues/queue_compaction.py``), so that a queue does not have
@@ -30,13 +32,14 @@ from typing import Final
 import msgspec
 
 from raftlog.broker.archiving.access.archive import Archive
+from raftlog.broker.archiving.volumes.bundling import bundle_old_volumes
 from raftlog.broker.archiving.volumes.volume_upkeep import VolumeUpkeep
 from raftlog.broker.partitions.compaction import PartitionCompaction
 from raftlog.broker.partitions.record_replica import RecordReplica
-from raftlog.broker.partitions.retention import Retention
+from raftlog.broker.partitions.retention import Retention, last_index_below
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, Busy, RaftlogError
-from raftlog.record.volume import Volume
-from raftlog.state.partition import AddVolumes, PartitionState
+from raftlog.record.volume import LISTED_VOLUMES_MAX, Volume
+from raftlog.state.partition import AddVolumes, ForgetAborted, PartitionState
 from raftlog.storage.segments.ranges import (
     count_below_offset,
     count_beyond_size,
@@ -74,6 +77,8 @@ _WRITE_RATE_FACTOR: Final = 8
 """Archiving may build volume files this many times faster than compaction. It works in memory on recent data,
 so it puts little load on the disk.
 """
+_FORGET_INTERVAL_MS: Final = 60_000
+"""The minimum interval at which the leader tries to forget aborted transactions."""
 PAUSE_MS: Final = 1000
 PAUSE_MS_MAX: Final = 30_000
 """Maximum backoff while the archive is unavailable. The backoff doubles after each failure."""
@@ -94,7 +99,7 @@ class PartitionArchiving:
         self,
         partition: RecordReplica,
         compaction: PartitionCompaction,
-        propose: Callable[[PartitionState, AddVolumes], None],
+        propose: Callable[[PartitionState, AddVolumes | ForgetAborted], None],
     ) -> None:
         self._partition = partition
         self._compaction = compaction
@@ -103,6 +108,7 @@ class PartitionArchiving:
         self._log = partition.log
         self._pause_ms = 0
         self._paused_until_ms = 0
+        self._next_forget_ms = 0
         self.upkeep: Final = VolumeUpkeep(
             partition, compaction, lambda: self._host.archive, lambda: self._host.cut_participant.kept
         )
@@ -175,7 +181,10 @@ class PartitionArchiving:
             middle = segments[(archived - 1) // 2]
             if await self._host.store.disk_used_fraction() > DISK_FULL_FRACTION:
                 spare = middle.last_index
-        spare = max(spare, self._last_queue_compacted_index(volumes))
+        # A replica that started from an old copy of its disk may have segments in which the state no longer
+        # knows the aborted records.
+        forgotten = last_index_below(self._log.segments, partition.machine.aborted_from)
+        spare = max(spare, forgotten, self._last_queue_compacted_index(volumes))
         self.archived_droppable_index = self.upkeep.confirmed(spare)
 
     def _last_queue_compacted_index(self, volumes: Sequence[Volume]) -> int:
@@ -216,8 +225,30 @@ class PartitionArchiving:
         for _ in range(
             _UPLOADS_PER_PASS_MAX if self.is_wanted else 0
         ):  # bounded, so that other partitions get their turn
+            if len(partition.check_leading().volumes) >= LISTED_VOLUMES_MAX:
+                break  # New records stay on the disks and in the cuts.
             if not await self._archive_segments(archive):
                 break
+        if self.is_wanted:
+            await bundle_old_volumes(partition, self._compaction, archive)
+            await self._forget_aborted()
+
+    async def _forget_aborted(self) -> None:
+        """Propose to forget the aborted transactions that are no longer in any replica's segments."""
+        partition, now_ms = self._partition, self._host.now_ms()
+        aborted = partition.check_leading().aborted
+        if (
+            not aborted
+            or now_ms < self._next_forget_ms
+            or self._host.feature_level < ForgetAborted.needs_level
+        ):
+            return
+        oldest_marker = aborted[0].marker_offset
+        if oldest_marker < self._log.start_offset:
+            self._next_forget_ms = now_ms + _FORGET_INTERVAL_MS
+            offset = await self._compaction.find_lowest_log_start()
+            if oldest_marker < offset:
+                self._propose(partition.check_leading(), ForgetAborted(offset))
 
     async def _end_large_segment(self) -> None:
         """Roll the active segment if it is large enough to archive, and wait briefly for it to be sealed."""

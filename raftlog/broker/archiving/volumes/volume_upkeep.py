@@ -18,27 +18,36 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, aclosing
+from hashlib import sha256
 from typing import Final, Protocol
 
-from raftlog.archive.volumes import volume_name, volumes_folder
+from raftlog.archive.volume_listing import (
+    DAMAGED,
+    SUSPECT_BUNDLES_MAX,
+    VolumeListing,
+    find_absent,
+    list_volumes,
+)
+from raftlog.archive.volumes import base_offset_in_name, volume_name, volumes_folder
 from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.archiving.access.removal import KnownCuts, UnneededObjects, split_marker
-from raftlog.errors import ArchiveRefused, ArchiveUnavailable, DamagedData
+from raftlog.errors import ArchiveRefused, ArchiveUnavailable
 from raftlog.raft.raw_node import RawNode
 from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
 from raftlog.state.partition import PartitionState
 from raftlog.storage.replica_log import ReplicaLog
+from raftlog.storage.volumes.bundles import entry_at
 
 logger = logging.getLogger("raftlog.broker")
 
 FRESH_S: Final = 60.0
-"""How long the result of an archive listing is trusted."""
+"""How long the result of a check of the archive is trusted."""
 RECHECK_INTERVAL_S: Final = 10.0
-"""The minimum interval between listings of the archive while segments are waiting to be deleted. A segment
-waits until a listing shows that its records are archived.
+"""The minimum interval between checks of the archive while segments are waiting to be deleted. A segment
+waits until a check shows that its records are archived.
 """
 FOLLOWER_REPAIR_DELAY_S: Final = 60.0
 """Followers give the leader this much time to upload a missing volume file before they try themselves."""
@@ -46,7 +55,8 @@ RETRY_S: Final = 600.0
 """Interval between attempts to rebuild a volume file for which this replica lacks records."""
 _BACKOFF_S: Final = 30.0
 """Backoff after an error from the object store."""
-_DAMAGED: Final = ".damaged"
+_VOLUMES_PER_CONFIRMATION_MAX: Final = 1000
+_NAMES_PER_YIELD: Final = 2000
 _WRITE_RATE_FACTOR: Final = 8
 
 
@@ -102,8 +112,8 @@ class VolumeUpkeep:
         """Reset all cached knowledge about the archive."""
         self._term = 0
         """The Raft term in which this replica most recently was the leader."""
-        self._copied_volume_names: set[str] = set()
-        """The names of locally stored volume files whose archive copies this leader has found or uploaded."""
+        self._copied_volumes: set[Volume] = set()
+        """The locally stored volume files whose archive copies this leader has found or uploaded."""
         self._unneeded_objects: UnneededObjects | None = None
         self._stale_markers: list[str] = []
         """The names of obsolete marker objects, to be deleted from the archive."""
@@ -114,16 +124,19 @@ class VolumeUpkeep:
         self._damaged_volumes: set[Volume] = set()
         """Volume files in which this replica has found damage that it has not yet marked in the archive."""
         self._needs_full_check = False
-        """True if the archive seems to have lost a volume file. The next check then covers all of the
-        partition's files, and not only those that overlap the local segments.
+        """True if the archive seems to have lost a volume file, so that the partition's folder must be
+        listed again.
         """
+        self._suspect_bundles: set[Volume] = set()
+        """The bundles into which that listing has to look."""
+        self._has_more_expired = False
         self._last_check = -FRESH_S, 0
         """The result of the last archive check, as (time, log index). The archive had all volume files up to
         that index.
         """
-        self._is_check_requested = False
-        """True if local segments are due for deletion, but the archive must first be listed to confirm that
-        it has their records.
+        self._index_to_confirm = 0
+        """The log index up to which local segments are due for deletion, if the archive must first be checked
+        for their records. Otherwise the value is 0.
         """
         self._paused_until_s = 0.0
 
@@ -138,13 +151,19 @@ class VolumeUpkeep:
             self._needs_full_check = has_moved
         return archive
 
-    def repairable(self) -> list[Volume]:
-        """Return the volume files in the archive that this leader could upload again from local data."""
+    async def repairable(self) -> list[Volume]:
+        """Return the files in the archive that this leader could upload again from local data.
+
+        Raises:
+            DamagedData: This replica has yet to fetch a bundle.
+        """
         if self._current_archive() is None or self._partition.staged is None:
             return []
-        start = self._log.start_offset
+        machine, start = self._partition.machine, self._log.start_offset
+        volumes = self._log.volumes.walk(machine.volumes, max(start, machine.log_start))
         return [
-            each for each in self._expected_volumes() if not each.is_archived or each.base_offset >= start
+            *(each for each in machine.volumes if each.is_on_disk and self._is_expected(each)),
+            *[each async for each in volumes if each.is_archived and each.base_offset >= start],
         ]
 
     def missing(self) -> list[str]:
@@ -161,40 +180,55 @@ class VolumeUpkeep:
         if volume not in self._missing_volumes:
             self._damaged_volumes.add(volume)
 
-    def compare(self, found: Mapping[str, int]) -> None:
+    def begin_listing(self) -> VolumeListing:
+        """Return the object that collects this partition's part of a broker-wide listing of the archive."""
+        machine = self._partition.machine
+        return VolumeListing(self._group, machine.volumes, machine.log_start)
+
+    async def compare(self, listing: VolumeListing) -> None:
         """Check a broker-wide listing of the archive for this partition's volume files.
 
         A file that is absent may have been uploaded after the listing was made. This method therefore only
         schedules a fresh check for such files.
 
-        Args:
-            found: maps the name of each object in the partition's folder to its size.
+        Raises:
+            DamagedData: This replica has yet to fetch a bundle.
         """
         self._current_archive()
-        self._needs_full_check = bool(self._missing_volumes) or not all(
-            self._is_listed_in_full(volume, found) for volume in self._expected_volumes()
+        self._suspect_bundles = set(listing.suspect_bundles()[-SUSPECT_BUNDLES_MAX:])
+        self._needs_full_check = bool(
+            self._missing_volumes or self._suspect_bundles or await self._find_unlisted(listing)
         )
-        if self._partition.staged is not None:
-            self._note_unneeded(found)
+        await self._note_unneeded(listing)
 
-    def _expected_volumes(self) -> list[Volume]:
-        """Return the volume files that should be in the archive."""
-        return [
-            volume
-            for volume in self._partition.machine.volumes
-            if volume.is_archived or self._name_of(volume) in self._copied_volume_names
-        ]
+    async def _find_unlisted(self, listing: VolumeListing) -> list[Volume]:
+        """Return the files that should be in the listing, but are missing, truncated or marked as damaged."""
+        expected = [each for each in listing.volumes if self._is_expected(each)]
+        unlisted = [each for each in expected if not listing.has(each) or listing.is_marked_as_damaged(each)]
+        async for volume in self._log.volumes.walk(listing.opened, listing.log_start):
+            if not listing.has(volume) or listing.is_marked_as_damaged(volume):
+                unlisted.append(volume)
+        return unlisted
 
-    def _is_listed_in_full(self, volume: Volume, found: Mapping[str, int]) -> bool:
-        name = self._name_of(volume)
-        return found.get(name) == volume.length and name + _DAMAGED not in found
+    def _is_expected(self, volume: Volume) -> bool:
+        return volume.is_archived or volume in self._copied_volumes
+
+    async def _is_needed(self, volume: Volume) -> bool:
+        """Return whether the partition's state names this file, directly or in a bundle."""
+        machine = self._partition.machine
+        entry = entry_at(machine.volumes, volume.base_offset)
+        if entry is None or entry == volume or not entry.is_bundle:
+            return entry == volume
+        if volume.end_offset <= machine.log_start:
+            return False
+        return entry_at(await self._log.volumes.unbundle(entry), volume.base_offset) == volume
 
     # -- before segments are deleted -------------------------------------------------------------------------
 
     def confirmed(self, index: int) -> int:
         """Return the highest log index, at most ``index``, up to which local segments can safely be deleted.
 
-        A segment is safe to delete if a recent listing of the archive showed its records. If the last listing
+        A segment is safe to delete if a recent check of the archive showed its records. If the last check
         is too old, a new one is scheduled.
         """
         if index < self._log.segments[0].last_index:
@@ -202,7 +236,7 @@ class VolumeUpkeep:
         self._current_archive()
         age_s, seen_index = asyncio.get_running_loop().time() - self._last_check[0], self._last_check[1]
         if age_s > FRESH_S or (index > seen_index and age_s > RECHECK_INTERVAL_S):
-            self._is_check_requested = True
+            self._index_to_confirm = index
         return min(index, seen_index) if age_s <= FRESH_S else 0
 
     # -- periodic work ---------------------------------------------------------------------------------------
@@ -218,12 +252,14 @@ class VolumeUpkeep:
             return
         if partition.staged is not None and self._term != partition.node.term:
             self._term, self._unneeded_objects, self._stale_markers = partition.node.term, None, []
-            self._copied_volume_names.clear()  # another leader may have deleted the copies meanwhile
+            self._copied_volumes.clear()  # another leader may have deleted the copies meanwhile
         try:
             if self._damaged_volumes:
                 await self._write_damage_markers(archive)
-            if self._needs_full_check or self._is_check_requested:
-                await self._check_archive(archive)
+            if self._needs_full_check:
+                await self._check_all(archive)
+            if self._index_to_confirm:
+                await self._confirm(archive)
             if self._missing_volumes:
                 await self._reupload_missing(archive)
             if partition.staged is not None:
@@ -235,47 +271,63 @@ class VolumeUpkeep:
     async def _write_damage_markers(self, archive: Archive) -> None:
         for volume in list(self._damaged_volumes):
             archive.chunks.forget(self._name_of(volume))
-            if volume in self._partition.machine.volumes:
-                await archive.bucket.put(self._name_of(volume) + _DAMAGED, b"")
-                self._needs_full_check = True
+            if await self._is_needed(volume):
+                await archive.bucket.put(self._name_of(volume) + DAMAGED, b"")
+                self._note_missing([volume])
             self._damaged_volumes.discard(volume)
 
-    async def _check_archive(self, archive: Archive) -> None:
-        """List the archive and record which volume files are missing.
+    async def _check_all(self, archive: Archive) -> None:
+        """List the partition's folder, and record which files are missing and which are unneeded."""
+        machine = self._partition.machine
+        listing = await list_volumes(
+            archive.bucket, self._group, machine.volumes, machine.log_start, self._suspect_bundles
+        )
+        unlisted = await self._find_unlisted(listing)
+        self._needs_full_check, self._suspect_bundles = False, set()
+        known = self._missing_volumes
+        self._missing_volumes = {each: known[each] for each in unlisted if each in known}
+        self._note_missing(unlisted)
+        await self._note_unneeded(listing)
 
-        Check all volumes if a loss is suspected, and otherwise only those that overlap the local segments.
-        """
-        now_s, is_complete = asyncio.get_running_loop().time(), self._needs_full_check
-        begin = self._log.start_offset
-        volumes = [each for each in self._expected_volumes() if is_complete or each.end_offset > begin]
-        found: dict[str, int] = {}
-        if volumes:
-            after = f"{self._folder}/{volumes[0].base_offset:016x}"
-            async for part in archive.bucket.list(self._folder, after):
-                found.update((each.name, each.size) for each in part)
-        self._is_check_requested = False
-        if is_complete:
-            self._needs_full_check = False
-        index, has_all = 0, True
-        due_s = now_s + (FOLLOWER_REPAIR_DELAY_S if self._partition.staged is None else 0.0)
+    async def _confirm(self, archive: Archive) -> None:
+        """Check that the archive has the volumes that replace the segments which are due for deletion."""
+        now_s, machine = asyncio.get_running_loop().time(), self._partition.machine
+        wanted, self._index_to_confirm = self._index_to_confirm, 0
+        volumes: list[Volume] = []
+        start = max(self._log.start_offset, machine.log_start)
+        async with aclosing(self._log.volumes.walk(machine.volumes, start)) as walked:
+            async for volume in walked:
+                if self._is_expected(volume):
+                    volumes.append(volume)
+                    if volume.last_index >= wanted or len(volumes) == _VOLUMES_PER_CONFIRMATION_MAX:
+                        break
+        absent = await find_absent(archive.bucket, self._group, volumes)
+        for volume in set(volumes).difference(absent):
+            self._missing_volumes.pop(volume, None)
+        self._note_missing(absent)
+        present = volumes[: volumes.index(absent[0])] if absent else volumes
+        self._last_check = now_s, present[-1].last_index if present else 0
+
+    def _note_missing(self, volumes: Sequence[Volume]) -> None:
+        """Schedule these files to be uploaded again, and keep the segments from which they can be rebuilt."""
+        delay_s = FOLLOWER_REPAIR_DELAY_S if self._partition.staged is None else 0.0
+        due_s = asyncio.get_running_loop().time() + delay_s
         for volume in volumes:
-            if self._is_listed_in_full(volume, found):
-                self._missing_volumes.pop(volume, None)
-            else:
-                self._missing_volumes.setdefault(volume, due_s)
-                has_all = has_all and volume.end_offset <= begin
-            if has_all:
-                index = volume.last_index
-        self._last_check = now_s, index
+            self._missing_volumes.setdefault(volume, due_s)
+            if volume.end_offset > self._log.start_offset:
+                self._last_check = self._last_check[0], 0
 
     # -- missing volumes -------------------------------------------------------------------------------------
 
     async def _reupload_missing(self, archive: Archive) -> None:
         """Upload each missing volume file again, if this replica has all of its records."""
         spec, loop = self._log.spec, asyncio.get_running_loop()
-        for volume in [each for each in self._missing_volumes if each not in self._partition.machine.volumes]:
-            del self._missing_volumes[volume]
-        for volume, due_s in list(self._missing_volumes.items()):
+        for number, (volume, due_s) in enumerate(list(self._missing_volumes.items()), 1):
+            if number % _NAMES_PER_YIELD == 0:
+                await asyncio.sleep(0)
+            if not await self._is_needed(volume):
+                self._missing_volumes.pop(volume, None)
+                continue
             if loop.time() < due_s:
                 continue
             self._missing_volumes[volume] = loop.time() + RETRY_S
@@ -284,7 +336,7 @@ class VolumeUpkeep:
                 continue
             name, what = self._name_of(volume), self._describe(volume)
             await archive.store_volume(spec, volume, *data)
-            await archive.remove([name + _DAMAGED])
+            await archive.remove([name + DAMAGED])
             archive.chunks.forget(name)
             self._missing_volumes.pop(volume, None)
             archive.losses.add(name, what)
@@ -294,9 +346,11 @@ class VolumeUpkeep:
     async def _read_or_rebuild_volume(self, volume: Volume) -> Sequence[Buffer] | None:
         """Read or rebuild the contents of a volume file, or return None if this replica lacks the data."""
         log, machine = self._log, self._partition.machine
-        if not volume.is_archived:
-            with suppress(DamagedData, FileNotFoundError):
-                return [await log.volumes.read_file(volume)]
+        if volume.is_on_disk:
+            data = await log.volumes.read_file(volume)
+            is_intact = not volume.is_bundle or sha256(data).digest() == volume.sha256
+            return [data] if data and is_intact else None
+        if volume.base_offset < log.start_offset:
             return None
         segments = [
             each
@@ -318,9 +372,9 @@ class VolumeUpkeep:
                         log_start=log_start,
                         rate_factor=_WRITE_RATE_FACTOR,
                     )
-                for made, data in copies:
+                for made, buffers in copies:
                     if made.sha256 == volume.sha256:
-                        return data
+                        return buffers
         return None
 
     # -- copies of locally stored volumes --------------------------------------------------------------------
@@ -328,9 +382,7 @@ class VolumeUpkeep:
     def has_copies(self, volumes: Sequence[Volume]) -> bool:
         """Return whether the archive has all of these volume files, as far as this replica knows."""
         self._current_archive()
-        return all(
-            volume.is_archived or self._name_of(volume) in self._copied_volume_names for volume in volumes
-        )
+        return all(volume.is_archived or volume in self._copied_volumes for volume in volumes)
 
     async def store_copies(self, volumes: Sequence[Volume]) -> None:
         """Upload copies of these locally stored volume files, unless the archive already has them.
@@ -342,42 +394,64 @@ class VolumeUpkeep:
         archive = self._current_archive()
         if archive is None or self.has_copies(volumes):
             return
-        if not self._copied_volume_names:
-            found: dict[str, int] = {}
-            async for part in archive.bucket.list(self._folder):
-                found.update((each.name, each.size) for each in part)
-            self._copied_volume_names.update(
-                self._name_of(volume) for volume in volumes if self._is_listed_in_full(volume, found)
-            )
-        for volume in volumes:
-            if not self.has_copies([volume]):
-                await archive.store_volume(self._log.spec, volume, await self._log.volumes.read_file(volume))
-                self._copied_volume_names.add(self._name_of(volume))
+        wanted = [each for each in volumes if not self.has_copies([each])]
+        # A new leader does not know which copies its predecessor has uploaded.
+        absent = wanted if self._copied_volumes else await find_absent(archive.bucket, self._group, wanted)
+        self._copied_volumes.update(set(wanted).difference(absent))
+        for volume in absent:
+            await archive.store_volume(self._log.spec, volume, await self._log.volumes.read_file(volume))
+            self._copied_volumes.add(volume)
 
     # -- unneeded volumes ------------------------------------------------------------------------------------
 
-    def _note_unneeded(self, found: Mapping[str, int]) -> None:
+    async def _note_unneeded(self, listing: VolumeListing) -> None:
         """Find the archived objects that are no longer needed: those deleted by retention, replaced by
-        compaction, or left unused by a previous leader.
+        compaction, or left unused by a previous leader. Only the leader knows which these are.
         """
-        staged, machine, archive = self._partition.staged, self._partition.machine, self._find_archive()
-        assert staged is not None, "only the leader knows which volumes are needed"
-        assert archive is not None, "a listing requires an archive"
-        needed = {self._name_of(volume) for volume in (*machine.volumes, *staged.volumes)}
+        machine, archive = self._partition.machine, self._find_archive()
+        if self._partition.staged is None or archive is None:
+            return
         end = machine.volumes[-1].end_offset if machine.volumes else machine.log_start
+        found = dict.fromkeys(each.name for each in listing.objects())
+        needed = await self._find_needed_names(found)
         unneeded: dict[str, set[int]] = {}
-        self._stale_markers = []
-        for name in found:
-            object_name, number = split_marker(name.removesuffix(_DAMAGED))
+        stale_markers = []
+        for count, name in enumerate(found, 1):
+            if count % _NAMES_PER_YIELD == 0:
+                await asyncio.sleep(0)
+            object_name, number = split_marker(name.removesuffix(DAMAGED))
             if object_name >= f"{self._folder}/{end:016x}":
                 continue  # Keep this file: it may be a new upload that the leader is about to commit.
             if object_name in found and object_name not in needed:
                 unneeded.setdefault(object_name, set()).update([number] if number else [])
             elif number or object_name not in found:
-                self._stale_markers.append(name)
+                stale_markers.append(name)
+        if archive is not self._current_archive():
+            return
         if self._unneeded_objects is None:
             self._unneeded_objects = UnneededObjects(archive)
         self._unneeded_objects.note(unneeded)
+        self._stale_markers, self._has_more_expired = stale_markers, listing.has_more_expired
+
+    async def _find_needed_names(self, names: Collection[str]) -> set[str]:
+        """Return a set that contains each of these object names if the applied or the staged state needs it.
+
+        Only the bundles in whose range such a name lies are read.
+        """
+        machine, staged = self._partition.machine, self._partition.staged
+        log_start, lists = machine.log_start, (machine.volumes, () if staged is None else staged.volumes)
+        needed = {self._name_of(each) for each in {*lists[0], *lists[1]}}
+        bundles: dict[Volume, None] = {}
+        for count, name in enumerate(names, 1):
+            if count % _NAMES_PER_YIELD == 0:
+                await asyncio.sleep(0)
+            if name not in needed and (offset := base_offset_in_name(name)) is not None:
+                entries = (entry_at(each, offset) for each in lists)
+                bundles.update((each, None) for each in entries if each is not None and each.is_bundle)
+        for bundle in bundles:
+            needed.update(map(self._name_of, await self._log.volumes.unbundle(bundle, log_start)))
+            await asyncio.sleep(0)
+        return needed
 
     async def _remove_unneeded(self, archive: Archive) -> None:
         """Delete unneeded volume files, unless a retained archive cut (cluster snapshot) refers to them. A
@@ -390,15 +464,26 @@ class VolumeUpkeep:
         if unneeded is None or not unneeded.has_news(cuts):
             return
         await self._partition.confirm_leadership()
-        staged = self._partition.check_serving()
+        self._partition.check_serving()
         if self._partition.node.term != self._term:
             return  # another leader may have changed the volumes meanwhile
-        unneeded.keep(self._name_of(each) for each in (*self._partition.machine.volumes, *staged.volumes))
+        checked = unneeded.names()
+        unneeded.keep(await self._find_needed_names(checked))
+        if not set(checked).issuperset(unneeded.names()):
+            return  # A scan has added names in the meantime, which the next round checks.
         await unneeded.mark(cuts)
         due = unneeded.due(cuts)
         if due:
             await unneeded.remove(due)
-            self._copied_volume_names.difference_update(due)
+            removed = set(due)
+            self._copied_volumes = {
+                each for each in self._copied_volumes if self._name_of(each) not in removed
+            }
+            self._needs_full_check |= self._has_more_expired
+
+    @property
+    def _group(self) -> tuple[bytes, int]:
+        return self._log.spec.topic_id, self._log.spec.partition
 
     @property
     def _folder(self) -> str:

@@ -1,0 +1,171 @@
+"""Applies retention to the records in a partition's volumes (see ``retention`` for the rules)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from raftlog.broker.partitions.record_replica import RecordReplica
+from raftlog.broker.partitions.retention import Retention, StoredVolume
+from raftlog.errors import CorruptBatch
+from raftlog.raft.types import Entry
+from raftlog.record.batch import BatchHeader
+from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, iter_frames
+from raftlog.record.record_keys import keys_of
+from raftlog.record.volume import Volume
+from raftlog.storage.segments.segment import batch_fields
+from raftlog.storage.volumes.bundles import entry_at, position_of
+
+_READ_BYTES: Final = 1 << 20
+_LOG_START_ADVANCES_PER_RETENTION: Final = 16
+"""The maximum number of times per ``retention_ms`` that retention moves the log start offset within a volume
+file (a file of compacted records). Each move requires a search of the file.
+"""
+
+
+class VolumeRetention:
+    """Finds out which records of one replica have expired, in its volumes and in its segments."""
+
+    def __init__(self, partition: RecordReplica) -> None:
+        self._partition = partition
+        self._log = partition.log
+        self._volumes = partition.log.volumes
+        self._oldest_kept: Volume | None = None
+        """The bundle in which the expired records ended in the last round."""
+        self._last_entry_ms_by_volume: dict[Volume, int] = {}
+        """Caches the log time of the last entry in each volume file."""
+        self._oldest_batch_cache = -1, 0
+        """A cached (log start offset, timestamp of the batch at that offset). With it, time-based retention
+        can tell that nothing has expired without reading a volume file.
+        """
+        self._count_resume_point: tuple[Volume | None, int, int] = None, 0, 0
+        """How far the records of the first volume file have been counted, so that the next count can resume
+        there. The items are the file, the offset that was reached, and the number of records before that
+        offset.
+        """
+
+    async def find_start(self, retention: Retention) -> int:
+        """Return the offset below which these limits let records be deleted, or 0 if all must be kept."""
+        partition, age_ms = self._partition, retention.ms
+        old_ms = None if age_ms is None else partition.leader_time_ago(age_ms)
+        for _ in range(2):  # The second pass looks into the bundle at which the first one has stopped.
+            volumes = await self._describe_stored()
+            start = retention.start_offset(self._log.segments, old_ms, volumes) or 0
+            oldest_kept = entry_at(self._volumes.listed, max(start, partition.machine.log_start))
+            if oldest_kept is None or not oldest_kept.is_bundle or oldest_kept == self._oldest_kept:
+                break
+            self._oldest_kept = oldest_kept
+        if age_ms is not None and old_ms is not None and volumes and start < volumes[-1].end_offset:
+            due_ms = partition.leader_time_ago(age_ms + age_ms // _LOG_START_ADVANCES_PER_RETENTION)
+            start = max(start, await self._find_expired(old_ms, due_ms))
+        return start
+
+    async def _describe_stored(self) -> list[StoredVolume]:
+        """Describe the volume files that precede the local log.
+
+        A bundle is described as a whole, unless the expired records end within it or the local log begins
+        within it.
+        """
+        log_start, end = self._partition.machine.log_start, self._log.start_offset
+        found: list[StoredVolume] = []
+        times: dict[Volume, int] = {}
+        for entry in self._volumes.listed:
+            if entry.base_offset >= end:
+                break
+            is_opened = entry.is_bundle and (entry.end_offset > end or entry == self._oldest_kept)
+            for volume in await self._volumes.unbundle(entry, log_start) if is_opened else (entry,):
+                if volume.end_offset > end:
+                    break
+                time_ms = volume.last_batch_ms
+                if not time_ms:
+                    time_ms = times[volume] = await self._read_last_entry_ms(volume)
+                found.append(StoredVolume(volume.end_offset, volume.data_bytes, time_ms))
+        self._last_entry_ms_by_volume = times
+        return found
+
+    async def _read_last_entry_ms(self, volume: Volume) -> int:
+        if volume not in self._last_entry_ms_by_volume:
+            frames = await self._volumes.read(volume.end_offset - 1, 1)
+            *_, (last, _) = iter_frames(frames[-1], check=False)
+            self._last_entry_ms_by_volume[volume] = last.leader_time_ms
+        return self._last_entry_ms_by_volume[volume]
+
+    async def _find_expired(self, old_ms: int, due_ms: int) -> int:
+        """Return the offset up to which the records in volume files have expired, for time-based retention.
+
+        Compaction merges old records with new ones, so a file may never expire as a whole and has to be
+        searched. Archived files are not searched: they do expire as a whole, and a search would require
+        downloads.
+
+        Args:
+            old_ms: Records with a log time before this have expired.
+            due_ms: A time before ``old_ms`` that limits how often the search runs. If the oldest record is
+                not older than this, the current log start offset is returned.
+        """
+        start = self._partition.machine.log_start
+        if any(volume.is_archived for volume in self._volumes.listed):
+            return start
+        end = min(self._volumes.end_offset, self._log.start_offset)
+        if start >= end:
+            return start
+        if self._oldest_batch_cache[0] != start:
+            self._oldest_batch_cache = start, (await self._batch_from(start)).leader_time_ms
+        if self._oldest_batch_cache[1] >= due_ms:
+            return start
+        while start < end:  # binary search, since log times never decrease
+            middle = (start + end) // 2
+            batch = await self._batch_from(middle)
+            if batch.leader_time_ms < old_ms:
+                start = batch_fields(batch.frame)[0]
+            else:
+                end = middle
+        return start
+
+    async def _batch_from(self, offset: int) -> Entry:
+        """Return the batch from a volume file that contains this offset, or else the next batch after it."""
+        (frames,) = await self._volumes.read(offset, 1)
+        return Entry.parse(frames, check=False)
+
+    async def count_gaps_below_start(self) -> int:
+        """Return how many offsets below the log start offset have no record in the first volume or bundle.
+
+        Such offsets belong to transaction markers or to records that compaction removed. The result is 0 if
+        the log start offset is not inside that file.
+        """
+        start = self._partition.machine.log_start
+        if not self._volumes.listed:
+            return 0
+        first, expired = self._volumes.listed[0], 0
+        volume = None if first.is_bundle else first
+        if first.is_bundle and first.base_offset < min(start, self._log.start_offset):
+            bundled = await self._volumes.unbundle(first)
+            volume = entry_at(bundled, start)
+            gone = bundled[: position_of(bundled, min(start, self._log.start_offset))]
+            expired = sum(each.end_offset - each.base_offset - each.record_count for each in gone)
+        if volume is None or not volume.base_offset < start < volume.end_offset <= self._log.start_offset:
+            return expired
+        known, offset, records = self._count_resume_point
+        if known != volume or offset > start:
+            offset, records = volume.base_offset, 0
+        within = None
+        while within is None:
+            (frames,) = await self._volumes.read(offset, _READ_BYTES)
+            for frame, at in iter_frames(frames, check=False):
+                header = BatchHeader.parse(frames, at + FRAME_HEADER_BYTES)
+                if header.next_offset > start:
+                    within = _count_records_below(
+                        frames[at + FRAME_HEADER_BYTES : at + frame.length], header, start
+                    )
+                    break
+                offset, records = header.next_offset, records + header.record_count
+        self._count_resume_point = volume, offset, records
+        return expired + max(start - volume.base_offset - records - within, 0)
+
+
+def _count_records_below(batch: Buffer, header: BatchHeader, end: int) -> int:
+    """Return the number of records in a batch whose offsets are below ``end``."""
+    offsets = max(end - header.base_offset, 0)
+    if offsets and header.record_count < header.next_offset - header.base_offset:
+        with suppress(CorruptBatch):
+            return sum(offset < end for offset, _ in keys_of(batch, header))
+    return offsets

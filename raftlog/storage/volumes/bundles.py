@@ -1,0 +1,90 @@
+"""Bundles keep a partition's list of volumes short, however many volumes the archive has.
+
+The list is copied into every snapshot and cut, so a long one would make each new volume expensive. The leader
+therefore moves the descriptors of old archived volumes into a small immutable file, a *bundle*, and a single
+entry takes their place::
+
+    list      [ bundle │ bundle │ bundle │ volume │ volume │ volume ]
+                           │
+    its file        [ volume │ volume │ … ]
+
+That entry is a :class:`Volume` too, which sums up the bundled volumes. Code that only needs to know which
+offsets are covered can therefore treat both kinds alike. Bundles are not nested, and never contain a volume
+that is on the disks or lost. Retention does not rewrite a bundle, so the partition's first bundle may still
+name volumes below the log start offset, which no longer exist.
+
+Every replica has the bundles on its disk, and the archive has a copy. A bundle is named like a volume.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from hashlib import sha256
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from raftlog.errors import DamagedData
+from raftlog.record.frame import Buffer
+from raftlog.record.volume import Volume
+from raftlog.storage.checked_file import decode_checked_as, encode_checked
+
+_MAGIC: Final = b"RLOGBNDL"
+_VERSION: Final = 1
+_END_OFFSET: Final = attrgetter("end_offset")
+
+
+class BundleContent(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a bundle's file."""
+
+    term: int
+    index: int
+    """With ``term``, the position of the leader's log when it created the bundle. The position makes the
+    file's name unique, so removing an abandoned bundle from the archive never hits a later one.
+    """
+    volumes: tuple[Volume, ...]
+
+
+def encode_bundle(volumes: Sequence[Volume], term: int, index: int) -> tuple[Volume, bytes]:
+    """Return the list entry and the file content of a bundle of these consecutive archived volumes."""
+    body = msgspec.msgpack.encode(BundleContent(term, index, tuple(volumes)))
+    data = encode_checked(_MAGIC, _VERSION, body)
+    bundle = msgspec.structs.replace(
+        volumes[-1],
+        base_offset=volumes[0].base_offset,
+        length=len(data),
+        sha256=sha256(data).digest(),
+        crc=0,
+        record_count=sum(each.record_count for each in volumes),
+        tombstone_count=sum(each.tombstone_count for each in volumes),
+        max_timestamp=max(each.max_timestamp for each in volumes),
+        bundled_count=len(volumes),
+        bundled_bytes=sum(each.length for each in volumes),
+    )
+    return bundle, data
+
+
+def decode_bundle(bundle: Volume, data: Buffer, path: str) -> tuple[Volume, ...]:
+    """Return the volumes in a bundle, given the content of its file.
+
+    Raises:
+        DamagedData: The content is not that of this bundle.
+    """
+    if sha256(data).digest() != bundle.sha256:
+        raise DamagedData(
+            f"{path}: the content does not match the SHA-256 in the file name", path=path, position=0
+        )
+    return decode_checked_as(BundleContent, _MAGIC, _VERSION, data, path).volumes
+
+
+def position_of(volumes: Sequence[Volume], offset: int) -> int:
+    """Return the position of the first entry that ends after ``offset``, or the length of the list."""
+    return bisect_right(volumes, offset, key=_END_OFFSET)
+
+
+def entry_at(volumes: Sequence[Volume], offset: int) -> Volume | None:
+    """Return the volume or bundle that covers ``offset``, or None if there is none."""
+    position = position_of(volumes, offset)
+    return volumes[position] if position < len(volumes) and volumes[position].base_offset <= offset else None
