@@ -260,11 +260,14 @@ def _is_consistent(transaction: Transaction) -> bool:
 class TransactionsState:
     """The transactional ids of one ``__transactions`` partition, as of the entry at ``applied_index``."""
 
-    __slots__ = ("applied_index", "transactions")
+    __slots__ = ("applied_index", "ongoing", "transactions")
 
     def __init__(self) -> None:
         self.applied_index = 0
         self.transactions: dict[str, Transaction] = {}
+        """The state of each id, least recently changed first, so that expiry need not visit all of them."""
+        self.ongoing: dict[str, Transaction] = {}
+        """The entries of ``transactions`` that have an open transaction."""
 
     # -- look up ---------------------------------------------------------------------------------------------
 
@@ -334,8 +337,17 @@ class TransactionsState:
                 f"transaction at index {entry.index} was decided in term {transaction.coordinator_epoch}, "
                 f"but its entry has term {entry.term}"
             )
-        self.transactions[transaction.transactional_id] = transaction
+        self._put(transaction)
         return transaction
+
+    def _put(self, transaction: Transaction) -> None:
+        name = transaction.transactional_id
+        self.transactions.pop(name, None)  # so that the id moves to the end
+        self.transactions[name] = transaction
+        if transaction.phase is Phase.ONGOING:
+            self.ongoing[name] = transaction
+        else:
+            self.ongoing.pop(name, None)
 
     # -- copies ----------------------------------------------------------------------------------------------
 
@@ -344,6 +356,7 @@ class TransactionsState:
         copied = type(self)()
         copied.applied_index = self.applied_index
         copied.transactions = self.transactions.copy()
+        copied.ongoing = self.ongoing.copy()
         return copied
 
     def snapshot(self) -> bytes:
@@ -361,8 +374,12 @@ class TransactionsState:
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION)
         restored = cls()
         restored.applied_index = state.applied_index
-        restored.transactions = {each.transactional_id: each for each in state.transactions}
+        # Earlier releases stored the ids in the order of their creation.
+        for transaction in sorted(state.transactions, key=lambda each: each.update_ms):
+            restored._put(transaction)
         return restored
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, TransactionsState) and self.snapshot() == other.snapshot()
+        if not isinstance(other, TransactionsState):
+            return False
+        return (self.applied_index, self.transactions) == (other.applied_index, other.transactions)

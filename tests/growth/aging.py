@@ -7,11 +7,15 @@ from contextlib import contextmanager
 from typing import Any
 
 from raftlog import aio
+from raftlog.broker.metrics.broker_metrics import BrokerSampler
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.config import BrokerConfig
 from raftlog.storage.config import StorageConfig
+from raftlog.telemetry.counters import Latency
 from simulator.environment.sim_cluster import SimCluster, broker_name
 from tests.growth.counting import Work, counted
+
+_MEASURES = ("lines", "allocated_bytes", "written_bytes", "uploaded_bytes")
 
 
 class AgingCluster:
@@ -54,14 +58,20 @@ class AgingCluster:
     def count(self, action: Callable[[], Coroutine[Any, Any, Any]], then_s: float = 0.0) -> Work:
         """Count the work of the client and the broker for an action, and in the ``then_s`` seconds after it.
 
-        The action is first done once without counting, so that connections are open and caches are filled.
+        The action is done twice, and the smaller count is returned. One of the two may have to open a
+        connection, fill a cache or enlarge a list.
         """
-        self.run(action())
-        self.loop.run_for(then_s)
-        with counted() as work:
-            self.run(action())
-            self.loop.run_for(then_s)
-        return work
+        found = []
+        for _ in range(2):
+            with counted() as work:
+                self.run(action())
+                self.loop.run_for(then_s)
+            found.append(work)
+        return Work(
+            *(min(getattr(work, name) for work in found) for name in _MEASURES),
+            work.lines_by_function,
+            work.bytes_by_function,
+        )
 
     def count_idle(self, seconds: float = 10.0) -> Work:
         """Count the work of all timers while nothing happens. Most timers fire every five or ten seconds."""
@@ -69,6 +79,24 @@ class AgingCluster:
         with counted() as work:
             self.loop.run_for(seconds)
         return work
+
+    def count_metrics(self) -> Work:
+        """Count the work of computing the broker's metrics once."""
+        sampler = BrokerSampler(self.broker, Latency(), self.broker.config.metrics_series_max)
+
+        async def sample() -> None:
+            await sampler.refresh()
+            sampler.sample(0.0)
+
+        self.run_in_broker(sample())
+        with counted() as work:
+            self.run_in_broker(sample())
+        return work
+
+    def pass_time(self, seconds: float) -> None:
+        """Move every clock, as if all processes had been paused together, and let them recover."""
+        self.loop._now += seconds
+        self.loop.run_for(6.0)
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from raftlog.broker.coordinators.group_rounds import ABANDONED_GROUPS_MAX
 from raftlog.telemetry.catalogue import (
     AGGREGATED_TAG,
     BROKER_METRICS,
@@ -23,6 +24,10 @@ sample of the events, and not from all of them.
 
 If a metric would have too many time series, raftlog reports one combined series for all topics, groups or
 partitions. That series has the label value `{AGGREGATED_TAG}`.
+
+A consumer group that has had no members and no commits for a day has metrics only if it is one of the
+{ABANDONED_GROUPS_MAX} most recently used such groups of its coordinator. The groups of processors and
+pipelines always have metrics, and `raftlog health` checks all groups.
 """
 
 

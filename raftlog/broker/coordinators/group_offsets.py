@@ -293,6 +293,8 @@ def expire(
     producers_before_ms: int,
     image: MetadataState,
     native_before_ms: int | None = None,
+    *,
+    group_ids: Iterable[str] | None = None,
 ) -> tuple[Command, ...]:
     """Return the commands that delete expired offsets, groups and transactions. Call this periodically.
 
@@ -314,13 +316,13 @@ def expire(
         image: The broker's metadata, which says which topics exist.
         native_before_ms: If given, replaces ``before_ms`` for the groups of raftlog's own consumers. It must
             not be later than ``before_ms``.
+        group_ids: The groups to check. The default is all.
     """
     commands: list[Command] = []
     held = {key for pending in staged.pending.values() for key in pending.offsets}
     held_groups = {group_id for group_id, _, _ in held}
-    for group in staged.groups.values():
-        name = group.group_id
-        classic = staged.classic.get(name)
+    for name in staged.groups if group_ids is None else group_ids:
+        group, classic = staged.groups[name], staged.classic.get(name)
         if group.empty_since_ms > before_ms or (classic is not None and classic.members):
             continue
         limit_ms = native_before_ms if native_before_ms is not None and is_native(staged, name) else before_ms

@@ -82,6 +82,7 @@ The protocol is correct for these reasons:
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from itertools import islice
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -572,9 +573,8 @@ class TransactionCoordinator:
         """
         return [
             each.transactional_id
-            for each in state.transactions.values()
-            if self._may_have_lost_records(each)
-            or (each.phase is Phase.ONGOING and now_ms >= self.due_ms(each))
+            for each in state.ongoing.values()
+            if self._may_have_lost_records(each) or now_ms >= self.due_ms(each)
         ]
 
     def due_ms(self, transaction: Transaction) -> int:
@@ -665,11 +665,15 @@ class TransactionCoordinator:
         """Return the commands that delete the transactional ids that have been unused since ``before_ms``,
         except for the ``keep`` most recently used of them.
         """
-        unused = [each for each in state.transactions.values() if has_expired(each, before_ms)]
-        if len(unused) <= keep:
-            return []
-        unused.sort(key=lambda each: each.update_ms)
-        return [RemoveTransaction(each.transactional_id) for each in unused[: len(unused) - keep]]
+        known = state.transactions.values()
+        # The ids are in the order of their last use, so one is removed if the id `keep` places later is old.
+        commands: list[Command] = []
+        for each, later in zip(known, islice(known, keep, None), strict=False):
+            if later.update_ms > before_ms:
+                break
+            if has_expired(each, before_ms):
+                commands.append(RemoveTransaction(each.transactional_id))
+        return commands
 
 
 def has_expired(transaction: Transaction, before_ms: int) -> bool:

@@ -686,8 +686,7 @@ class TransactionReplica(CoordinatorReplica[TransactionsState]):
         except RaftlogError as error:
             logger.debug("%s: the scan for timed-out transactions is postponed: %s", self.name, error)
         if self._coordinator is not None and self.staged is not None:
-            known = self.staged.transactions.values()
-            due = [self._coordinator.due_ms(each) for each in known if each.phase is Phase.ONGOING]
+            due = map(self._coordinator.due_ms, self.staged.ongoing.values())
             self._schedule_timeout_scan(min(due, default=self._next_scan_ms))
 
     # -- operators -------------------------------------------------------------------------------------------

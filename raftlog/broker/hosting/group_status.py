@@ -13,10 +13,10 @@ Nothing runs in the background. The status is computed when a client or the metr
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 from raftlog.broker.coordinators.cluster_host import ClusterHost
@@ -43,6 +43,7 @@ from raftlog.state.metadata import MetadataState
 _TIMEOUT_S: Final = 1.5
 """How long to wait for the leaders of the partitions."""
 _CONCURRENT_REQUESTS_MAX: Final = 64
+_GROUPS_PER_YIELD: Final = 128
 _RECHECK_S: Final = 600.0
 """How long a known unread record is assumed to exist. Retention may delete it, but reading it every time
 would be costly, since it may be in the archive.
@@ -51,6 +52,7 @@ _LAST_COMMIT_S: Final = 60.0
 """If a group commits this long after its processor's last report, something else is reading for it now."""
 
 _Place: TypeAlias = tuple[bytes, int]
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -89,10 +91,12 @@ class GroupStatus:
         """
         replica.check_leading()
         names = self._names(replica, wanted)
-        positions = {name: self._positions(replica, name) for name in names}
+        positions = await _for_each(names, lambda name: self._positions(replica, name))
         await asyncio.gather(self._find_unread(positions), self._register_dead_letter_topics(names))
         # The leaders may just have reported that a queue no longer exists.
-        return [self._row(replica, name, positions[name], _now()) for name in self._names(replica, names)]
+        names = self._names(replica, names)
+        rows = await _for_each(names, lambda name: self._row(replica, name, positions[name], _now()))
+        return list(rows.values())
 
     def _names(self, replica: GroupReplica, wanted: Iterable[str] | None) -> list[str]:
         machine, spec = replica.machine, replica.log.spec
@@ -230,6 +234,16 @@ class GroupStatus:
             topics = self._topics(replica.machine, name, processor)
             letters = [dead_letter_topic_of(image, topic) for topic in topics]
         return GroupStatusRow(name, presence, described, unread, [each.topic_id for each in letters if each])
+
+
+async def _for_each(names: Iterable[str], compute: Callable[[str], T]) -> dict[str, T]:
+    """Compute a value for each group, yielding to the event loop in between, as there may be thousands."""
+    found: dict[str, T] = {}
+    for name in names:
+        found[name] = compute(name)
+        if len(found) % _GROUPS_PER_YIELD == 0:
+            await asyncio.sleep(0)
+    return found
 
 
 def _presence_of_consumers(replica: GroupReplica, name: str) -> tuple[str, float]:

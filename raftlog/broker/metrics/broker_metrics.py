@@ -75,7 +75,10 @@ class BrokerSampler:
     async def _describe_groups(self) -> None:
         async def describe(replica: GroupReplica) -> list[GroupStatusRow]:
             try:
-                return await self._broker.group_status.describe(replica, None)
+                status = self._broker.group_status
+                return await status.describe(
+                    replica, [*replica.groups_with_metrics(), *status.reports.groups()]
+                )
             except RaftlogError:  # another broker coordinates these groups
                 return []
 
@@ -219,8 +222,8 @@ class BrokerSampler:
         rows = {row.group_id: row for row in self._group_status}
         for replica in self._broker.replicas:
             if isinstance(replica, GroupReplica) and replica.staged is not None:
-                for group, offsets in replica.machine.offsets.items():
-                    if group in rows:
+                for group in replica.groups_with_metrics():
+                    if group in rows and (offsets := replica.machine.offsets.get(group)):
                         yield from table_samples(rows[group], offsets, self._broker.image)
 
     def _skipped_records(self) -> Iterator[Sample]:

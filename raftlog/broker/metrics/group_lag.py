@@ -84,7 +84,7 @@ class GroupLag:
             if not isinstance(replica, GroupReplica) or replica.staged is None:
                 continue
             machine = replica.machine
-            for group in machine.groups.keys() | machine.offsets.keys():
+            for group in replica.groups_with_metrics():
                 offsets = machine.offsets.get(group, {})
                 for topic_id in {topic_id for topic_id, _ in offsets} | _subscribed_topic_ids(
                     machine, group, image

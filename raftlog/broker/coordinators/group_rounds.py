@@ -1,0 +1,71 @@
+"""Chooses the groups that a coordinator's periodic work visits.
+
+A job that uses a new group for each run leaves thousands of groups behind, which stay for months until their
+offsets expire. Neither the check for expiry nor the metrics can afford to visit them all every few seconds.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftlog.state.groups import GroupsState
+
+EXPIRY_CHECKS_PER_ROUND: Final = 100
+_ROUNDS_PER_SWEEP_MAX: Final = 720
+"""With a round every five seconds, each group is checked for expiry at least once an hour."""
+ABANDONED_AFTER_MS: Final = 24 * 3_600_000
+"""A group counts as abandoned if it has no members, has been unused for this long, and is not the group of a
+processor or pipeline.
+"""
+ABANDONED_GROUPS_MAX: Final = 50
+"""The number of abandoned groups for which a coordinator exports metrics."""
+
+
+class GroupRounds:
+    """Tracks which groups to visit, for one term of a coordinator's leader.
+
+    Args:
+        state: The groups at the start of the term.
+    """
+
+    def __init__(self, state: GroupsState) -> None:
+        self._unswept: list[str] = []
+        """The groups that the current sweep has yet to check for expiry."""
+        self._checks_per_round = EXPIRY_CHECKS_PER_ROUND
+        self._used_ms = {name: _last_use_ms(state, name) for name in state.groups}
+        """The log time at which each group that has metrics was last used."""
+
+    def note_change(self, state: GroupsState, group_id: str, now_ms: int) -> None:
+        """Record that a command has changed or deleted a group at this log time."""
+        if group_id in state.groups:
+            self._used_ms[group_id] = now_ms
+        else:
+            self._used_ms.pop(group_id, None)
+
+    def next_to_expire(self, state: GroupsState) -> list[str]:
+        """Return the groups to check for expiry in this round."""
+        if not self._unswept:
+            self._unswept = list(reversed(state.groups))
+            self._checks_per_round = max(
+                EXPIRY_CHECKS_PER_ROUND, len(state.groups) // _ROUNDS_PER_SWEEP_MAX + 1
+            )
+        count = min(self._checks_per_round, len(self._unswept))
+        return [name for _ in range(count) if (name := self._unswept.pop()) in state.groups]
+
+    def with_metrics(self, state: GroupsState, now_ms: int) -> list[str]:
+        """Return the groups to export metrics for: all but those that were abandoned longest ago."""
+        abandoned = [
+            name
+            for name, used_ms in self._used_ms.items()
+            if used_ms < now_ms - ABANDONED_AFTER_MS and not state.members(name) and name not in state.kept
+        ]
+        abandoned.sort(key=self._used_ms.__getitem__)
+        for name in abandoned[:-ABANDONED_GROUPS_MAX]:
+            del self._used_ms[name]
+        return list(self._used_ms)
+
+
+def _last_use_ms(state: GroupsState, name: str) -> int:
+    """Return the log time of a group's last commit, or of its last member's departure if that is later."""
+    commits = (each.time_ms for each in state.offsets.get(name, {}).values())
+    return max(state.groups[name].empty_since_ms, max(commits, default=0))
