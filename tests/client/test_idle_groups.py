@@ -76,3 +76,49 @@ def test_group_of_kafka_clients_expires_after_a_week(is_reset):
         assert world.offsets() == {0: 17}
         pass_days(2)
         assert world.offsets() == {}
+
+
+@pytest.mark.parametrize("is_suspended", [False, True])
+def test_consumer_and_producer_continue_after_a_long_pause(is_suspended):
+    with IdleWorld() as world:
+        world.topics("in")
+        seen = []
+
+        async def follow():
+            async with world.log_of("app").consumer("in", group="g", auto_commit=True) as consumer:
+                async for record in consumer:
+                    seen.append(record.value)
+
+        async def send(value):
+            await (await producer.send("in", value))
+
+        producer = world.call(world.log_of("app").producer)
+        world.start(follow())
+        world.run(send(b"1"), "app")
+        world.wait(15)
+        if is_suspended:
+            with world.suspended():
+                world.pass_days(40, step=8 * DAY)
+        else:
+            world.pass_days(120, step=8 * DAY)  # a group with members keeps its offsets for any time
+        world.run(send(b"2"), "app")
+        world.wait(45)
+        assert seen == [b"1", b"2"]
+        assert world.committed("g") == [2]
+
+
+@pytest.mark.parametrize("order", ["partition", "key"])
+def test_stopped_processor_keeps_its_position_for_any_time(order):
+    async def copy(record):
+        return record.value
+
+    async def process():
+        await world.log.process("in", "out", "g", copy, order=order, until="end").wait()
+
+    with IdleWorld() as world:
+        world.topics("in", "out")
+        for value in (b"1", b"2"):
+            world.send("in", value)
+            world.run(process())
+            world.pass_days(120, step=40 * DAY)
+        assert world.values("out") == [b"1", b"2"]

@@ -8,9 +8,11 @@ import asyncio
 from contextlib import nullcontext
 
 import pytest
+from waiting import until
 
 import raftlog
 from raftlog.errors import ProducerFenced, TransactionAborted, UnknownTransactionalId
+from raftlog.testing import LocalCluster
 from tests.client.idle_world import DAY, HOUR, IdleWorld
 
 KEPT = "raftlog.broker.coordinators.transaction_replica.EXPIRED_IDS_KEPT"
@@ -238,3 +240,22 @@ def test_run_continues(world, away):
     world.call(resume.set)
     world.wait(30)
     assert task.result() == (1, 2)
+
+
+def test_blocking_producer_renews_its_id_and_learns_that_it_was_fenced(monkeypatch):
+    monkeypatch.setattr("raftlog.client.producer.transaction_manager.RENEWAL_S", 0.05)
+    with LocalCluster() as cluster:
+        log = cluster.log
+        log.create_topic("out")
+        with log.producer(transactional_id="fixed") as producer:
+            for value in (b"1", b"2"):
+                renewed = log.describe_transaction("fixed").epoch + 2
+                until("two renewals", lambda least=renewed: log.describe_transaction("fixed").epoch >= least)
+                with producer.transaction() as txn:
+                    txn.send("out", value)
+            log.producer(transactional_id="fixed").close()
+            until("the producer has noticed", lambda: producer._manager.error is not None)
+            with pytest.raises(ProducerFenced):
+                producer.transaction().begin()
+        with log.consumer("out") as consumer:
+            assert [record.value for record in consumer.records(until="end")] == [b"1", b"2"]
