@@ -180,11 +180,13 @@ class LogTail:
         return self.entries[bisect_right(self.ends, offset)]
 
     def find_time(self, timestamp_ms: int) -> Entry | None:
-        """Return the first batch with a timestamp of at least ``timestamp_ms``, or None. ``timestamp_ms``
-        must be above ``base_time``.
-        """
-        slot = bisect_left(self.times, timestamp_ms)
-        return self.entries[slot] if slot < len(self.entries) else None
+        """Return the first batch with a timestamp of at least ``timestamp_ms``, or None."""
+        # ``times`` is a running maximum that begins at ``base_time``, so an earlier time skips nothing.
+        for slot in range(bisect_left(self.times, timestamp_ms), len(self.entries)):
+            entry = self.entries[slot]
+            if entry.kind == BATCH and batch_fields(entry.frame)[1] >= timestamp_ms:
+                return entry
+        return None
 
 
 def join_small(frames: list[Buffer]) -> list[Buffer]:

@@ -554,10 +554,7 @@ class ReplicaLog:
             if found is not None:
                 return found
         if timestamp_ms > self.tail.base_time:
-            entry = self.tail.find_time(timestamp_ms)
-            if entry is None or entry.index > limit_index:
-                return None
-            return batch_base_offset(entry.frame)
+            return self._find_time_in_tail(timestamp_ms, limit_index)
         for slot in range(count_before_timestamp(self.segments, timestamp_ms), len(self.segments)):
             segment = self.segments[slot]
             if segment.base_index > limit_index:
@@ -570,7 +567,12 @@ class ReplicaLog:
                         raise
                     # The segment was removed during the read, so search again.
                     return await self.find_time(timestamp_ms, limit_index, log_start)
-        return None
+        # The tail's base_time came from a segment that retention has removed.
+        return self._find_time_in_tail(timestamp_ms, limit_index)
+
+    def _find_time_in_tail(self, timestamp_ms: int, limit_index: int) -> int | None:
+        entry = self.tail.find_time(timestamp_ms)
+        return None if entry is None or entry.index > limit_index else batch_base_offset(entry.frame)
 
     def newest_segment_times(self) -> tuple[int, int]:
         """Return the leader's timestamps for the first and last batch in the newest segment, which must
