@@ -357,6 +357,8 @@ class TaskRow(Struct, frozen=True):
     """False if the lack of a result does not show that the task has succeeded, for example because the queue
     keeps no results.
     """
+    ended_after_ms: int = 0
+    """For a finished task, a recent wall-clock time at which it had not ended yet, or 0 if none is known."""
 
 
 class QueueRow(Struct, frozen=True):

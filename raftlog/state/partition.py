@@ -62,6 +62,7 @@ from raftlog.state.queues import (
     OpenQueue,
     PartitionDetails,
     PartitionQueues,
+    QueuePeriods,
     QueueRow,
     SettleLostTasks,
     SettleTasks,
@@ -77,6 +78,7 @@ from raftlog.state.schedules import (
     ScheduleState,
     SetSchedule,
 )
+from raftlog.state.task_ends import BeginQueuePeriod
 
 _SNAPSHOT_VERSION: Final = 2
 _COMPACTED_SNAPSHOT_VERSION: Final = 3
@@ -232,6 +234,7 @@ Command: TypeAlias = (
     | KeepProducers
     | ConfigureQueue
     | BeginQueueLife
+    | BeginQueuePeriod
     | SetSchedule
     | DeleteSchedule
     | AnnounceOccurrence
@@ -260,6 +263,7 @@ _codec: Final[CommandCodec[Command]] = CommandCodec(
     ConfigureQueue,
     BeginQueueLife,
     SettleLostTasks,
+    BeginQueuePeriod,
     SetSchedule,
     DeleteSchedule,
     AnnounceOccurrence,
@@ -326,6 +330,7 @@ class _QueueDetailsSnapshot(_SchedulesSnapshot, frozen=True):
 
 
 class _RemovedTombstonesSnapshot(_QueueDetailsSnapshot, frozen=True):
+    queue_periods: QueuePeriods
     compacted: NoteCompaction | None
     aborted_from: int
 
@@ -574,7 +579,7 @@ class PartitionState:
 
     def check_command(self, command: Command) -> RaftlogError | None:
         """Return the error that would reject the command, or None if it is valid."""
-        if isinstance(command, OpenQueue | ConfigureQueue | SettleTasks | DeleteQueue):
+        if isinstance(command, OpenQueue | ConfigureQueue | SettleTasks | DeleteQueue | BeginQueuePeriod):
             return self.queues.check(command, self.next_offset)
         if isinstance(command, StageTasks):
             return self._check_epoch(command) or self.queues.check(command, self.next_offset)
@@ -908,7 +913,8 @@ class PartitionState:
         )
         volumes = self.volumes, self.volumes_only
         details = self.queues.details()
-        needs_level_10 = self.compacted is not None or self.aborted_from > 0
+        periods = self.queues.periods()
+        needs_level_10 = self.compacted is not None or self.aborted_from > 0 or bool(periods)
         if needs_level_10 or details is not None or self.schedules or self.queues.outbox:
             rows = *state, *volumes, *self.queues.rows(), self.queues.outbox.row()
             schedules, announced = self.schedules.rows()
@@ -920,6 +926,7 @@ class PartitionState:
                         schedules,
                         announced,
                         details or PartitionDetails(0, (), ()),
+                        periods,
                         self.compacted,
                         self.aborted_from,
                     )
@@ -978,6 +985,7 @@ class PartitionState:
         if isinstance(state, _SchedulesSnapshot):
             restored.schedules = PartitionSchedules(state.schedules, state.announced)
         if isinstance(state, _RemovedTombstonesSnapshot):
+            restored.queues.restore_periods(state.queue_periods)
             restored.compacted, restored.aborted_from = state.compacted, state.aborted_from
         return restored
 

@@ -35,6 +35,7 @@ from raftlog.record.task_records import result_label
 from raftlog.record.worker_status import RecentCount
 from raftlog.state.command import CommandStruct
 from raftlog.state.outbox import Outbox, OutboxRow, Result
+from raftlog.state.task_ends import BeginQueuePeriod, PeriodRow, TaskEnds
 
 _MARKERS_KEPT: Final = 256
 QUEUES_MAX: Final = 1_000
@@ -153,7 +154,9 @@ class DeleteQueue(CommandStruct, frozen=True):
     group: str
 
 
-Command: TypeAlias = OpenQueue | ConfigureQueue | SettleTasks | StageTasks | DeleteQueue
+Command: TypeAlias = OpenQueue | ConfigureQueue | SettleTasks | StageTasks | DeleteQueue | BeginQueuePeriod
+QueuePeriods: TypeAlias = tuple[tuple[str, tuple[PeriodRow, ...]], ...]
+"""The form in which a snapshot stores when tasks have ended, by group. This needs feature level 10."""
 
 
 class QueueRow(msgspec.Struct, frozen=True, array_like=True):
@@ -207,6 +210,7 @@ class QueueState:
 
     __slots__ = (
         "done",
+        "ends",
         "is_placeholder",
         "keeps",
         "life",
@@ -243,6 +247,7 @@ class QueueState:
         began to keep results again.
         """
         self.is_placeholder = False
+        self.ends = TaskEnds()
         self.skipped = RecentCount()
         """The unfinished tasks whose records were deleted, on the clock of log time.
 
@@ -323,6 +328,7 @@ class QueueState:
         copied.done, copied.staged = self.done.copy(), self.staged.copy()
         copied.returned, copied.postponed = self.returned.copy(), self.postponed.copy()
         copied.restore_details(self.details())
+        copied.ends = self.ends.copy()
         return copied
 
     def row(self) -> QueueRow:
@@ -410,7 +416,7 @@ class PartitionQueues:
             return UnknownQueue(
                 f"this partition has no queue for group {command.group!r}", group=command.group
             )
-        if isinstance(command, ConfigureQueue):
+        if isinstance(command, ConfigureQueue | BeginQueuePeriod):
             return None
         if isinstance(command, DeleteQueue):
             return _in_transaction_error(command.group) if queue.staged else None
@@ -459,8 +465,9 @@ class PartitionQueues:
         if isinstance(command, OpenQueue):
             self._open(command, log_start)
         elif isinstance(command, SettleTasks):
-            queue = self.by_group[command.group]
-            queue.finish(Runs.unpack(command.done))
+            queue, done = self.by_group[command.group], Runs.unpack(command.done)
+            queue.ends.note(done, queue.start, queue.done)
+            queue.finish(done)
             for offset, attempts, due_ms in command.returned:
                 queue.record_failure(
                     offset, attempts, due_ms, lost_worker=isinstance(command, SettleLostTasks)
@@ -473,6 +480,8 @@ class PartitionQueues:
             self.by_group[command.group].configure(command.settings, command.delivered_below)
         elif isinstance(command, BeginQueueLife):
             self.next_life = max(self.next_life + 1, command.wall_ms)
+        elif isinstance(command, BeginQueuePeriod):
+            self.by_group[command.group].ends.begin_period(command)
         elif isinstance(command, StageTasks):
             self._stage(command, time_ms)
         else:
@@ -498,7 +507,10 @@ class PartitionQueues:
         all_tasks = Runs.unpack(tasks.get(command.group, ()))
         added = Runs.unpack(command.done)
         all_tasks.update(added)
-        self.by_group[command.group].staged.update(added)
+        queue = self.by_group[command.group]
+        queue.staged.update(added)
+        # The transaction writes the results now, so they may be much older than its marker.
+        queue.ends.note(added, queue.start, queue.done)
         tasks[command.group] = all_tasks.packed()
         start_ms = known.start_ms if known is not None else time_ms
         self.finishing[command.producer_id] = TransactionTasks(command.epoch, start_ms, tasks)
@@ -565,6 +577,15 @@ class PartitionQueues:
         return (
             PartitionDetails(self.next_life, queues, labels) if self.next_life or queues or labels else None
         )
+
+    def periods(self) -> QueuePeriods:
+        """Return the snapshot form of the times at which tasks have ended."""
+        return tuple((group, queue.ends.rows()) for group, queue in self.by_group.items() if queue.ends)
+
+    def restore_periods(self, periods: QueuePeriods) -> None:
+        """Restore what :meth:`periods` returned."""
+        for group, rows in periods:
+            self.by_group[group].ends = TaskEnds(rows)
 
     @classmethod
     def restore(

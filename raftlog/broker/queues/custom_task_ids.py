@@ -1,14 +1,14 @@
 """Broker support for tasks with caller-supplied ids.
 
 Each such task is the only batch of its own producer (``record/task_records.py``). Its id is remembered for as
-long as that producer's state: until the task is finished, and for at least a day unless the partition's
-producer table is full.
+long as that producer's state: until the task is finished, and for at least a day after that unless the
+partition's producer table is full.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from itertools import chain, islice, takewhile
+from itertools import islice, takewhile
 from typing import Final
 
 from raftlog.record.task_records import CALLER_ID_EPOCH
@@ -97,11 +97,14 @@ class TaskIdKeeper:
         if all ids belonged to unfinished tasks.
         """
 
-    def find_ids_to_refresh(self, state: PartitionState, before_ms: int | None) -> tuple[int, ...]:
+    def find_ids_to_refresh(
+        self, state: PartitionState, before_ms: int | None, ended_after_ms: int = 2**63
+    ) -> tuple[int, ...]:
         """Return the producer ids that stand for unfinished tasks and that the partition is about to forget.
 
         A producer is about to be forgotten if it is next in line for eviction from the producer table, or was
-        last used before the log time ``before_ms``.
+        last used before the log time ``before_ms``. In the second case, tasks that have ended after the
+        wall-clock time ``ended_after_ms`` count too, because their results can still be requested.
         """
         producers = state.producers
         if next(reversed(producers)) != self._newest_producer_id:
@@ -109,15 +112,17 @@ class TaskIdKeeper:
         first = max(
             min(len(producers) + _EVICTION_LOOKAHEAD - state.PRODUCERS_MAX, self._ids_left_to_keep), 0
         )
-        looked_at = chain(
-            islice(producers.items(), first),
-            takewhile(
-                lambda each: before_ms is not None and each[1].last_time_ms < before_ms,
-                islice(producers.items(), first, None),
-            ),
+        expiring = takewhile(
+            lambda each: before_ms is not None and each[1].last_time_ms < before_ms,
+            islice(producers.items(), first, None),
         )
-        kept = tuple(
-            producer_id for producer_id, producer in looked_at if _is_unfinished_task(state, producer)
+        kept = (
+            *(key for key, each in islice(producers.items(), first) if _is_unfinished_task(state, each)),
+            *(
+                key
+                for key, each in expiring
+                if _is_unfinished_task(state, each) or _has_ended_after(state, each, ended_after_ms)
+            ),
         )
         self._newest_producer_id = kept[-1] if kept else next(reversed(producers))
         self._ids_left_to_keep = self._ids_left_to_keep - len(kept) if kept else 0
@@ -126,6 +131,12 @@ class TaskIdKeeper:
 
 def _task_of(producer: ProducerState) -> RecentBatch | None:
     return producer.batches[0] if producer.epoch == CALLER_ID_EPOCH and producer.window else None
+
+
+def _has_ended_after(state: PartitionState, producer: ProducerState, wall_ms: int) -> bool:
+    task = _task_of(producer)
+    queues = state.queues.by_group.values()
+    return task is not None and any(each.ends.ended_after_ms(task.base_offset) > wall_ms for each in queues)
 
 
 def _is_unfinished_task(state: PartitionState, producer: ProducerState) -> bool:

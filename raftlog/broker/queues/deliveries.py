@@ -41,6 +41,7 @@ from raftlog.state.queues import (
     SettleWithResults,
     StageTasks,
 )
+from raftlog.state.task_ends import BeginQueuePeriod
 from raftlog.state.transactions import Identity
 from raftlog.storage.segments.segment import batch_base_offset, batch_fields
 
@@ -905,6 +906,14 @@ class Deliveries:
             self._listener.wake()
         return counted
 
+    def _begin_period_if_due(self) -> None:
+        """Log the time before tasks end, if the last time that was logged is too old."""
+        replica, wall_ms = self._replica, self._replica.host.wall_ms()
+        is_supported = replica.host.feature_level >= BeginQueuePeriod.needs_level
+        if is_supported and self._queue.ends.needs_new_period(wall_ms):
+            command = BeginQueuePeriod(self.group, wall_ms, replica.check_leading().next_offset)
+            replica.queue_command(command, ignore_result)
+
     def flush(self) -> None:
         """Propose the collected task outcomes as one command."""
         settlement = self._pending_settlement
@@ -920,6 +929,7 @@ class Deliveries:
             kind = SettleWithResults if self.life == NO_LIFE else SettleWithLabelledResults
             command = kind(self.group, command.done, returned, tuple(settlement.results.items()))
         try:
+            self._begin_period_if_due()
             self._replica.queue_command(command, partial(self._on_settle_result, settlement))
         except RaftlogError as error:
             self._resume(settlement.done)
@@ -1004,6 +1014,7 @@ class Deliveries:
         if refusal is not None:
             self._replica.reply_when_confirmed(None, refusal, answered)
             return
+        self._begin_period_if_due()
         self._replica.queue_command(command, partial(self._on_stage_result, tasks, answered))
         self._table.move(tasks, TaskState.ENDING)
         if worker == NO_WORKER:
@@ -1148,7 +1159,14 @@ class Deliveries:
         queue, host = self._replica.machine.queues.queue(self.group), self._replica.host
         failed = queue.attempts(offset)
         if queue.is_done(offset):
-            return TaskRow(self.partition, offset, FINISHED, failed, is_recorded=queue.is_recorded(offset))
+            return TaskRow(
+                self.partition,
+                offset,
+                FINISHED,
+                failed,
+                is_recorded=queue.is_recorded(offset),
+                ended_after_ms=queue.ends.ended_after_ms(offset),
+            )
         if offset in self._table.leased:
             return TaskRow(self.partition, offset, RUNNING, failed, progress=self._progress.get(offset))
         if self._table.state_of(offset) is not TaskState.DELAYED:

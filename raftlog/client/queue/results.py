@@ -3,7 +3,8 @@
 Results are kept for a day in the topic ``<queue>.results``, in the partition with the same number as the
 task's. A process reads each partition once for all its lookups, starting shortly before the timestamp of the
 oldest requested task. No record is written for a task that ends without a result. A lookup concludes that
-there is no result once the task is finished and all results written until then have been read.
+there is no result once the task is finished and all results written until then have been read. If the task
+may have ended so long ago that retention could have deleted a result, the lookup reports an expiry instead.
 
 All groups of a topic share the result topic, and use the same key for the same task. A header says to which
 group and to which life of its queue a result belongs. The topic is therefore not compacted, unless release
@@ -347,13 +348,20 @@ class _Reader:
             self._read_results_from(task.time_ms - margin_ms, again=again)
             await self._read_to_end(found)
 
-    async def may_have_expired(self, task: TaskId) -> bool:
-        """Return whether retention may have deleted the task's result."""
-        topic = await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)
-        retention_ms = topic.config.get("retention_ms", DAY_MS)
-        if retention_ms is None or not 0 <= retention_ms < self._cluster.runtime.wall_ms() - task.time_ms:
+    async def may_have_expired(self, ended_after_ms: int) -> bool:
+        """Return whether retention may have deleted the result of a task that ended after this time."""
+        config = (await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)).config
+        # A retention above the default proves nothing, because it may have been raised after the deletion.
+        retention_ms = config.get("retention_ms")
+        kept_ms = retention_ms if retention_ms is not None and 0 <= retention_ms < DAY_MS else DAY_MS
+        is_recent = self._cluster.runtime.wall_ms() - ended_after_ms <= kept_ms
+        if is_recent and config.get("retention_bytes") in (None, -1):
             return False
-        return await OffsetFinder(self._cluster).find(await self._view(), OFFSET_EARLIEST) > 0
+        finder, view = OffsetFinder(self._cluster), await self._view()
+        # Records are deleted in order, so the result would still exist if an older record does.
+        first_newer = await finder.find(view, max(ended_after_ms - _CLOCK_SKEW_MARGINS_MS[1], 0))
+        start = await finder.find(view, OFFSET_EARLIEST)
+        return start > 0 and first_newer <= start
 
     async def _read_to_end(self, found: asyncio.Future[Result]) -> None:
         """Wait until ``found`` completes, or all results currently in the partition have been read.
@@ -453,9 +461,10 @@ class Results:
             return found.result()
         clock = asyncio.get_running_loop().time
         pause, began = 0.0 if self._queries_state_first or ended else _STATE_POLL_FIRST_S, clock()
-        was_open = False
+        open_at_ms = task.time_ms
         try:
             while not await _completes_within(found, max(min(pause, deadline - clock()), 0.0)):
+                asked_at_ms = self._cluster.runtime.wall_ms()
                 row, current = (ended, scope) if ended else await self._state_of(task)
                 if current != scope:
                     return None
@@ -465,13 +474,13 @@ class Results:
                         return await self.get(task, scope, ended=row)
                     if not found.done():
                         self._queries_state_first = True
-                        if not was_open and await reader.may_have_expired(task):
+                        if await reader.may_have_expired(max(open_at_ms, row.ended_after_ms)):
                             return Result(EXPIRED, None, "")
                         return reader.fallbacks.get(key_of(task)) or outcome_without_result(row)
                     break
                 if clock() >= deadline and not found.done():
                     raise TimeoutError
-                was_open = True
+                open_at_ms = asked_at_ms
                 pause = min(
                     max(2 * pause, _STATE_POLL_FIRST_S),
                     max(_STATE_POLL_MAX_S, _STATE_POLL_WAIT_FRACTION * (clock() - began)),

@@ -1,0 +1,104 @@
+"""Remembers roughly when a queue's tasks have ended, for as long as their results are kept.
+
+A task that succeeds without a result leaves no record in the results topic. The lack of a record proves the
+success only while retention cannot have deleted one, which depends on when the task ended.
+
+The leader divides the time into *periods*. Before it ends tasks, it begins a new period if the current one is
+over. A period lists the tasks that existed at its beginning and ended during it. Newer tasks are left out,
+because their own timestamps say just as much.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftlog.record.runs import PackedRuns, Runs
+from raftlog.state.command import CommandStruct
+
+PERIOD_MS: Final = 15 * 60_000
+"""The length of a period, and so the precision with which the end of a task is known."""
+PERIODS_MAX: Final = 97
+"""How many periods a queue keeps, which is enough for a day. The limit is part of the state machine."""
+RANGES_MAX: Final = 2_000
+"""The maximum number of offset ranges in one period. The limit is part of the state machine."""
+
+
+class BeginQueuePeriod(CommandStruct, frozen=True):
+    """Record that the tasks which end from now on have not ended before ``wall_ms``."""
+
+    type = 30
+    needs_level = 10
+    group: str
+    wall_ms: int
+    """The leader's wall-clock time. Log time would not do, because that of the results topic may be ahead."""
+    end_offset: int
+    """The offset after the partition's last record."""
+
+
+class PeriodRow(msgspec.Struct, frozen=True, array_like=True):
+    """The form in which a snapshot stores a period."""
+
+    wall_ms: int
+    end_offset: int
+    tasks: PackedRuns
+
+
+class _Period(NamedTuple):
+    wall_ms: int
+    end_offset: int
+    tasks: Runs
+
+
+class TaskEnds:
+    """The recent periods of one queue in one partition, oldest first. Only the last one is ever modified."""
+
+    __slots__ = ("_periods",)
+
+    def __init__(self, rows: Iterable[PeriodRow] = ()) -> None:
+        self._periods = [_Period(row.wall_ms, row.end_offset, Runs.unpack(row.tasks)) for row in rows]
+
+    def __bool__(self) -> bool:
+        return bool(self._periods)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, TaskEnds) and self._periods == other._periods
+
+    def needs_new_period(self, wall_ms: int) -> bool:
+        """Return whether the leader must begin a period before it ends tasks at this time."""
+        return not self._periods or abs(wall_ms - self._periods[-1].wall_ms) >= PERIOD_MS
+
+    def begin_period(self, command: BeginQueuePeriod) -> None:
+        """Begin a period. Drop those that are a day old, or that lie ahead because a clock was wrong."""
+        now_ms = command.wall_ms
+        recent = [each for each in self._periods if 0 <= now_ms - each.wall_ms < PERIODS_MAX * PERIOD_MS]
+        self._periods = [*recent[1 - PERIODS_MAX :], _Period(now_ms, command.end_offset, Runs())]
+
+    def note(self, tasks: Runs, start: int, done: Runs) -> None:
+        """Note that these tasks are ending, except those below ``start`` or in ``done``, which have ended."""
+        if not self._periods:
+            return
+        period = self._periods[-1]
+        if start < period.end_offset and len(period.tasks) < RANGES_MAX:
+            for each in Runs(tasks.within(start, period.end_offset)).without(done):
+                period.tasks.add(*each)
+                if len(period.tasks) >= RANGES_MAX:
+                    break
+
+    def ended_after_ms(self, offset: int) -> int:
+        """Return a wall-clock time at which this finished task had not ended yet, or 0 if none is known."""
+        return next((each.wall_ms for each in reversed(self._periods) if offset in each.tasks), 0)
+
+    def copy(self) -> TaskEnds:
+        """Return an independent copy."""
+        copied = TaskEnds()
+        copied._periods = self._periods.copy()
+        if self._periods:
+            copied._periods[-1] = self._periods[-1]._replace(tasks=self._periods[-1].tasks.copy())
+        return copied
+
+    def rows(self) -> tuple[PeriodRow, ...]:
+        """Return the periods in their snapshot form."""
+        return tuple(PeriodRow(each.wall_ms, each.end_offset, each.tasks.packed()) for each in self._periods)
