@@ -95,7 +95,7 @@ _SCHEDULES_SNAPSHOT_VERSION: Final = 6
 _QUEUE_DETAILS_SNAPSHOT_VERSION: Final = 7
 """The snapshot version that adds the settings and lives of task queues, which need feature level 8."""
 _REMOVED_TOMBSTONES_SNAPSHOT_VERSION: Final = 8
-"""The snapshot version that adds ``compacted`` and ``aborted_from``, which need feature level 10."""
+"""The snapshot version that adds the fields of feature level 10."""
 
 
 class SetLogStart(CommandStruct, frozen=True):
