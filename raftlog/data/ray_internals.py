@@ -1,13 +1,18 @@
-"""Gives guarded access to the logical plan of a Dataset, which is private to Ray Data.
+"""Gives guarded access to what is private to Ray Data: a Dataset's logical plan, and the id of its runs.
 
-A Ray release may change the plan at any time. Missing such a change could lose or repeat records, so every
+A Ray release may change these at any time. Missing such a change could lose or repeat records, so every
 function here raises an error instead of guessing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import inspect
+import logging
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import wraps
+from importlib import import_module
 from typing import Any
 
 import ray
@@ -27,10 +32,10 @@ def unsupported_ray(purpose: str, problem: object) -> ConfigError:
 
 @contextmanager
 def using_private_api(purpose: str) -> Iterator[None]:
-    """Turn a missing attribute of a Ray object into a ConfigError that says what to do."""
+    """Turn a missing module or attribute of Ray into a ConfigError that says what to do."""
     try:
         yield
-    except AttributeError as error:
+    except (AttributeError, ImportError) as error:
         raise unsupported_ray(purpose, error) from error
 
 
@@ -79,3 +84,148 @@ def _streaming_inputs(operator: Any) -> Iterator[Any]:
     only_moves_rows = type(operator).__name__ == "Repartition" and not getattr(operator, "keys", None)
     for each in operator.input_dependencies if only_moves_rows or not is_all_to_all else ():
         yield from _streaming_inputs(each)
+
+
+def datasources_of(plan: Any) -> list[Any]:
+    """Return the datasources that the Dataset or ExecutionPlan ``plan`` reads."""
+    found = (getattr(each, "datasource", None) for each in _with_inputs(plan._logical_plan.dag))
+    return [each for each in found if each is not None]
+
+
+def intercept_runs(
+    prefix: str,
+    is_selected: Callable[[Any, list[Any]], bool],
+    take_id: Callable[[], str],
+    release_id: Callable[[str], None],
+    is_logged: Callable[[Any], bool],
+) -> None:
+    """Give the runs of selected Datasets reusable ids, and do not report them to Ray Data's statistics actor.
+
+    Call this at most once in a process.
+
+    Args:
+        prefix: The beginning of all ids that ``take_id`` returns.
+        is_selected: Gets the context and the datasources of a Dataset.
+        take_id: Returns the id for a run that starts.
+        release_id: Gets that id when the run has ended. The garbage collector may call this function.
+        is_logged: Returns whether a log record is written to Ray Data's log files.
+
+    Raises:
+        ConfigError: Ray has changed its private API. Nothing was intercepted.
+    """
+    purpose = "keep Ray from accumulating metrics and log files for every batch of a stream"
+    with using_private_api(purpose):
+        executor = import_module("ray.data._internal.execution.streaming_executor").StreamingExecutor
+        statistics = import_module("ray.data._internal.stats")._StatsManager
+        log_file = import_module("ray.data._internal.logging").SessionFileHandler
+        # Older versions of Ray keep the id in a separate object.
+        plan: Any = ray.data.Dataset
+        if not hasattr(plan, "_create_executor"):
+            plan = import_module("ray.data._internal.plan").ExecutionPlan
+        get_id, initialize, shutdown = plan.get_dataset_id, executor.__init__, executor.shutdown
+        reports = {name: getattr(statistics, name) for name in _REPORTS}
+    if list(inspect.signature(initialize).parameters)[1:3] != ["data_context", "dataset_id"]:
+        raise unsupported_ray(purpose, "StreamingExecutor takes other arguments")
+    if not all("dataset_tag" in inspect.signature(each).parameters for each in reports.values()):
+        raise unsupported_ray(purpose, "_StatsManager takes other arguments")
+
+    @wraps(get_id)
+    def get_marked_id(self: Any) -> str:
+        given: str = get_id(self)
+        return prefix + given if is_selected(self._context, datasources_of(self)) else given
+
+    @wraps(initialize)
+    def initialize_with_id(
+        self: Any, data_context: Any, dataset_id: str = "unknown_dataset", *args: Any, **kwargs: Any
+    ) -> None:
+        if dataset_id.startswith(prefix):
+            dataset_id = self.raftlog_id = take_id()
+        initialize(self, data_context, dataset_id, *args, **kwargs)
+
+    @wraps(shutdown)
+    def shutdown_and_release(self: Any, *args: Any, **kwargs: Any) -> None:
+        # Ray calls this several times, from several threads, and finally from ``__del__``. Only the first
+        # call does the work, and the id is in use until that call returns.
+        taken = vars(self).pop("raftlog_id", None)
+        try:
+            shutdown(self, *args, **kwargs)
+        finally:
+            if taken is not None:
+                release_id(taken)
+
+    plan.get_dataset_id = get_marked_id
+    executor.__init__, executor.shutdown = initialize_with_id, shutdown_and_release
+    for name, report in reports.items():
+        setattr(statistics, name, staticmethod(_skip_for_prefix(prefix, report)))
+    passes = log_file.filter
+    log_file.filter = lambda self, record: is_logged(record) and passes(self, record)
+
+
+_REPORTS = ("register_dataset_to_stats_actor", "update_execution_metrics", "update_iteration_metrics")
+"""The functions through which Ray Data sends the metrics of a Dataset to its statistics actor."""
+
+
+def _skip_for_prefix(prefix: str, report: Callable[..., None]) -> Callable[..., None]:
+    signature = inspect.signature(report)
+
+    @wraps(report)
+    def report_others(*args: Any, **kwargs: Any) -> None:
+        if not str(signature.bind(*args, **kwargs).arguments["dataset_tag"]).startswith(prefix):
+            report(*args, **kwargs)
+
+    return report_others
+
+
+def share_remote_definitions() -> None:
+    """Keep Ray Data from defining remote functions and an actor class for every run. Ray never frees these.
+
+    Call this at most once in a process. It applies to all Datasets, and does not change what they do.
+
+    Raises:
+        ConfigError: Ray has changed its private API. Nothing was changed.
+    """
+    with using_private_api("keep Ray from accumulating code for every batch of a stream"):
+        map_operator: Any = import_module("ray.data._internal.execution.operators.task_pool_map_operator")
+        autoscaling: Any = import_module(_AUTOSCALING)
+        define_function = map_operator.cached_remote_fn
+        create_coordinator = autoscaling.get_or_create_autoscaling_coordinator
+
+    def define_shared_function(function: Any, **options: Any) -> Any:
+        labels = options.pop("_labels", None)
+        shared = define_function(function, **options)
+        return shared if labels is None else _LabelledFunction(shared, labels)
+
+    def find_coordinator() -> Any:
+        actor: Any
+        try:
+            actor = ray.get_actor("AutoscalingCoordinator", namespace="AutoscalingCoordinator")
+        except ValueError:
+            actor = create_coordinator()
+        # The actor writes debug messages about every run to a file that is never rotated. Its level is set
+        # for each run, because the actor may have restarted.
+        actor.__ray_call__.remote(lambda _: logging.getLogger(_AUTOSCALING).setLevel(logging.INFO))
+        return actor
+
+    map_operator.cached_remote_fn = define_shared_function
+    autoscaling.get_or_create_autoscaling_coordinator = find_coordinator
+
+
+_AUTOSCALING = "ray.data._internal.cluster_autoscaler.default_autoscaling_coordinator"
+
+
+@dataclass(frozen=True, slots=True)
+class _LabelledFunction:
+    """A remote function that adds labels to each call.
+
+    Ray Data defines a new remote function for every map operator, only to label its tasks with the operator's
+    id. The driver, the GCS and every worker keep all of these functions until the job ends.
+    """
+
+    function: Any
+    labels: dict[str, str]
+
+    def options(self, **options: Any) -> Any:
+        return self.function.options(**{"_labels": self.labels, **options})
+
+    def remote(self, *args: Any, **kwargs: Any) -> Any:
+        return self.options().remote(*args, **kwargs)

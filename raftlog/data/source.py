@@ -65,6 +65,9 @@ class TopicDatasource(Datasource):
         group: The consumer group at whose committed offsets the ranges start, if any.
     """
 
+    is_batch = False
+    """True if the source reads a micro-batch of a stream."""
+
     def __init__(
         self,
         bootstrap: Bootstrap | None,

@@ -51,7 +51,7 @@ class ActorPoolWarning:
 def prepare_batch(ds: ray.data.Dataset) -> None:
     """Keep Ray Data's routine messages about this batch off the console, and watch for actor pools.
 
-    Warnings and errors are still shown, and Ray Data's log files still get every message.
+    Warnings and errors are still shown.
     """
     context: Any = ds.context
     context.enable_progress_bars = False

@@ -41,6 +41,7 @@ from raftlog.data.source import (
 from raftlog.data.spans import Span, Where, offsets_of_spans
 from raftlog.data.stream_gate import StreamGate
 from raftlog.data.stream_logs import prepare_batch, streams_in_batch
+from raftlog.data.stream_runs import mark_as_batch
 from raftlog.data.unfit import write_dead_letters
 from raftlog.data.value_types import SchemaResolver, make_schema_resolver
 from raftlog.deployment.gate import is_deployed
@@ -152,6 +153,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._returned, self._returned_at = OpenBatch(self._group, source.offsets), monotonic()
         ds = dataset_of(source, self._options)
         prepare_batch(ds)
+        mark_as_batch(ds, source)
         return ds
 
     def _commit_previous(self) -> None:

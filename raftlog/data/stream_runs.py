@@ -1,0 +1,121 @@
+"""Keeps Ray from accumulating something for every micro-batch of ``raftlog.stream``.
+
+Ray Data gives each run of a Dataset a new id. The id labels hundreds of metrics, which the statistics actor,
+the driver and the dashboard agent never forget, and it names a log file that is never deleted. Ray has no
+setting for either, and a stream starts a run every second. Therefore, the runs of a batch, and of every
+Dataset that is derived from one:
+
+- reuse a few ids, which bounds the metrics of the driver and the number of log files;
+- are not reported to the statistics actor, which would label its metrics with their start times too;
+- share their remote functions, of which the GCS and the workers would otherwise keep new ones for each run;
+- write only warnings and errors to Ray Data's log files, which Ray does not rotate.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections import deque
+from typing import Any, Final
+from uuid import uuid4
+
+import ray.data
+
+from raftlog.data.ray_internals import intercept_runs, share_remote_definitions
+from raftlog.data.source import TopicDatasource
+from raftlog.data.stream_logs import streams_in_batch
+from raftlog.errors import ConfigError
+
+logger = logging.getLogger("raftlog.data")
+
+ID_PREFIX: Final = "raftlog_stream_"
+_KEY: Final = "raftlog.batch"
+
+
+class RunIds:
+    """Lends ids to runs. No two runs in a Ray cluster have the same id at the same time, because Ray's
+    autoscaler tells their requests for resources apart by it.
+
+    The methods take no lock, because the garbage collector may call :meth:`release` at any point.
+    """
+
+    def __init__(self) -> None:
+        self._idle: deque[str] = deque()
+        self.in_use: set[str] = set()
+
+    def take(self) -> str:
+        """Return an id that no run is using."""
+        try:
+            taken = self._idle.pop()
+        except IndexError:
+            taken = ID_PREFIX + uuid4().hex[:12]
+        self.in_use.add(taken)
+        return taken
+
+    def release(self, taken: str) -> None:
+        """Make an id available to the next run."""
+        self.in_use.discard(taken)
+        self._idle.append(taken)
+
+    def forget(self) -> None:
+        """Drop all ids. A forked process must not use those of its parent."""
+        self._idle.clear()
+        self.in_use.clear()
+
+
+class _BatchMark:
+    """Marks the context of a batch. Ray sends the context to every worker that handles the batch, where
+    unpickling the mark intercepts Ray Data too.
+    """
+
+    def __deepcopy__(self, memo: object) -> _BatchMark:
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _mark_in_worker, ()
+
+
+_ids: Final = RunIds()
+_first_call: Final = threading.Lock()
+_has_received_batch: Final = threading.Event()
+"""Set in a worker that has run a task of a batch. A worker cannot tell which Dataset a message is about."""
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_ids.forget)
+
+
+def mark_as_batch(ds: ray.data.Dataset, source: TopicDatasource) -> None:
+    """Mark a Dataset, which reads ``source``, as a batch of a stream."""
+    _intercept_once()
+    ds.context.set_config(_KEY, _BatchMark())
+    source.is_batch = True
+
+
+def _mark_in_worker() -> _BatchMark:
+    _intercept_once()
+    _has_received_batch.set()
+    return _BatchMark()
+
+
+def _is_batch(context: Any, sources: list[Any]) -> bool:
+    # A materialized batch has no source any more, and a union or join has the context of its first input.
+    return context.get_config(_KEY) is not None or any(
+        isinstance(each, TopicDatasource) and each.is_batch for each in sources
+    )
+
+
+def _is_logged(record: logging.LogRecord) -> bool:
+    if record.levelno >= logging.WARNING:
+        return True
+    return not (streams_in_batch or _ids.in_use or _has_received_batch.is_set())
+
+
+def _intercept_once() -> None:
+    if not _first_call.acquire(blocking=False):  # The lock is never released.
+        return
+    try:
+        intercept_runs(ID_PREFIX, _is_batch, _ids.take, _ids.release, _is_logged)
+        share_remote_definitions()
+    except ConfigError as error:  # The results are still correct, so the stream continues.
+        logger.warning("Ray's memory and log folder will grow with every batch of this stream: %s", error)
