@@ -29,9 +29,10 @@ def start_supervisor(
     log_to_file(name, config)
     # With the controller's role, the client may change the metadata, and does not prevent a shutdown.
     client = ClusterClient(real_runtime(), bootstrap, name, refresh_through_ray(bootstrap), role="controller")
-    supervisor = Supervisor(aio.Log(bootstrap, lambda _: client), RayJobs(bootstrap.name))
+    jobs = RayJobs(bootstrap.name)
+    supervisor = Supervisor(aio.Log(bootstrap, lambda _: client), jobs)
     loop = asyncio.get_running_loop()
-    tasks = [loop.create_task(supervisor.run())]
+    tasks = [loop.create_task(supervisor.run()), loop.create_task(jobs.limit_output())]
     if config.metrics_interval_ms:
         metrics, interval_s = RayMetrics(cluster=bootstrap.name), config.metrics_interval_ms / 1000
         tasks.append(loop.create_task(export(metrics, interval_s, lambda _: list(supervisor.samples()))))

@@ -1,58 +1,69 @@
-"""Reads the end of a Ray job's output, through small tasks on the job's node.
+"""Reads, limits and removes the output of Ray jobs, by running ``job_files.py`` on their nodes.
 
 Ray's Jobs API can only return a whole log, which it loads into memory.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
-from typing import Any, BinaryIO, Final
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raftlog.actors import job_files
 from raftlog.actors.ray_internals import ray_private
 from raftlog.errors import RaftlogError
 
-_CHUNK_BYTES: Final = 1 << 20
-_LINE_BYTES_MAX: Final = 4096
-"""The search for the last lines gives up after this many bytes for each line, plus one chunk. A progress bar
-can write a gigabyte without a line break.
-"""
 _TIMEOUT_S: Final = 60.0
+_REMOVAL_TIMEOUT_S: Final = 10.0
 
 
-def start_of_last_lines(file: BinaryIO, size: int, lines: int) -> int:
-    """Return the position at which the last lines of a file of this size begin."""
-    if not lines:
-        return size
-    earliest = max(size - _CHUNK_BYTES - lines * _LINE_BYTES_MAX, 0)
-    end = size - 1  # a line break at the very end begins no line
-    while end > earliest:
-        start = file.seek(max(end - _CHUNK_BYTES, earliest))
-        chunk = file.read(end - start)
-        if chunk.count(b"\n") >= lines:
-            return start + len(chunk.rsplit(b"\n", lines)[0]) + 1
-        lines, end = lines - chunk.count(b"\n"), start
-    return earliest
+def _logs_folder() -> Path:
+    return Path(ray_private("worker", "_global_node").get_logs_dir_path())
 
 
 def _read_chunk(job_id: str, position: int | None, lines: int) -> tuple[int, bytes, int] | None:
-    """Return a chunk's position, its bytes and the file's size, or None if the node has no such file."""
-    folder = ray_private("worker", "_global_node").get_logs_dir_path()
-    try:
-        with open(os.path.join(folder, f"job-driver-{job_id}.log"), "rb") as file:
-            size = file.seek(0, os.SEEK_END)
-            if position is None or position > size:  # an operator may have truncated the file
-                position = start_of_last_lines(file, size, lines)
-            file.seek(position)
-            return position, file.read(min(size - position, _CHUNK_BYTES)), size
-    except FileNotFoundError:
-        return None
+    return job_files.read_chunk(_logs_folder(), job_id, position, lines)
+
+
+def _rotate(_actor: object, job_id: str) -> None:
+    job_files.rotate_output(_logs_folder(), job_id)
+
+
+def _remove(job_id: str, driver_id: str | None) -> None:
+    job_files.remove_output(_logs_folder(), job_id, driver_id)
 
 
 _read_chunk_task: Any = ray.remote(num_cpus=0)(_read_chunk)
+_remove_task: Any = ray.remote(num_cpus=0)(_remove)
+
+
+def rotate_output(job_actor: Any, job_id: str) -> Any:
+    """Start to rotate a running job's output if it is too large, and return the ObjectRef of the call.
+
+    The call runs in the actor through which Ray runs the job. A task would often need a new worker process,
+    which leaves log files of its own.
+    """
+    return job_actor.__ray_call__.remote(_rotate, job_id)
+
+
+def remove_output(node_ids: Iterable[str], job_id: str, driver_id: str | None) -> None:
+    """Remove the log files of an ended job from these nodes. See :func:`job_files.remove_output`.
+
+    Raises:
+        RayError: A node could not remove them, or did not do so in time.
+    """
+    calls = [
+        _remove_task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(each, soft=False)).remote(
+            job_id, driver_id
+        )
+        for each in node_ids
+    ]
+    with suppress(ray.exceptions.TaskUnschedulableError, ray.exceptions.NodeDiedError):
+        ray.get(calls, timeout=_REMOVAL_TIMEOUT_S)
 
 
 class JobOutput:
@@ -73,6 +84,9 @@ class JobOutput:
         end = None
         while True:
             position, chunk, size = self._fetch()
+            if self._position is not None and position > self._position:
+                skipped = position - self._position
+                yield f"\n[raftlog: {skipped:,} bytes of output were deleted unread]\n".encode()
             self._position, end = position + len(chunk), min(size, end or size)
             if chunk:
                 yield chunk

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import re
 import shlex
 import tempfile
@@ -22,6 +23,7 @@ from typing import Any, Final, TypeVar
 
 import ray
 
+from raftlog.actors.job_output import remove_output, rotate_output
 from raftlog.actors.ray_internals import ray_private
 from raftlog.deployment.declaration import Package, Program
 from raftlog.deployment.observed import Job
@@ -29,6 +31,10 @@ from raftlog.deployment.protocol import VARIABLE, JobIdentity
 from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
 
 T = TypeVar("T")
+
+logger = logging.getLogger("raftlog.actors")
+
+ROTATION_INTERVAL_S: Final = 10.0
 
 _CLUSTER_KEY: Final = "raftlog_cluster"
 _NODES_KEY: Final = "raftlog_nodes"
@@ -59,6 +65,8 @@ class RayJobs:
         self._unlisted: dict[str, str] = {}
         """The node that was chosen for each job that Ray has not listed yet, by job id."""
         self._placing = threading.Lock()
+        self._running: Sequence[Job] = ()
+        """The jobs that were running at the latest listing."""
 
     async def list(self) -> Sequence[Job]:
         """Return all jobs of this cluster's deployments."""
@@ -78,8 +86,38 @@ class RayJobs:
         await self._call("stop a job", partial(self._stop, job))
 
     async def delete(self, job: Job) -> None:
-        """Remove an ended job from Ray's job table. Its log file stays on its node."""
-        await self._call("delete a job", lambda: self._connected().delete_job(job.id))
+        """Remove an ended job from Ray's job table. Its log files are removed too."""
+        await self._call("delete a job", partial(self._delete, job))
+
+    async def limit_output(self) -> None:
+        """Keep the output of running jobs from filling their nodes' disks, until this call is cancelled."""
+        reported: set[str] = set()
+        while True:
+            await asyncio.sleep(ROTATION_INTERVAL_S)
+            jobs = self._running
+            results = await asyncio.gather(*map(self._rotate, jobs), return_exceptions=True)
+            failed = {job.id: error for job, error in zip(jobs, results, strict=True) if error is not None}
+            for job_id in failed.keys() - reported:
+                logger.warning("cannot limit the output of job %s: %r", job_id, failed[job_id])
+            reported = set(failed)
+
+    async def _rotate(self, job: Job) -> None:
+        # Both errors mean that the job has just ended.
+        with suppress(ValueError, ray.exceptions.RayActorError):
+            actor = await asyncio.get_running_loop().run_in_executor(self._threads, _job_actor, job.id)
+            async with asyncio.timeout(_HTTP_TIMEOUT_S):
+                await rotate_output(actor, job.id)
+
+    def _delete(self, job: Job) -> None:
+        client = self._connected()
+        driver_id = client.get_job_info(job.id).job_id
+        # The workers of a program that has attached to Ray may have run on any node.
+        nodes = [each for each in _alive_nodes() if driver_id or job.node_id in (None, each)]
+        try:  # The files go first, because nothing remembers the job afterwards.
+            remove_output(nodes, job.id, driver_id)
+        except ray.exceptions.RayError as error:
+            logger.warning("the log files of job %s may be left on its nodes: %s", job.id, error)
+        client.delete_job(job.id)
 
     async def _call(self, what: str, call: Callable[[], T], threads: ThreadPoolExecutor | None = None) -> T:
         try:
@@ -120,6 +158,7 @@ class RayJobs:
             self._load = load
             for job in jobs:
                 self._unlisted.pop(job.id, None)
+        self._running = [job for job in jobs if job.state == "running"]
         return jobs
 
     def _submit(self, job: Job, program: Program, package: Package) -> None:
@@ -239,13 +278,19 @@ def _alive_nodes() -> dict[str, Any]:
     return {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
 
 
-def _kill_job_actor(job_id: str) -> None:
-    """Kill the actor in which Ray runs a job, after which Ray marks the job as failed."""
+def _job_actor(job_id: str) -> Any:
+    """Return the actor in which Ray runs a job. Raise ValueError if there is none."""
     from ray.dashboard.modules.job.common import JOB_ACTOR_NAME_TEMPLATE, SUPERVISOR_ACTOR_RAY_NAMESPACE
 
+    return ray.get_actor(
+        JOB_ACTOR_NAME_TEMPLATE.format(job_id=job_id), namespace=SUPERVISOR_ACTOR_RAY_NAMESPACE
+    )
+
+
+def _kill_job_actor(job_id: str) -> None:
+    """Kill the actor in which Ray runs a job, after which Ray marks the job as failed."""
     with suppress(ValueError):  # there is no such actor
-        name = JOB_ACTOR_NAME_TEMPLATE.format(job_id=job_id)
-        ray.kill(ray.get_actor(name, namespace=SUPERVISOR_ACTOR_RAY_NAMESPACE))
+        ray.kill(_job_actor(job_id))
 
 
 def _job_of(details: Any, parts: re.Match[str]) -> Job:

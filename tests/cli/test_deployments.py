@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 import raftlog
 from raftlog.actors.deployment_client import SupervisorClient
-from raftlog.actors.job_output import start_of_last_lines
+from raftlog.actors.job_files import start_of_last_lines
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.admin.descriptions import ProcessorDescription

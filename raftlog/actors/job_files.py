@@ -1,0 +1,154 @@
+"""Reads, limits and removes the files in which Ray keeps a job's output. This code runs on the job's node.
+
+Ray appends the output to ``job-driver-ID.log``, and neither rotates nor deletes that file. The program keeps
+it open, so raftlog rotates it as logrotate's ``copytruncate`` does: the end of the file moves to the *older
+part*, ``job-driver-ID.log.N``. N counts all bytes that have left the file, so a position in the output stays
+valid across rotations.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import io
+import os
+import re
+from contextlib import ExitStack, suppress
+from glob import escape
+from pathlib import Path
+from typing import Final, Protocol
+
+OUTPUT_BYTES_MAX: Final = 16 << 20
+"""The size at which the file is rotated, and the size of its older part."""
+_CHUNK_BYTES: Final = 1 << 20
+_LINE_BYTES_MAX: Final = 4096
+"""The search for the last lines gives up after this many bytes for each line, plus one chunk. A progress bar
+can write a gigabyte without a line break.
+"""
+
+
+class _Readable(Protocol):
+    def seek(self, position: int, /) -> int: ...
+    def read(self, size: int, /) -> bytes: ...
+
+
+class _Joined:
+    """The older part and the current file, read as one file."""
+
+    def __init__(self, older: _Readable, older_size: int, current: _Readable) -> None:
+        self._older, self._older_size, self._current = older, older_size, current
+        self._position = 0
+
+    def seek(self, position: int) -> int:
+        self._position = position
+        return position
+
+    def read(self, size: int) -> bytes:
+        self._older.seek(self._position)
+        self._current.seek(max(self._position - self._older_size, 0))
+        data = self._older.read(size)
+        data += self._current.read(size - len(data))
+        self._position += len(data)
+        return data
+
+
+def start_of_last_lines(file: _Readable, size: int, lines: int) -> int:
+    """Return the position at which the last lines of a file of this size begin."""
+    if not lines:
+        return size
+    earliest = max(size - _CHUNK_BYTES - lines * _LINE_BYTES_MAX, 0)
+    end = size - 1  # a line break at the very end begins no line
+    while end > earliest:
+        start = file.seek(max(end - _CHUNK_BYTES, earliest))
+        chunk = file.read(end - start)
+        if chunk.count(b"\n") >= lines:
+            return start + len(chunk.rsplit(b"\n", lines)[0]) + 1
+        lines, end = lines - chunk.count(b"\n"), start
+    return earliest
+
+
+def read_chunk(folder: Path, job_id: str, position: int | None, lines: int) -> tuple[int, bytes, int] | None:
+    """Return a chunk's position, its bytes and the position of the output's end, or None if there is no file.
+
+    Args:
+        position: Where to read, or None to start ``lines`` lines before the end. If the output at that
+            position was deleted, the chunk starts at the oldest output that remains.
+    """
+    path = _output_path(folder, job_id)
+    with suppress(FileNotFoundError), ExitStack() as stack:
+        current = stack.enter_context(path.open("rb"))
+        fcntl.flock(current, fcntl.LOCK_SH)
+        rotated, older_path = _older_part(path)
+        older = stack.enter_context(older_path.open("rb")) if rotated else io.BytesIO()
+        older_size = older.seek(0, os.SEEK_END)
+        first, end = rotated - older_size, rotated + current.seek(0, os.SEEK_END)
+        output = _Joined(older, older_size, current)
+        if position is None or position > end:  # an operator may have truncated the file
+            position = first + start_of_last_lines(output, end - first, lines)
+        position = first + output.seek(max(position - first, 0))
+        return position, output.read(min(end - position, _CHUNK_BYTES)), end
+    return None
+
+
+def rotate_output(folder: Path, job_id: str) -> None:
+    """Rotate a job's output if it has become too large."""
+    path = _output_path(folder, job_id)
+    with suppress(FileNotFoundError), path.open("r+b") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        if (size := file.seek(0, os.SEEK_END)) <= OUTPUT_BYTES_MAX:
+            return
+        rotated, older = _older_part(path)
+        start = file.seek(size - OUTPUT_BYTES_MAX)
+        # What the program writes between the next two calls is lost, so nothing may come between them. The
+        # read includes what it has written since the size was taken.
+        data = file.read(2 * OUTPUT_BYTES_MAX)
+        file.truncate(0)
+        older.unlink(missing_ok=True)
+        Path(f"{path}.{rotated + start + len(data)}").write_bytes(data)
+
+
+def remove_output(folder: Path, job_id: str, driver_id: str | None) -> None:
+    """Remove the log files of a job that has ended.
+
+    Args:
+        driver_id: The hexadecimal id that the job's program got when it attached to Ray, if it did. The names
+            of its workers' files contain this id.
+    """
+    path = _output_path(folder, job_id)
+    paths = [path, _older_part(path)[1], folder / "jobs" / f"supervisor-{job_id}.log"]
+    if driver_id is not None:
+        paths += [*_files_of_ended_workers(folder, driver_id), folder / f"runtime_env_setup-{driver_id}.log"]
+        paths += folder.glob(f"python-core-driver-{escape(driver_id)}f*")
+    for each in paths:
+        each.unlink(missing_ok=True)
+
+
+def _files_of_ended_workers(folder: Path, driver_id: str) -> list[Path]:
+    names = os.listdir(folder)
+    pattern = re.compile(rf"worker-([0-9a-f]+)-{re.escape(driver_id)}-(\d+)\.")
+    # A detached actor outlives the job that has created it.
+    ended = {found[1] for found in map(pattern.match, names) if found and not _is_running(int(found[2]))}
+    matches = (re.match(r"(?:python-core-)?worker-([0-9a-f]+)[-_].*", name) for name in names)
+    return [folder / found[0] for found in matches if found and found[1] in ended]
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)  # Signal 0 only checks that the process exists.
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        pass
+    return True
+
+
+def _output_path(folder: Path, job_id: str) -> Path:
+    return folder / f"job-driver-{job_id}.log"
+
+
+def _older_part(path: Path) -> tuple[int, Path]:
+    """Return how many bytes have left a file, and the path of its older part, which may not exist."""
+    # An operator's logrotate may have left files such as "….log.1", whose numbers are much smaller.
+    suffixes = (each.suffix[1:] for each in path.parent.glob(f"{escape(path.name)}.*"))
+    numbers = (int(each) for each in suffixes if each.isdecimal())
+    rotated = max((each for each in numbers if each > OUTPUT_BYTES_MAX), default=0)
+    return rotated, Path(f"{path}.{rotated}")
