@@ -785,6 +785,7 @@ def write_iceberg(
     key: str | Sequence[str] | None = None,
     delete: str | None = "_tombstone",
     changes: Literal["rows", "debezium"] = "rows",
+    keep_history: Span | None = None,
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
@@ -819,6 +820,9 @@ def write_iceberg(
             disable deletes.
         changes: with ``key``, pass "debezium" if the rows are Debezium events with ``op``, ``before`` and
             ``after``.
+        keep_history: delete the snapshots that are older than this duration, such as "1h", and the files that
+            only they use. The table's rows stay. Without it, every write is a little slower than the last,
+            unless something else maintains the table.
         commit: a pair (group, offsets) that identifies the pipeline and says how far it has read. Without it,
             every call appends its rows and no offsets are tracked.
         log: the cluster. Defaults to the one that :func:`connect` finds.
@@ -840,9 +844,13 @@ def write_iceberg(
         from raftlog.data.tables import iceberg_files
         from raftlog.data.tables.changes import parse_key_options
         from raftlog.data.tables.creation import parse_creation_options
+        from raftlog.data.tables.history import parse_keep_history
 
     creation, keyed = parse_creation_options(create, partition_by), parse_key_options(key, delete, changes)
-    return iceberg_files.write_iceberg(ds, table, catalog, branch, creation, keyed, commit, log, options)
+    keep_s = parse_keep_history(keep_history)
+    return iceberg_files.write_iceberg(
+        ds, table, catalog, branch, creation, keyed, keep_s, commit, log, options
+    )
 
 
 def write_delta(
@@ -855,6 +863,7 @@ def write_delta(
     key: str | Sequence[str] | None = None,
     delete: str | None = "_tombstone",
     changes: Literal["rows", "debezium"] = "rows",
+    keep_history: Span | None = None,
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
@@ -869,6 +878,8 @@ def write_delta(
         table: the table's folder, or its URL such as ``s3://bucket/orders``.
         storage_options: options that are passed to deltalake, such as credentials.
         partition_by: the partition columns of a table that ``create`` creates.
+        keep_history: delete the versions that are older than this duration, such as "1h", and merge small
+            data files. The table's rows stay.
         create, key, delete, changes, commit, log, options: as in :func:`write_iceberg`.
 
     Raises:
@@ -878,9 +889,11 @@ def write_delta(
         from raftlog.data.tables import delta_files
         from raftlog.data.tables.changes import parse_key_options
         from raftlog.data.tables.creation import parse_creation_options
+        from raftlog.data.tables.history import parse_keep_history
 
     creation, keyed = parse_creation_options(create, partition_by), parse_key_options(key, delete, changes)
-    return delta_files.write_delta(ds, table, storage_options, creation, keyed, commit, log, options)
+    keep_s = parse_keep_history(keep_history)
+    return delta_files.write_delta(ds, table, storage_options, creation, keyed, keep_s, commit, log, options)
 
 
 def write_parquet(

@@ -4,6 +4,10 @@ The offsets are stored as the versions of Delta's application transactions, one 
 They survive in the table's checkpoints. A RESTORE does not roll them back, so if the history has a RESTORE
 after the pipeline's last commit, the offsets of the restored version are used.
 
+Three further application transactions hold versions of the table: that of each pipeline's last commit, that
+of the last RESTORE that any pipeline has seen, and that of the last upkeep (``delta_upkeep.py``). The first
+two reveal a RESTORE even after its entry has expired from the log.
+
 A commit creates the next file of the Delta log, which the store allows only if the file does not exist yet.
 On a conflict, deltalake would retry with the following file without comparing the offsets, so its retries are
 disabled. Each commit also carries a unique marker, by which an attempt whose response was lost can be found.
@@ -11,6 +15,7 @@ disabled. Each commit also carries a unique marker, by which an attempt whose re
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -22,6 +27,7 @@ from uuid import uuid4
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.fs
 
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
 from raftlog.data.tables.changes import Changes, key_ranges, rows_with_keys, rows_without_keys
@@ -33,7 +39,14 @@ from raftlog.schemas.table_rules import TableRules
 from raftlog.telemetry.visible import has_password, redact_address, redact_error
 
 try:
-    from deltalake import CommitProperties, DeltaTable, QueryBuilder, Schema, Transaction
+    from deltalake import (
+        CommitProperties,
+        DeltaTable,
+        PostCommitHookProperties,
+        QueryBuilder,
+        Schema,
+        Transaction,
+    )
     from deltalake.exceptions import (
         CommitFailedError,
         DeltaError,
@@ -41,6 +54,9 @@ try:
         SchemaMismatchError,
         TableNotFoundError,
     )
+    from deltalake.fs import DeltaStorageHandler
+
+    from raftlog.data.tables.delta_upkeep import NO_HOOKS, UPKEEP_INTERVAL_VERSIONS, maintain
 except ImportError as error:
     raise ConfigError(
         f"Delta tables need deltalake (importing it failed: {error}): pip install 'raftlog[data,tables]'"
@@ -57,10 +73,20 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+logger = logging.getLogger("raftlog.data")
+
 WRITE_ID_KEY: Final = "raftlog.write"
 """The commit-info key that holds a unique id for each write."""
 GROUP: Final = "raftlog.group"
 """The commit-info key that holds the name of the pipeline's consumer group."""
+LONG_HISTORY_VERSIONS: Final = 10_000
+"""A table whose log has more versions is reported, because every write lists the log several times."""
+_RESTORE_APP_ID: Final = "raftlog-restore"
+_UPKEEP_APP_ID: Final = "raftlog-upkeep"
+_NEW_GROUP_HINT: Final = (
+    "continue with another group and with start={(topic, partition): offset} set after the last records in "
+    "the table, or recreate the table and keep the group"
+)
 
 _PERMANENT_ERRORS: Final = (
     DeltaProtocolError,
@@ -101,6 +127,10 @@ class DeltaLog:
         storage_options: The storage options to pass to deltalake.
         attempts: Retries failed calls to the store.
         creation: How to create the table if it does not exist.
+        keep_history_s: The age at which a write deletes old versions, or None to leave that to the table.
+
+    Attributes:
+        has_long_history: Whether :meth:`positions` has found so many versions that writes are slow.
     """
 
     # deltalake can add a field to the values of a map, but then cannot merge into the table or query it.
@@ -112,6 +142,7 @@ class DeltaLog:
         storage_options: Mapping[str, str] | None = None,
         attempts: Attempts = ATTEMPTS,
         creation: Creation | None = None,
+        keep_history_s: float | None = None,
     ) -> None:
         if has_password(uri):
             raise ConfigError(
@@ -122,6 +153,8 @@ class DeltaLog:
         self.storage_options = dict(storage_options or {})
         self._attempts = attempts
         self._creation = creation
+        self._keep_history_s = keep_history_s
+        self.has_long_history = False
 
     def __str__(self) -> str:
         return f"table {redact_address(self.uri)}"
@@ -193,14 +226,31 @@ class DeltaLog:
 
         def attempt() -> Positions:
             table = self._find()
-            return Positions() if table is None else self._positions(table, step)
+            self.has_long_history = table is not None and self._has_version(
+                table.version() - LONG_HISTORY_VERSIONS
+            )
+            return Positions() if table is None else self._positions(table, step)[0]
 
         return self._with_retries(attempt, f"load {self}", LOAD_TIMEOUT_S)
 
-    def _positions(self, table: DeltaTable, step: Step) -> Positions:
+    def _has_version(self, number: int) -> bool:
+        """Return whether the table's log still has the entry of a version."""
+        if number < 0:
+            return False
+        store = DeltaStorageHandler(self.uri, self.storage_options)
+        (entry,) = store.get_file_info([f"_delta_log/{number:020}.json"])
+        return bool(entry.type == pyarrow.fs.FileType.File)
+
+    def _positions(self, table: DeltaTable, step: Step) -> tuple[Positions, int | None]:
+        """Return the pipeline's offsets, and the version of the newest RESTORE since its last commit."""
         stored = _positions_in(table, step)
-        at = table.version()
-        for commit in _history(table) if stored.offsets else ():
+        at, restore = table.version(), None
+        own = table.transaction_version(_pipeline_app_id(step))
+        if not stored.offsets or own == at:  # This is the usual case, which must not list the whole log.
+            return stored, None
+        oldest = at
+        for commit in _history(table):
+            oldest = commit["version"]
             if commit["version"] > at:
                 continue
             # Commits by older releases do not name their group.
@@ -209,7 +259,17 @@ class DeltaLog:
             if commit.get("operation") == "RESTORE":
                 restored = self._restored_by(commit, step)
                 stored, at = _positions_in(restored, step), restored.version()
-        return stored
+                own = restored.transaction_version(_pipeline_app_id(step))
+                restore = restore or commit["version"]
+        else:
+            seen = table.transaction_version(_RESTORE_APP_ID)
+            if stored.offsets and seen is not None and (own or 0) < seen < oldest:
+                raise ConfigError(
+                    f"cannot determine where to resume: {self} was restored in version {seen}, after the "
+                    f"last rows of group {step.pipeline!r}, and its log no longer says to which version",
+                    hint=_NEW_GROUP_HINT,
+                )
+        return stored, restore
 
     def _restored_by(self, commit: Mapping[str, Any], step: Step) -> DeltaTable:
         """Load the table version that a RESTORE commit went back to."""
@@ -227,8 +287,7 @@ class DeltaLog:
                 f"cannot determine where to resume: {self} was restored in version {commit['version']}, "
                 f"but its log does not have the offsets of group {step.pipeline!r} for the restored "
                 f"version: {redact_error(error)}",
-                hint="continue with another group and with start={(topic, partition): offset} set after "
-                "the last records in the table, or recreate the table and keep the group",
+                hint=_NEW_GROUP_HINT,
             ) from error
         return table
 
@@ -255,10 +314,10 @@ class DeltaLog:
         mark = uuid4().hex
         tried: list[int] = []
         """The table version that each attempt tried to create."""
-        in_doubt = False
+        in_doubt = is_upkeep_due = False
 
         def attempt() -> None:
-            nonlocal in_doubt
+            nonlocal in_doubt, is_upkeep_due
             table = self._load()
             if tried and _has_write_id(table, tried[0], mark):
                 return
@@ -267,16 +326,22 @@ class DeltaLog:
                     f"{self} was recreated while its rows were being written: nothing was committed",
                     hint="run the pipeline again",
                 )
-            transactions = []
+            transactions, number = [], table.version() + 1
             if step is not None:
-                step.check(self._positions(table, step), str(self), in_doubt)
+                stored, restore = self._positions(table, step)
+                step.check(stored, str(self), in_doubt)
                 transactions = [Transaction(_app_id(step, place), end) for place, end in step.ends.items()]
+                transactions.append(Transaction(_pipeline_app_id(step), number))
+                if restore is not None:
+                    transactions.append(Transaction(_RESTORE_APP_ID, restore))
+            if is_upkeep_due := self._is_upkeep_due(table):
+                transactions.append(Transaction(_UPKEEP_APP_ID, number))
             properties = CommitProperties(
                 {WRITE_ID_KEY: mark, GROUP: "" if step is None else step.pipeline}, 0, transactions
             )
-            tried.append(table.version() + 1)
+            tried.append(number)
             try:
-                _commit(table, written, properties)
+                _commit(table, written, properties, self._hooks_for(number))
             except CommitFailedError as error:
                 if self._load().version() < tried[-1]:
                     raise ConfigError(f"{self} rejected the commit: {redact_error(error)}") from error
@@ -302,6 +367,29 @@ class DeltaLog:
             raise Busy(
                 f"cannot write to {self}: nothing could be committed before the retries timed out ({gave_up})"
             ) from gave_up
+        if is_upkeep_due and self._keep_history_s is not None:
+            try:
+                maintain(self._load(), self._keep_history_s)
+            except Exception as error:  # noqa: BLE001 - the rows are committed, so the write must not fail
+                logger.warning(
+                    "cannot remove the old versions of %s; a later write tries again: %s",
+                    self,
+                    redact_error(error),
+                )
+
+    def _is_upkeep_due(self, table: DeltaTable) -> bool:
+        if self._keep_history_s is None:
+            return False
+        last = table.transaction_version(_UPKEEP_APP_ID)
+        return last is None or table.version() + 1 - last >= UPKEEP_INTERVAL_VERSIONS
+
+    def _hooks_for(self, number: int) -> PostCommitHookProperties | None:
+        """Return what deltalake does after the commit of a version. None selects its defaults."""
+        if self._keep_history_s is not None:
+            return NO_HOOKS  # The upkeep writes the checkpoints, each after its vacuum.
+        # By default, deltalake lists the whole log after every commit, to look for expired entries.
+        is_cleanup_due = (number + 1) % UPKEEP_INTERVAL_VERSIONS == 0
+        return None if is_cleanup_due else PostCommitHookProperties(cleanup_expired_logs=False)
 
     def add_columns(self, schema: pa.Schema) -> None:
         """Add the columns of ``schema`` that the table lacks, creating the table if necessary.
@@ -354,20 +442,29 @@ def arrow_schema(table: DeltaTable) -> pa.Schema:
     return pa.schema(table.schema().to_arrow())
 
 
-def _commit(table: DeltaTable, written: Written, properties: CommitProperties) -> None:
+def _commit(
+    table: DeltaTable, written: Written, properties: CommitProperties, hooks: PostCommitHookProperties | None
+) -> None:
     """Commit the table's next version, by merging the changes or appending the files."""
     before = table.version()
     if written.changes is not None:
-        _merge(table, written.changes, properties)
+        _merge(table, written.changes, properties, hooks)
     # A merge that changes nothing creates no version, but its offsets must still be committed.
     if table.version() == before:
         columns = table.metadata().partition_columns
         table.create_write_transaction(
-            list(written.files), "append", table.schema(), columns, commit_properties=properties
+            list(written.files),
+            "append",
+            table.schema(),
+            columns,
+            commit_properties=properties,
+            post_commithook_properties=hooks,
         )
 
 
-def _merge(table: DeltaTable, changes: Changes, properties: CommitProperties) -> None:
+def _merge(
+    table: DeltaTable, changes: Changes, properties: CommitProperties, hooks: PostCommitHookProperties | None
+) -> None:
     columns = pa.schema([each.with_nullable(True) for each in arrow_schema(table)])
     key = changes.deleted.column_names
     parts, same_key = [], " AND ".join(f"old.{name} = new.{name}" for name in map(_quote_identifier, key))
@@ -387,7 +484,13 @@ def _merge(table: DeltaTable, changes: Changes, properties: CommitProperties) ->
     values = {name: f"new.{name}" for name in names}
     (
         table.merge(
-            pa.concat_tables(parts), same_key, "new", "old", streamed_exec=False, commit_properties=properties
+            pa.concat_tables(parts),
+            same_key,
+            "new",
+            "old",
+            streamed_exec=False,
+            commit_properties=properties,
+            post_commithook_properties=hooks,
         )
         .when_matched_delete(f"new.{_ACTION} = {_DELETE}")
         .when_matched_update(values)
@@ -456,6 +559,10 @@ def _history(table: DeltaTable) -> Iterator[dict[str, Any]]:
 
 def _app_id(step: Step, place: Place) -> str:
     return f"raftlog:{step.pipeline}:{place.topic_id}:{place.partition}"
+
+
+def _pipeline_app_id(step: Step) -> str:
+    return f"raftlog-commit:{step.pipeline}"
 
 
 def _has_write_id(table: DeltaTable, first: int, mark: str) -> bool:

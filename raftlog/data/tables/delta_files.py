@@ -144,10 +144,11 @@ def write_delta(
     storage_options: Mapping[str, str] | None,
     creation: Creation | None,
     keyed: Keyed | None,
+    keep_history_s: float | None,
     commit: Commit | None,
     log: Log | None,
     options: dict[str, Any],
 ) -> WriteResult:
     """Write a Dataset to a Delta table. See :func:`raftlog.write_delta`."""
-    table = DeltaLog(uri, storage_options, creation=creation)
+    table = DeltaLog(uri, storage_options, creation=creation, keep_history_s=keep_history_s)
     return write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)

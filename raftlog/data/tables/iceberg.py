@@ -13,6 +13,8 @@ attempt is therefore a separate transaction, and the catalog's errors are hidden
 
 from __future__ import annotations
 
+import logging
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -25,6 +27,7 @@ from raftlog.data.tables.fitting import additional_fields
 from raftlog.data.tables.positions import Positions, Step
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, TransactionAborted
 from raftlog.schemas.table_rules import TableRules
+from raftlog.telemetry.visible import redact_error
 
 try:
     from pyiceberg import exceptions
@@ -32,7 +35,9 @@ try:
     from pyiceberg.expressions import AlwaysTrue
     from pyiceberg.io.pyarrow import UnsupportedPyArrowTypeException
     from pyiceberg.schema import sanitize_column_names
+    from pyiceberg.table.update.snapshot import UpdateSnapshot
 
+    from raftlog.data.tables.iceberg_expiry import expire_snapshots
     from raftlog.data.tables.iceberg_names import compared_name, warn_of_case_collisions
     from raftlog.data.tables.iceberg_positions import MAIN, OffsetStore, head_of
     from raftlog.data.tables.iceberg_removal import Removal, read_rows
@@ -48,16 +53,23 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+logger = logging.getLogger("raftlog.data")
+
 AnyCatalog: TypeAlias = Catalog | Mapping[str, Any] | str | None
 """A catalog, its properties, or its name in pyiceberg's configuration."""
 
-METADATA_CLEANUP_PROPERTIES: Final = {"write.metadata.delete-after-commit.enabled": "true"}
-"""Default table properties that make Iceberg delete old metadata files. A value that the table already has
-takes precedence.
+METADATA_CLEANUP_PROPERTIES: Final = {
+    "write.metadata.delete-after-commit.enabled": "true",
+    "commit.manifest-merge.enabled": "true",
+}
+"""Default table properties that make Iceberg delete old metadata files and merge small manifests. A value
+that the table already has takes precedence.
 
-Old files would pile up otherwise, because every commit writes a new one that lists all snapshots so far.
+Every commit writes a metadata file that lists all snapshots so far, and a list of all manifests. Merging is
+the default in Iceberg's Java library, but not in pyiceberg.
 """
-MANIFEST_MERGE_PROPERTY: Final = "commit.manifest-merge.enabled"
+LONG_HISTORY_SNAPSHOTS: Final = 2000
+"""A table with more snapshots is reported, because every write copies their list many times."""
 PERMANENT_ERRORS: Final = (
     exceptions.BadRequestError,
     exceptions.ForbiddenError,
@@ -122,6 +134,10 @@ class IcebergTable:
         attempts: Retries failed calls to the catalog.
         branch: The branch to commit to.
         creation: How to create the table if it does not exist.
+        keep_history_s: The age at which a write expires snapshots, or None to keep all of them.
+
+    Attributes:
+        has_long_history: Whether :meth:`positions` has found so many snapshots that writes are slow.
     """
 
     rules = TableRules(
@@ -138,6 +154,7 @@ class IcebergTable:
         attempts: Attempts = ATTEMPTS,
         branch: str = MAIN,
         creation: Creation | None = None,
+        keep_history_s: float | None = None,
     ) -> None:
         if not isinstance(branch, str) or not branch:
             raise ConfigError(
@@ -148,6 +165,8 @@ class IcebergTable:
         self._catalog = _catalog_of(catalog)
         self._attempts = attempts
         self._creation = creation
+        self._keep_history_s = keep_history_s
+        self.has_long_history = False
 
     def __str__(self) -> str:
         return f"table {self.name}" if self.branch == MAIN else f"branch {self.branch} of table {self.name}"
@@ -211,6 +230,7 @@ class IcebergTable:
 
         def attempt() -> Positions:
             table = self._find()
+            self.has_long_history = table is not None and len(table.snapshots()) > LONG_HISTORY_SNAPSHOTS
             return Positions() if table is None else self._offset_store(step).positions(table)
 
         return self._with_retries(attempt, f"load {self}", LOAD_TIMEOUT_S)
@@ -276,6 +296,20 @@ class IcebergTable:
             raise Busy(
                 f"cannot write to {self}: nothing could be committed before the retries timed out ({gave_up})"
             ) from gave_up
+        if self._keep_history_s is not None:
+            self._expire_snapshots(self._keep_history_s)
+
+    def _expire_snapshots(self, keep_s: float) -> None:
+        try:
+            expire_snapshots(self._load(), self.branch, int(1000 * (time.time() - keep_s)))
+        except Exception as error:  # noqa: BLE001 - the rows are committed, so the write must not fail
+            is_race = isinstance(error, exceptions.CommitFailedException)
+            logger.log(
+                logging.INFO if is_race else logging.WARNING,
+                "cannot remove the old snapshots of %s; a later write tries again: %s",
+                self,
+                redact_error(error),
+            )
 
     def _offset_store(self, step: Step) -> OffsetStore:
         return OffsetStore(step.pipeline, self.branch, str(self))
@@ -312,10 +346,12 @@ class IcebergTable:
         table.catalog = _NoRetryCatalog(table.catalog)  # type: ignore[assignment]
         txn = table.transaction()
         summary = {} if positions is None else positions[0].summary(positions[1])
+        if unset := {
+            name: value for name, value in METADATA_CLEANUP_PROPERTIES.items() if name not in table.properties
+        }:
+            txn.set_properties(unset)
         update = txn.update_snapshot(snapshot_properties=summary, branch=self.branch)
-        merges = table.properties.get(MANIFEST_MERGE_PROPERTY, "false").lower() == "true"
-        make = update.overwrite if removed else update.merge_append if merges else update.fast_append
-        with make() as snapshot:
+        with _merging_overwrite(update) if removed else update.merge_append() as snapshot:
             if removed:
                 # This call does not delete all rows. The predicate only selects the manifests in which
                 # pyiceberg searches for the files to remove.
@@ -327,10 +363,6 @@ class IcebergTable:
         tried.append(snapshot.snapshot_id)
         if positions is not None:
             positions[0].keep(txn, table.io, snapshot.snapshot_id, positions[1])
-        if unset := {
-            name: value for name, value in METADATA_CLEANUP_PROPERTIES.items() if name not in table.properties
-        }:
-            txn.set_properties(unset)
         txn.commit_transaction()
 
     def _check_table_unchanged(self, metadata: TableMetadata, written: Written) -> None:
@@ -376,6 +408,16 @@ class IcebergTable:
         self._with_retries(attempt, f"add columns to {self}", COMMIT_TIMEOUT_S)
 
 
+def _merging_overwrite(update: UpdateSnapshot) -> Any:
+    """Return an overwrite that merges manifests as an append does. pyiceberg's own never merges them."""
+    overwrite: Any = update.overwrite()
+    merger: Any = update.merge_append()
+    # A merged manifest keeps the status only of those entries that belong to the merger's snapshot.
+    merger._snapshot_id = overwrite.snapshot_id
+    overwrite._process_manifests = merger._process_manifests
+    return overwrite
+
+
 def _catalog_of(given: AnyCatalog) -> Catalog:
     if isinstance(given, Catalog):
         return given
@@ -399,9 +441,7 @@ def _create(catalog: Catalog, name: str, schema: pa.Schema, partition_by: Sequen
     check_partitioning([column for column, _ in fields], schema)
     catalog.create_namespace_if_not_exists(Catalog.namespace_from(name))
     try:
-        txn = catalog.create_table_transaction(
-            name, schema, properties={**METADATA_CLEANUP_PROPERTIES, MANIFEST_MERGE_PROPERTY: "true"}
-        )
+        txn = catalog.create_table_transaction(name, schema, properties=dict(METADATA_CLEANUP_PROPERTIES))
         with txn.update_spec() as spec:
             for column, transform in fields:
                 spec.add_field(column, transform)

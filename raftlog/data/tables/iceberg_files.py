@@ -81,10 +81,11 @@ def write_iceberg(
     branch: str,
     creation: Creation | None,
     keyed: Keyed | None,
+    keep_history_s: float | None,
     commit: Commit | None,
     log: Log | None,
     options: dict[str, Any],
 ) -> WriteResult:
     """Write a Dataset to an Iceberg table. See :func:`raftlog.write_iceberg`."""
-    table = IcebergTable(name, catalog, branch=branch, creation=creation)
+    table = IcebergTable(name, catalog, branch=branch, creation=creation, keep_history_s=keep_history_s)
     return write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)

@@ -9,12 +9,15 @@ expire.
 The pipeline's newest snapshot in the history of the branch determines the table's offsets. If snapshot expiry
 has truncated that history, the search continues in the table's earlier metadata files. If those files are
 gone too, raftlog cannot tell whether the snapshot that the property names was rolled back.
+
+When raftlog itself expires snapshots, it leaves no such doubt. For every pipeline of the branch, it stores a
+*base*: a property with the offsets that hold at the oldest snapshot that remains.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -44,6 +47,8 @@ NOT_ROLLED_BACK_PREFIX: Final = "raftlog.not-rolled-back."
 
 The group's name follows the prefix, and the value is the snapshot's id.
 """
+_BRANCH_PREFIX: Final = "raftlog.branch."
+_BASE_PREFIX: Final = "raftlog.base."
 SUMMARY_CHARACTERS_MAX: Final = 160
 IN_MANIFEST_LIST: Final = "manifest-list"
 """The value that a snapshot summary holds in place of offsets that are too long for it. The offsets are then
@@ -91,7 +96,10 @@ class OffsetStore:
 
     @property
     def _property(self) -> str:
-        return self._key if self.branch == MAIN else f"raftlog.branch.{self.branch}:{self.pipeline}"
+        return self._key if self.branch == MAIN else f"{_BRANCH_PREFIX}{self.branch}:{self.pipeline}"
+
+    def _base_name(self, branch: str) -> str:
+        return f"{_BASE_PREFIX}{branch}:{self.pipeline}"
 
     def summary(self, positions: Positions) -> dict[str, str]:
         """Return the summary properties that record ``positions`` in a new snapshot."""
@@ -113,6 +121,16 @@ class OffsetStore:
         kept = _OffsetsProperty(snapshot_id, msgspec.Raw(text), _rows_of(snapshot))
         txn.set_properties({self._property: msgspec.json.encode(kept).decode()})
 
+    def base_property(self, table: Table, ancestors: Iterable[Snapshot], oldest: Snapshot) -> dict[str, str]:
+        """Return the property that preserves the pipeline's offsets when the ancestors of ``oldest`` expire.
+
+        The result is empty if ``ancestors``, which begins with ``oldest``, does not determine the offsets.
+        """
+        if (found := self._first_positions(table, ancestors)) is None:
+            return {}
+        base = _OffsetsProperty(oldest.snapshot_id, msgspec.Raw(msgspec.json.encode(found.pack())))
+        return {self._base_name(self.branch): msgspec.json.encode(base).decode()}
+
     def newest(self, metadata: TableMetadata) -> int | None:
         """Return the id of the pipeline's last snapshot, even if that snapshot has expired."""
         kept = self._read_property(metadata)
@@ -127,11 +145,8 @@ class OffsetStore:
         """
         kept, head = self._read_property(table.metadata), head_of(table.metadata, self.branch)
         history = _History(table, includes_expired=kept is not None)
-        for snapshot in history.walk_from(head):
-            if kept is not None and snapshot.snapshot_id == kept.snapshot:
-                return kept.decoded()
-            if _summary_value(snapshot, self._key):
-                return self._positions_of_snapshot(table, snapshot)
+        if (found := self._first_positions(table, history.walk_from(head))) is not None:
+            return found
         if kept is None:
             return Positions()
         if history.reached_root or head is None:
@@ -143,8 +158,21 @@ class OffsetStore:
         self._check_for_rollback(table.metadata, kept, head)
         return kept.decoded()
 
-    def _read_property(self, metadata: TableMetadata) -> _OffsetsProperty | None:
-        text = metadata.properties.get(self._property)
+    def _first_positions(self, table: Table, history: Iterable[Snapshot]) -> Positions | None:
+        """Return the offsets that hold at the first snapshot of a history, or None if they are unknown."""
+        # A base is a fact about a snapshot, so it also serves the branches that were created from its own.
+        names = [self._base_name(each) for each in table.metadata.refs] + [self._property]
+        properties = [self._read_property(table.metadata, name) for name in names]
+        known = {each.snapshot: each for each in properties if each is not None}
+        for snapshot in history:
+            if snapshot.snapshot_id in known:
+                return known[snapshot.snapshot_id].decoded()
+            if _summary_value(snapshot, self._key):
+                return self._positions_of_snapshot(table, snapshot)
+        return None
+
+    def _read_property(self, metadata: TableMetadata, name: str | None = None) -> _OffsetsProperty | None:
+        text = metadata.properties.get(name or self._property)
         return None if text is None else msgspec.json.decode(text, type=_OffsetsProperty)
 
     def _positions_of_snapshot(self, table: Table, snapshot: Snapshot) -> Positions:
@@ -187,6 +215,19 @@ class OffsetStore:
         logger.warning(
             "%s. Resuming after those rows, which is correct unless they were rolled back", unknown
         )
+
+
+def offset_stores_of(metadata: TableMetadata, branch: str, name: str) -> list[OffsetStore]:
+    """Return the stores of all pipelines whose offsets a branch may hold.
+
+    That includes the pipelines of other branches, whose snapshots a branch inherits when it is created or
+    fast-forwarded.
+    """
+    pipelines = {key.removeprefix(PROPERTY) for key in metadata.properties if key.startswith(PROPERTY)}
+    for each in {branch, *metadata.refs}:
+        prefix = f"{_BRANCH_PREFIX}{each}:"
+        pipelines.update(key.removeprefix(prefix) for key in metadata.properties if key.startswith(prefix))
+    return [OffsetStore(pipeline, branch, f"table {name}") for pipeline in sorted(pipelines)]
 
 
 def head_of(metadata: TableMetadata, branch: str) -> Snapshot | None:

@@ -4,12 +4,16 @@
 
     orders/lake/9c…-3f….parquet                         rows of pipeline "lake"
     orders/_raftlog/lake/00000000000000000017.json      the files of its batch 17, and its offsets after that
+    orders/_raftlog_pending/lake/9c…-3f….parquet        an empty marker, while that file is not committed
 
 The store creates a manifest only if none with that name exists, so only one of several concurrent writers
 commits batch 17. A file that no manifest lists was left behind by a writer that died or lost the race, or by
 a task that ran twice. Readers that ignore the manifests also see the rows of such files, so the writer that
 commits a batch removes the files of all other attempts at that batch. It finds them by the *prefix* of their
 names, which depends only on the offsets at which the batch starts.
+
+The folders of data files and of manifests grow with every batch, so a process lists them only for its first
+write. Later, it searches for newer manifests by number, and finds uncommitted files by their markers.
 """
 
 from __future__ import annotations
@@ -18,8 +22,9 @@ import asyncio
 import hashlib
 import logging
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Final, TypeVar
 from urllib.parse import unquote, urlsplit
@@ -42,12 +47,29 @@ T = TypeVar("T")
 
 MANIFESTS: Final = "_raftlog"
 """The name of the manifest folder. Most Parquet readers skip names that begin with an underscore."""
+PENDING: Final = "_raftlog_pending"
+"""The name of the folder with a marker for each data file that may be uncommitted."""
 NO_PIPELINE_FOLDER: Final = "-"
 """The name of the subfolder for rows that are written without a consumer group."""
 SUMMARY_EVERY: Final = 100
 """The interval, in commits, between manifests that also list all earlier data files. Readers of such a
 manifest can skip the earlier manifests.
 """
+FULL_SUMMARIES_UNTIL: Final = 10_000
+"""After this many commits, a summary lists only the files since the previous summary, so that its size stays
+constant. Release 1.2 and older ones fail to decode such a summary, rather than overlook files.
+"""
+_SUMMARIES_AT_ONCE_MAX: Final = 64
+_KNOWN_FOLDERS_MAX: Final = 1024
+
+_committed: Final[dict[tuple[str, str], int]] = {}
+"""The number of this process's last manifest, by the URL and the pipeline's subfolder."""
+
+
+class Recent(msgspec.Struct, frozen=True):
+    """The files from the previous summary, inclusive, up to the manifest that holds this object."""
+
+    files: list[str]
 
 
 class Manifest(msgspec.Struct, frozen=True):
@@ -58,8 +80,8 @@ class Manifest(msgspec.Struct, frozen=True):
     files: list[str]
     positions: str
     """The pipeline's offsets after this batch, as encoded by :meth:`Positions.encode`."""
-    earlier: list[str] | None = None
-    """The files of all earlier batches. This is set only in every :data:`SUMMARY_EVERY`-th manifest."""
+    earlier: list[str] | Recent | None = None
+    """The files of earlier batches. This is set only in every :data:`SUMMARY_EVERY`-th manifest."""
     columns: bytes | None = None
     """The serialized Arrow schema of all columns that the files have so far."""
 
@@ -111,10 +133,11 @@ class ParquetFolder:
         """
 
         def find() -> pa.Schema | None:
-            names = self._list(f"{MANIFESTS}/{_folder_name(pipeline)}") or self._list(MANIFESTS)
-            if not names:
-                return None
-            folder, number = _split_manifest_path(names[-1])[0], int(Path(names[-1]).stem)
+            folder = _folder_name(pipeline)
+            if not (number := self._newest_number(folder)):
+                if not (names := self._list(MANIFESTS)):
+                    return None
+                folder, number = _split_manifest_path(names[-1])[0], int(Path(names[-1]).stem)
             if (columns := self._read(folder, number, number)[0].columns) is not None:
                 return pa.ipc.read_schema(pa.py_buffer(columns))
             # Older releases did not store the schema in the manifest, so read it from the last file.
@@ -151,7 +174,7 @@ class ParquetFolder:
                 step.check(stored, str(self), in_doubt)
                 stored = step.after(stored)
             number = newest + 1
-            earlier = None if number % SUMMARY_EVERY else self._files_of(folder, newest)
+            earlier = None if number % SUMMARY_EVERY else self._summary_for(folder, number)
             columns = None if written.columns is None else written.columns.serialize().to_pybytes()
             manifest = Manifest(mark, list(written.files), stored.encode(), earlier, columns)
             tried.append(number)
@@ -175,17 +198,33 @@ class ParquetFolder:
             raise Busy(
                 f"cannot write to {self}: nothing could be committed before the retries timed out ({gave_up})"
             ) from gave_up
+        is_first = _committed.pop((self.url, folder), None) is None
+        _committed[self.url, folder] = tried[-1]
+        for key in list(_committed)[:-_KNOWN_FOLDERS_MAX]:
+            _committed.pop(key, None)
         if written.prefix:
-            self._remove_other_attempts(folder, written)
+            self._remove_other_attempts(folder, written, is_first)
 
-    def _remove_other_attempts(self, folder: str, written: Written) -> None:
-        """Remove the uncommitted files of a batch that has just been committed. A failure is only logged."""
+    def _remove_other_attempts(self, folder: str, written: Written, is_first: bool) -> None:
+        """Remove the uncommitted files of a batch that has just been committed. A failure is only logged.
+
+        Args:
+            is_first: True for the first commit of this process, whose predecessor may have been an older
+                release that wrote no markers.
+        """
+        start = f"{folder}/{written.prefix}"
         try:
-            left = {name for name in self._list(folder) if name.startswith(f"{folder}/{written.prefix}")}
+            markers = [
+                each for each in self._list(f"{PENDING}/{folder}") if each.startswith(f"{PENDING}/{start}")
+            ]
+            left = {each.removeprefix(f"{PENDING}/") for each in markers}
+            if is_first:
+                left.update(name for name in self._list(folder) if name.startswith(start))
             if left := left - set(written.files):
                 # An earlier commit can have the same prefix if the folder has dropped the offsets of a topic.
                 left -= set(self._files_of(folder, self._read_newest_manifest(folder)[0]))
                 io_thread().call(self._bucket.remove(sorted(left)))
+            io_thread().call(self._bucket.remove(markers))
         except (RaftlogError, OSError) as error:
             logger.warning(
                 "cannot remove the uncommitted files in %s, so read only those that raftlog.parquet_files "
@@ -197,6 +236,8 @@ class ParquetFolder:
     def write(self, pipeline: str | None, data: Buffer, prefix: str = "") -> str:
         """Write a data file without committing it, and return its name."""
         name = f"{_folder_name(pipeline)}/{prefix}{uuid4().hex}.parquet"
+        if prefix:
+            io_thread().call(self._bucket.put(f"{PENDING}/{name}", b""))
         io_thread().call(self._bucket.put(name, data))
         return name
 
@@ -229,19 +270,54 @@ class ParquetFolder:
 
     def _read_newest_manifest(self, folder: str) -> tuple[int, Positions]:
         """Return the number of the newest manifest (0 if there is none), and the offsets that it records."""
-        names = self._list(f"{MANIFESTS}/{folder}")
-        if not names:
+        if not (number := self._newest_number(folder)):
             return 0, Positions()
-        number = int(Path(names[-1]).stem)
         (manifest,) = self._read(folder, number, number)
         return number, Positions.decode(manifest.positions)
 
+    def _newest_number(self, folder: str) -> int:
+        """Return the number of the newest manifest, or 0 if there is none."""
+        number = _committed.get((self.url, folder), 0)
+        if number and self._exists(folder, number):  # The folder may have been emptied since.
+            for _ in range(SUMMARY_EVERY):
+                if not self._exists(folder, number + 1):
+                    return number
+                number += 1
+        names = self._list(f"{MANIFESTS}/{folder}")
+        return int(Path(names[-1]).stem) if names else 0
+
+    def _exists(self, folder: str, number: int) -> bool:
+        try:
+            io_thread().call(self._bucket.read(_manifest(folder, number), 0, 1))
+        except FileNotFoundError:
+            return False
+        return True
+
+    def _summary_for(self, folder: str, number: int) -> list[str] | Recent:
+        if number <= FULL_SUMMARIES_UNTIL:
+            return self._files_of(folder, number - 1)
+        manifests = self._read(folder, number - SUMMARY_EVERY, number - 1)
+        return Recent([name for each in manifests for name in each.files])
+
     def _files_of(self, folder: str, newest: int) -> list[str]:
         """Return the files of all batches up to and including number ``newest``."""
-        first = max(newest - newest % SUMMARY_EVERY, 1)
-        manifests = self._read(folder, first, newest)
-        earlier = manifests[0].earlier or [] if manifests else []
-        return [*earlier, *(name for each in manifests for name in each.files)]
+        first = newest - newest % SUMMARY_EVERY
+        manifests = self._read(folder, max(first, 1), newest)
+        parts = [[name for each in manifests for name in each.files]]
+        for summary in chain(manifests[:1], self._summaries_before(folder, first)):
+            if not isinstance(summary.earlier, Recent):
+                parts.append(summary.earlier or [])
+                break
+            parts.append(summary.earlier.files)
+        return [name for part in reversed(parts) for name in part]
+
+    def _summaries_before(self, folder: str, number: int) -> Iterator[Manifest]:
+        """Yield the manifests with a summary that precede the one with this number, newest first."""
+        count = 1  # It starts small, because a full summary is large and ends the search.
+        while number > SUMMARY_EVERY:
+            last, number = number - SUMMARY_EVERY, max(number - count * SUMMARY_EVERY, SUMMARY_EVERY)
+            yield from reversed(self._read(folder, number, last, SUMMARY_EVERY))
+            count = min(2 * count, _SUMMARIES_AT_ONCE_MAX)
 
     def _list(self, folder: str) -> list[str]:
         async def collect() -> list[str]:
@@ -249,12 +325,12 @@ class ParquetFolder:
 
         return sorted(io_thread().call(collect()))
 
-    def _read(self, folder: str, first: int, last: int) -> list[Manifest]:
+    def _read(self, folder: str, first: int, last: int, stride: int = 1) -> list[Manifest]:
         async def read(number: int) -> Manifest:
             return msgspec.json.decode(await self._bucket.read(_manifest(folder, number)), type=Manifest)
 
         async def read_all() -> list[Manifest]:
-            return list(await asyncio.gather(*(read(number) for number in range(first, last + 1))))
+            return list(await asyncio.gather(*(read(number) for number in range(first, last + 1, stride))))
 
         return io_thread().call(read_all())
 

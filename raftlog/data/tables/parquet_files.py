@@ -149,7 +149,7 @@ def write_parquet(
     **options: Any,
 ) -> WriteResult:
     """Write a Dataset to a folder of Parquet files. See :func:`raftlog.write_parquet`."""
-    if unknown := options.keys() & {"key", "delete", "changes", "partition_by", "branch"}:
+    if unknown := options.keys() & {"key", "delete", "changes", "partition_by", "branch", "keep_history"}:
         raise ConfigError(
             f"{min(unknown)}= is only for Iceberg and Delta tables: write_parquet only adds files to a folder"
         )
