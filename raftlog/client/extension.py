@@ -36,6 +36,7 @@ from raftlog.client.consumer.assigned_partition import (
     unreadable,
 )
 from raftlog.client.consumer.fetcher import Fetcher
+from raftlog.client.consumer.missed_tombstones import MissedTombstones, TombstoneWatch
 from raftlog.client.consumer.offsets import (
     ISOLATIONS,
     LOOKUP_TIMEOUT_S,
@@ -64,6 +65,7 @@ from raftlog.net.rpc import (
     READ_COMMITTED,
     READ_UNCOMMITTED,
     ArchivedVolumesRequest,
+    FetchedPartition,
     FetchPartition,
     FetchRequest,
     FetchResponse,
@@ -89,7 +91,8 @@ __all__ = [  # noqa: RUF022 - by subject
     # reading frames
     "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",
     "AssignedPartition", "Aborted", "end_of", "is_hidden", "unreadable", "ISOLATIONS", "READ_COMMITTED",
-    "READ_UNCOMMITTED", "ignore_missed_tombstones",
+    "READ_UNCOMMITTED", "FetchedPartition", "MissedTombstones", "TombstoneWatch",
+    "ignore_missed_tombstones",
     # writing
     "send_encoded", "send_offsets", "keep_group", "find_hazard",
     "identity_of", "wait_for_markers", "Identity", "too_large",
@@ -122,12 +125,23 @@ def send_encoded(producer: Producer, topic: str, partition: int | None, batch: b
     producer._send_encoded(topic, partition, batch, records)
 
 
-def send_offsets(log: Log, producer: Producer, group: str, offsets: Mapping[Any, int]) -> None:
-    """Add offset commits to the producer's open transaction, for a pipeline's group, which has no members."""
+def send_offsets(
+    log: Log,
+    producer: Producer,
+    group: str,
+    offsets: Mapping[Any, int],
+    tombstones: TombstoneWatch | None = None,
+) -> None:
+    """Add offset commits to the producer's open transaction, for a pipeline's group, which has no members.
+
+    Args:
+        tombstones: Provides the notes that the commits carry.
+    """
     client = client_of(log)
     client.io.call(check_topics(client.cluster, offsets, LOOKUP_TIMEOUT_S))
     positions = {name: (offset, UNKNOWN_TERM) for name, offset in offsets.items()}
-    client.io.call(producer._manager.send_offsets(EmptyGroupCommitter(client.cluster, group), positions))
+    committer = EmptyGroupCommitter(client.cluster, group, tombstones)
+    client.io.call(producer._manager.send_offsets(committer, positions))
     keep_group(log, group)
 
 

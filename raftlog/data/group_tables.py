@@ -6,7 +6,9 @@ cases. A table that was recreated has no offsets, and so cannot say where it mus
 know which tables its batches go to. The metadata of the group's offsets therefore lists the tables, each as
 ``digest of its name=first offset-last known position``::
 
-    tables:5f1c09aa77b2=0-120,c3d41e0b96f8=100-110
+    tables:5f1c09aa77b2=0-120~900,c3d41e0b96f8=100-110
+
+A number after "~" is the offset from which the table needs tombstones, while that is beyond its position.
 
 Any other commit for the group drops this metadata. That is how an offset reset is distinguished from a commit
 that follows a table.
@@ -26,6 +28,7 @@ from raftlog.record.table_findings import KINDS, TABLES_PREFIX, format_findings,
 
 if TYPE_CHECKING:
     from raftlog import Log
+    from raftlog.client.extension import TombstoneWatch
     from raftlog.data.spans import Offsets
     from raftlog.data.write_result import WriteResult
 
@@ -33,7 +36,7 @@ TABLES_MAX: Final = 64
 """The maximum number of tables that a group's offset metadata lists. The most recently written ones are
 kept.
 """
-_TABLE: Final = re.compile(r"([0-9a-f]{12})=(\d+)-(\d+)")
+_TABLE: Final = re.compile(r"([0-9a-f]{12})=(\d+)-(\d+)(?:~(\d+))?")
 
 
 class TableRange(NamedTuple):
@@ -43,6 +46,12 @@ class TableRange(NamedTuple):
 
     origin: int
     position: int
+    needs_tombstones_from: int = 0
+    """See ``missed_tombstones``."""
+
+    def __str__(self) -> str:
+        note = f"~{self.needs_tombstones_from}" if self.needs_tombstones_from > self.position else ""
+        return f"{self.origin}-{self.position}{note}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +80,7 @@ class GroupProgress:
 
     def to_commit(self) -> tuple[int, str]:
         """Return the offset and the metadata string to commit."""
-        tables = ",".join(f"{name}={each.origin}-{each.position}" for name, each in self.tables.items())
+        tables = ",".join(f"{name}={each}" for name, each in self.tables.items())
         return self.offset, tables and TABLES_PREFIX + tables + format_findings(self.findings)
 
 
@@ -89,7 +98,7 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
     found = {}
     for name, row in committed_rows(log, group, places).items():
         tables = _TABLE.findall(row.metadata) if row.metadata.startswith(TABLES_PREFIX) else []
-        extents = {table: TableRange(int(origin), int(position)) for table, origin, position in tables}
+        extents = {table: TableRange(*(int(each or 0) for each in numbers)) for table, *numbers in tables}
         found[name] = GroupProgress(row.offset, extents, parse_findings([row.metadata]))
     return found
 
@@ -134,8 +143,10 @@ class OpenBatch:
     its source.
     """
 
-    def __init__(self, group: str, offsets: Offsets) -> None:
+    def __init__(self, group: str, offsets: Offsets, tombstones: TombstoneWatch | None = None) -> None:
         self.group = group
+        self.tombstones = tombstones
+        """Provides the notes for a write that commits the batch's offsets."""
         self.offsets = offsets
         self.reached: dict[str, Mapping[Any, int]] = {}
         """For each table that has received this batch, the offsets at which its next write must start. The

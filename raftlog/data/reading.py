@@ -18,6 +18,7 @@ from raftlog.client.extension import (
     Aborted,
     ArchivedVolumesRequest,
     ClusterClient,
+    FetchedPartition,
     FetchPartition,
     FetchRequest,
     FetchResponse,
@@ -77,6 +78,8 @@ class Fetched(NamedTuple):
     """The term of the last record."""
     is_checked: bool = False
     """True if the checksums of the frames have already been verified."""
+    row: FetchedPartition | None = None
+    """The broker's response, or None if the frames come from the archive."""
 
 
 async def fetch(
@@ -115,7 +118,7 @@ async def fetch(
                 f"timed out waiting for records: {view} has nothing to read at offset {offset} yet",
                 indeterminate=False,
             )
-        return Fetched(chunk, row.aborted, offset, *end)
+        return Fetched(chunk, row.aborted, offset, *end, row=row)
 
     return await retry(attempt, random=cluster.runtime.random, deadline=deadline)
 

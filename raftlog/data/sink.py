@@ -51,6 +51,7 @@ from raftlog.client.extension import (
     wait_for_markers,
 )
 from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
+from raftlog.data.group_tables import open_batches
 from raftlog.data.groups import commit_offsets, committed_offsets, own_transactional_id, transactional_id
 from raftlog.data.lineage import keep_nans_through_numpy, origin_of
 from raftlog.data.ray_internals import limited_reads, using_private_api
@@ -240,7 +241,8 @@ def _send_all(
                 for block in _fetched(blocks):
                     _send_block(producer, layout.topic, block)
                 if commit is not None:
-                    send_offsets(log, producer, *commit)
+                    tombstones = next((each.tombstones for each in open_batches(*commit)), None)
+                    send_offsets(log, producer, *commit, tombstones)
         except CommitInDoubt:
             # Retrying is safe: the coordinator gives a repeated commit the same result as the first.
             txn.commit()

@@ -17,6 +17,7 @@ from ray.data.datasource import Datasource, ReadTask
 
 from raftlog.client.extension import client_of, connect, io_thread
 from raftlog.data.archive_spans import attach_archived_volumes, find_archived
+from raftlog.data.missed_tombstones import GroupTombstoneCheck
 from raftlog.data.planning import estimate_sizes, find_spans
 from raftlog.data.ray_internals import operators_of, unsupported_ray
 from raftlog.data.read_note import ReadNote
@@ -257,6 +258,9 @@ def read_topic(
     log = log or connect.connect(cluster)
     runtime = client_of(log)
     spans = find_spans(log, names, start, end, group, checked)
+    if group is not None:
+        offsets = offsets_of_spans(spans)
+        GroupTombstoneCheck(log, group, offsets).before_read(offsets)
     spans = runtime.io.call(attach_archived_volumes(runtime.cluster, spans))
     sized = runtime.io.call(estimate_sizes(runtime.cluster, spans, checked))
     # A group's next read gets the newer record of a key, and an explicit end asks only for what is left.

@@ -27,6 +27,7 @@ from raftlog.client.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, co
 from raftlog.data.archive_spans import attach_archived_volumes
 from raftlog.data.group_tables import GroupProgress, OpenBatch, nearest_table_ahead, read_group_tables
 from raftlog.data.groups import commit_offsets
+from raftlog.data.missed_tombstones import GroupTombstoneCheck
 from raftlog.data.planning import estimate_sizes, find_spans
 from raftlog.data.reading import wait_for_records
 from raftlog.data.sink import check_group_position
@@ -104,6 +105,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         spans = find_spans(self._log, self._topics, self._start, "latest", self._group, self._isolation)
         self._positions: dict[Any, int] = offsets_of_spans(spans).starts
         self._followed = read_group_tables(self._log, self._group, list(self._positions))
+        self._tombstones = GroupTombstoneCheck(self._log, self._group, self._positions)
         self._ends = {each.name: each.end for each in spans} if self._until == "end" else None
         """The offsets at which the stream stops if ``until="end"`` was given, and otherwise None."""
         self._active_readers = self._runtime.cluster.activity.readers
@@ -142,6 +144,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         # Infer types from all unread records, so that the types do not depend on where this batch ends.
         typed = None if self._resolver is None else self._resolver.of(self._log, unread, self._isolation)
         spans = limit_spans(self._truncate_at_nearest_table(unread), self._rows_max, self._bytes_max)
+        self._tombstones.before_read(offsets_of_spans(spans))
         streams_in_batch.add(self)
         if typed is not None and typed.on_error == "dead-letters":
             dead_letters = write_dead_letters(self._log, spans, self._isolation, typed, self._group)
@@ -150,7 +153,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         source = TopicDatasource(
             self._log.bootstrap, spans, self._columns, self._isolation, typed, self._group
         )
-        self._returned, self._returned_at = OpenBatch(self._group, source.offsets), monotonic()
+        self._returned = OpenBatch(self._group, source.offsets, self._tombstones.watch)
+        self._returned_at = monotonic()
         ds = dataset_of(source, self._options)
         prepare_batch(ds)
         mark_as_batch(ds, source)
@@ -167,6 +171,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             return
         self._positions = positions = batch.close()
         self._followed = followed = read_group_tables(self._log, self._group, list(positions))
+        self._tombstones.has_tables = any(each.tables for each in followed.values())
+        self._tombstones.after_read()
         if {name: each.offset for name, each in followed.items()} != positions:
             if not batch.reached:
                 check_group_position(self._log, self._group, batch.offsets)
@@ -174,7 +180,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 name: replace(followed.get(name, GroupProgress(offset)), offset=offset).to_commit()
                 for name, offset in positions.items()
             }
-            commit_offsets(self._log, self._group, moved)
+            commit_offsets(self._log, self._group, self._tombstones.with_notes(moved, batch.offsets))
         if self._gate is not None:
             self._gate.note_committed(batch.offsets)
 

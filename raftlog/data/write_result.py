@@ -36,6 +36,10 @@ class WriteResult:
     """The number of upserted rows whose record key differs from their key column. A later tombstone would not
     delete these rows.
     """
+    missed_tombstones: Mapping[TopicPartition, range] = field(default_factory=dict)
+    """The offsets among which compaction removed tombstones before the table received them. Deleted rows may
+    stay in the table until you drop it and run the pipeline again.
+    """
     skipped: Mapping[TopicPartition, range] = field(default_factory=dict)
     """The offsets of earlier records that the table will never get. Either the table is new and the group has
     written those records to other tables, or retention has deleted them and the group was reset.

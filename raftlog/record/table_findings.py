@@ -15,7 +15,13 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 TABLES_PREFIX: Final = "tables:"
-KINDS: Final = ("possibly_erased", "sibling_values", "dropped_siblings", "unmatched_keys")
+KINDS: Final = (
+    "possibly_erased",
+    "sibling_values",
+    "dropped_siblings",
+    "unmatched_keys",
+    "missed_tombstones",
+)
 """The fields of ``WriteResult`` that are recorded."""
 _SEPARATOR: Final = ";found:"
 _FINDING: Final = re.compile(rf"({'|'.join(KINDS)})@(\d{{1,12}})")

@@ -37,6 +37,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.client.cluster.retry import UncertainAttempts, is_retriable
 from raftlog.client.consumer.assigned_partition import is_hidden
+from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.client.consumer.offsets import (
     Offset,
     OffsetFinder,
@@ -96,6 +97,8 @@ class EmptyGroupCommitter:
 
     cluster: ClusterClient
     group: str
+    tombstones: TombstoneWatch | None = None
+    """Provides the notes that the commits carry."""
 
     async def call(self, make: CommitRequest, *, timeout: float) -> None:
         """Build a request with ``make`` and send it to the group's coordinator.
@@ -106,6 +109,8 @@ class EmptyGroupCommitter:
         """
         view = await coordinator(self.cluster, GROUPS_TOPIC, self.group, timeout=timeout)
         request = make(view, NO_MEMBER, LEAVE_EPOCH, next(self.cluster.commit_orders))
+        if self.tombstones is not None:
+            request = self.tombstones.add_notes(request)
         await self.cluster.call_leader(view, request, timeout=timeout)
 
 

@@ -32,6 +32,10 @@ _TABLE_FINDINGS: Final = {
         "has written rows whose record key differs from their key column, so no tombstone can delete them",
         "give each record the value of the key column as its key",
     ),
+    "missed_tombstones": (
+        "has missed tombstones that compaction removed unread, so deleted rows may stay in its tables",
+        "drop the tables, run the pipeline again, and raise the topic's delete_retention_ms",
+    ),
 }
 _SKIPPED_ADVICE: Final = (
     "its results lack those records; raise the topic's retention, or keep the group from falling behind"

@@ -29,8 +29,6 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
-import msgspec
-
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
@@ -570,9 +568,7 @@ class Membership:
             try:
                 request = make(self._coordinator, sender_id, epoch, order)
                 self._check_still_owned(request.offsets, order)
-                request = msgspec.structs.replace(
-                    request, offsets=self._tombstones.with_notes(request.offsets)
-                )
+                request = self._tombstones.add_notes(request)
                 await self._cluster.call_leader(self._coordinator, request, timeout=left)
                 return
             except PermissionDenied:

@@ -15,14 +15,15 @@ commits. A group that restarts during its first read thus raises no false alarm.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from typing import Final
+from typing import Final, TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
 from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.net.rpc import FetchedPartition, GroupOffset
+from raftlog.net.rpc import FetchedPartition, GroupOffset, OffsetCommitRequest, StageOffsetsRequest
 from raftlog.record.types import TopicPartition
+
+_Commit = TypeVar("_Commit", bound=OffsetCommitRequest | StageOffsetsRequest)
 
 _NOTE_PREFIX: Final = "raftlog.tombstones-from:"
 _NOTE: Final = re.compile(re.escape(_NOTE_PREFIX) + r"([0-9]{1,19})")
@@ -49,17 +50,6 @@ class MissedTombstones(Exception):
         )
 
 
-def format_note(needed_from: int, offset: int) -> str:
-    """Return the metadata to commit with ``offset``, which is empty once the note is no longer needed."""
-    return f"{_NOTE_PREFIX}{needed_from}" if needed_from > offset else ""
-
-
-def parse_note(metadata: str) -> int | None:
-    """Return the offset in a note, or None if the metadata is something else."""
-    found = _NOTE.fullmatch(metadata)
-    return None if found is None else int(found[1])
-
-
 def raise_missed(missed: MissedTombstones) -> None:
     """Raise the error. This is ``on_missed_tombstones`` for a reader that starts over."""
     raise missed
@@ -73,13 +63,13 @@ class TombstoneWatch:
         """False for a reader that only looks at records, and keeps nothing that a tombstone would delete."""
         self._needed_from: dict[tuple[bytes, int], int] = {}
 
-    def needed_from(self, view: PartitionView) -> int:
+    def needed_from(self, topic_id: bytes, partition: int) -> int:
         """Return the offset below which removed tombstones do not concern the reader."""
-        return self._needed_from.get((view.topic_id, view.index), 0)
+        return self._needed_from.get((topic_id, partition), 0)
 
-    def set_needed_from(self, view: PartitionView, offset: int) -> None:
+    def set_needed_from(self, topic_id: bytes, partition: int, offset: int) -> None:
         """Set the offset that :meth:`needed_from` returns."""
-        self._needed_from[view.topic_id, view.index] = offset
+        self._needed_from[topic_id, partition] = offset
 
     def check(
         self, view: PartitionView, offset: int, row: FetchedPartition, *, is_new_read: bool = False
@@ -91,32 +81,38 @@ class TombstoneWatch:
         """
         if row.tombstones is None or not self.is_enabled:
             return None
-        needed_from = self.needed_from(view)
+        needed_from = self.needed_from(view.topic_id, view.index)
         if is_new_read or offset <= row.log_start:
-            self.set_needed_from(view, max(needed_from, row.tombstones.unneeded_below, row.tombstones.end))
+            needed_from = max(needed_from, row.tombstones.unneeded_below, row.tombstones.end)
+            self.set_needed_from(view.topic_id, view.index, needed_from)
             return None
         missed = range(max(offset, needed_from), row.tombstones.end)
         return MissedTombstones(view, missed) if missed else None
 
     def accept(self, missed: MissedTombstones) -> None:
         """Let the reader continue without these tombstones."""
-        self.set_needed_from(missed.view, missed.offsets.stop)
+        self.set_needed_from(missed.view.topic_id, missed.view.index, missed.offsets.stop)
 
-    def with_notes(self, offsets: Iterable[GroupOffset]) -> list[GroupOffset]:
-        """Add notes to offsets that are about to be committed. The user's own metadata takes precedence."""
-        return [
-            msgspec.structs.replace(each, metadata=note)
-            if not each.metadata
-            and (note := format_note(self._needed_from.get((each.topic_id, each.partition), 0), each.offset))
-            else each
-            for each in offsets
+    def note_for(self, topic_id: bytes, partition: int, offset: int) -> str:
+        """Return the metadata to commit with an offset, which is empty once the note is no longer needed."""
+        needed_from = self.needed_from(topic_id, partition)
+        return f"{_NOTE_PREFIX}{needed_from}" if needed_from > offset else ""
+
+    def add_notes(self, request: _Commit) -> _Commit:
+        """Return a commit request with the notes of its offsets. The user's own metadata takes precedence."""
+        if not self._needed_from:
+            return request
+        offsets = [
+            replace(each, metadata=each.metadata or self.note_for(each.topic_id, each.partition, each.offset))
+            for each in request.offsets
         ]
+        return replace(request, offsets=offsets)
 
     def take_note(self, committed: GroupOffset) -> GroupOffset:
         """Adopt the note of a committed offset, if it has one, and return the offset without it."""
-        needed_from = parse_note(committed.metadata)
-        if needed_from is None:
+        note = _NOTE.fullmatch(committed.metadata)
+        if note is None:
             return committed
         key = committed.topic_id, committed.partition
-        self._needed_from[key] = max(needed_from, self._needed_from.get(key, 0))
-        return msgspec.structs.replace(committed, metadata="")
+        self.set_needed_from(*key, max(int(note[1]), self.needed_from(*key)))
+        return replace(committed, metadata="")

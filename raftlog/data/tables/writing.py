@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from raftlog.client.extension import LOOKUP_TIMEOUT_S, client_of, connect
+from raftlog.client.extension import LOOKUP_TIMEOUT_S, MissedTombstones, client_of, connect
 from raftlog.data.group_tables import (
     GroupProgress,
     TableRange,
@@ -35,6 +35,7 @@ from raftlog.data.group_tables import (
     tables_written_from_read,
 )
 from raftlog.data.groups import commit_offsets
+from raftlog.data.missed_tombstones import TombstoneCheck
 from raftlog.data.planning import find_spans
 from raftlog.data.read_note import ReadNote, note_of
 from raftlog.data.sink import check_commit
@@ -193,6 +194,10 @@ class _Write:
         """For each partition, the offset of the next record that the table needs. Partitions for which it is
         unknown are omitted.
         """
+        self._tombstones = TombstoneCheck(log)
+        for name, each in self._group_progress.items():
+            if (known := each.tables.get(self._table)) is not None and known.needs_tombstones_from:
+                self._tombstones.watch.set_needed_from(*self._key(name), known.needs_tombstones_from)
         self.skipped: dict[TopicPartition, range] = {}
         self._offsets_before_skip = self._skip_removed_records()
         self.already_written = {
@@ -233,7 +238,9 @@ class _Write:
         self._report_late_start()
         step = replace(step, starts={**step.starts, **self._offsets_before_skip})
         if step.starts != step.ends:
+            missed = self._tombstones.before_read(offsets, resumed=self._table_offsets)
             written = self._target.write(ds, step)
+            self._report_missed_tombstones(missed + self._tombstones.after_read())
             if self._batches and given.starts.keys() - self._group_progress.keys():
                 # Commit the start offsets first. Otherwise, after a crash, the next run might resolve
                 # "latest" to a later offset.
@@ -394,6 +401,18 @@ class _Write:
                 self._group,
             )
 
+    def _report_missed_tombstones(self, found: Sequence[MissedTombstones]) -> None:
+        ranges: dict[TopicPartition, range] = {}
+        for missed in found:
+            logger.warning(
+                "%s, so deleted rows may stay in %s. To remove them, drop the table and run the pipeline "
+                "again. To prevent this, raise the topic's delete_retention_ms",
+                missed,
+                self._target,
+            )
+            ranges[missed.place] = range(ranges.get(missed.place, missed.offsets).start, missed.offsets.stop)
+        self._target.result = replace(self._target.result, missed_tombstones=ranges)
+
     # -- group offsets ---------------------------------------------------------------------------------------
 
     def _other_tables(self) -> set[str]:
@@ -423,9 +442,8 @@ class _Write:
             else:
                 origin = followed.tables.get(self._table, TableRange(0, 0)).origin
             followed = followed.with_findings(self._target.result, int(time.time()))
-            rows[name] = followed.with_table(
-                offset, self._table, TableRange(origin, positions[name])
-            ).to_commit()
+            extent = TableRange(origin, positions[name], self._tombstones.watch.needed_from(*self._key(name)))
+            rows[name] = followed.with_table(offset, self._table, extent).to_commit()
         _try_commit_offsets(self._log, self._group, rows)
 
     def _step_of(self, offsets: Offsets) -> Step:
@@ -438,6 +456,9 @@ class _Write:
             {self._place(name): start for name, start in offsets.starts.items() if name in offsets},
             {self._place(name): end for name, end in offsets.items()},
         )
+
+    def _key(self, name: TopicPartition) -> tuple[bytes, int]:
+        return self._dataset_offsets.topic_ids[name.topic], name.partition
 
     def _place(self, name: TopicPartition) -> Place:
         return Place(self._dataset_offsets.topic_ids[name.topic].hex(), name.partition)

@@ -103,7 +103,8 @@ class TableRebuilds:
             del self._running[part]
             count = self._delete_rows(part, source, kept=rebuild.keys.result())
             if part not in self._applied or self._applied[part].saved is not part.saved:
-                self._applied[part] = _Applied(missed.view, self._watch.needed_from(missed.view), part.saved)
+                needed_from = self._watch.needed_from(missed.view.topic_id, missed.view.index)
+                self._applied[part] = _Applied(missed.view, needed_from, part.saved)
             self._watch.accept(missed)
             part.is_changed = True
             log.warning(
@@ -133,7 +134,7 @@ class TableRebuilds:
         applied = self._applied.pop(part, None)
         # Every commit of a partition replaces ``saved``.
         if applied is not None and applied.saved is part.saved:
-            self._watch.set_needed_from(applied.view, applied.needed_from)
+            self._watch.set_needed_from(applied.view.topic_id, applied.view.index, applied.needed_from)
 
     def drop(self, part: PartitionState) -> None:
         """Forget a partition that the worker has given up."""

@@ -1,0 +1,131 @@
+"""Detects that compaction has removed tombstones which a pipeline had not read.
+
+``client/consumer/missed_tombstones.py`` explains the rule. Read tasks do not know the pipeline's history, so
+the driver applies that rule, with one small fetch at the start of each range of a compacted topic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from raftlog.client.extension import (
+    LOOKUP_TIMEOUT_S,
+    READ_UNCOMMITTED,
+    UNKNOWN_TERM,
+    MissedTombstones,
+    TombstoneWatch,
+    client_of,
+)
+from raftlog.config import is_compacted
+from raftlog.data.groups import committed_rows
+from raftlog.data.reading import fetch
+from raftlog.record.table_findings import TABLES_PREFIX
+from raftlog.record.types import TopicPartition
+
+if TYPE_CHECKING:
+    from raftlog import Log
+    from raftlog.data.spans import Offsets
+
+logger = logging.getLogger("raftlog.data")
+
+
+class TombstoneCheck:
+    """Checks the reads of one group, or of one table, for missed tombstones."""
+
+    def __init__(self, log: Log) -> None:
+        self.watch: Final = TombstoneWatch()
+        self._client = client_of(log)
+        self._at_risk: dict[TopicPartition, int] = {}
+        """Where the current read resumes in the partitions in which that is among the compacted records."""
+
+    def before_read(self, offsets: Offsets, resumed: Collection[TopicPartition]) -> list[MissedTombstones]:
+        """Return the tombstones that a read of these ranges misses. Each gap is returned only once.
+
+        Args:
+            resumed: The partitions in which the read continues an earlier one.
+        """
+        starts = {name: start for name, start in offsets.starts.items() if start < offsets.get(name, start)}
+        return self._client.io.call(self._check(starts, resumed))
+
+    def after_read(self) -> list[MissedTombstones]:
+        """Return the tombstones that were removed while the read was running, perhaps ahead of it."""
+        starts = self._at_risk
+        return self._client.io.call(self._check(starts, starts)) if starts else []
+
+    async def _check(
+        self, starts: Mapping[TopicPartition, int], resumed: Collection[TopicPartition]
+    ) -> list[MissedTombstones]:
+        cluster, found = self._client.cluster, []
+        self._at_risk = {}
+
+        async def check(name: TopicPartition, start: int) -> None:
+            view = await cluster.partition(*name, timeout=LOOKUP_TIMEOUT_S)
+            row = (await fetch(cluster, view, start, UNKNOWN_TERM, READ_UNCOMMITTED, 1)).row
+            assert row is not None, "a fetch from a broker has its response"
+            if row.tombstones is not None and name in resumed and start > row.log_start:
+                self._at_risk[name] = start
+            if missed := self.watch.check(view, start, row, is_new_read=name not in resumed):
+                self.watch.accept(missed)
+                found.append(missed)
+
+        topics = {name.topic for name in starts}
+        compacted = {
+            topic
+            for topic in topics
+            if is_compacted((await cluster.topic(topic, timeout=LOOKUP_TIMEOUT_S)).config)
+        }
+        await asyncio.gather(
+            *(check(name, start) for name, start in starts.items() if name.topic in compacted)
+        )
+        return found
+
+
+class GroupTombstoneCheck:
+    """Warns when the reads of a group miss tombstones. A group that writes tables leaves that to the writes,
+    because each table has offsets of its own.
+
+    Args:
+        places: The partitions that the group reads.
+    """
+
+    def __init__(self, log: Log, group: str, places: Collection[TopicPartition]) -> None:
+        self._group = group
+        self._check = TombstoneCheck(log)
+        self.watch: Final = self._check.watch
+        topics = client_of(log).cluster.cache.topics
+        compacted = [
+            name for name in places if name.topic in topics and is_compacted(topics[name.topic].config)
+        ]
+        rows = committed_rows(log, group, compacted) if compacted else {}
+        for row in rows.values():
+            self.watch.take_note(row)
+        self._resumed: set[Any] = set(rows)
+        self.has_tables = any(row.metadata.startswith(TABLES_PREFIX) for row in rows.values())
+
+    def before_read(self, offsets: Offsets) -> None:
+        """Check a read that is about to start."""
+        if not self.has_tables:
+            self._warn(self._check.before_read(offsets, self._resumed))
+            self._resumed.update(offsets)
+
+    def after_read(self) -> None:
+        """Check the latest read again, now that it is complete."""
+        if not self.has_tables:
+            self._warn(self._check.after_read())
+
+    def with_notes(self, rows: Mapping[Any, tuple[int, str]], read: Offsets) -> dict[Any, tuple[int, str]]:
+        """Add the watch's notes to the (offset, metadata) pairs that are to be committed after a read."""
+        return {
+            name: (
+                offset,
+                metadata or self.watch.note_for(read.topic_ids[name.topic], name.partition, offset),
+            )
+            for name, (offset, metadata) in rows.items()
+        }
+
+    def _warn(self, found: list[MissedTombstones]) -> None:
+        for missed in found:
+            logger.warning("group %s: %s", self._group, missed.warning)
