@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from ray.data import Dataset
 
     from raftlog import aio, config, errors, joins, schemas, serde, serve, testing, windows
+    from raftlog.client.admin.client_certificates import ClientCertificateDescription
     from raftlog.client.admin.descriptions import (
         BrokerDescription,
         ClusterDescription,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     )
     from raftlog.client.admin.event_time import EventTimeDescription, WatermarkDescription
     from raftlog.client.admin.health import Health, Problem
+    from raftlog.client.admin.losses import LossDescription
     from raftlog.client.admin.queues import QueueDescription, QueuePartitionDescription
     from raftlog.client.admin.schedules import ScheduleDescription
     from raftlog.client.admin.security import QuotaDescription, SecurityDescription
@@ -89,6 +91,7 @@ __all__ = [
     "BatchDelivery",
     "BatchRange",
     "BrokerDescription",
+    "ClientCertificateDescription",
     "ClusterDescription",
     "Consumer",
     "DeadLetter",
@@ -103,6 +106,7 @@ __all__ = [
     "KeyState",
     "LetterOutcome",
     "Log",
+    "LossDescription",
     "MemberDescription",
     "OpenTransaction",
     "Output",
@@ -171,6 +175,7 @@ _MODULE_BY_NAME = {
     "BatchDelivery": "raftlog.client.producer.delivery",
     "BatchRange": "raftlog.record.types",
     "BrokerDescription": "raftlog.client.admin.descriptions",
+    "ClientCertificateDescription": "raftlog.client.admin.client_certificates",
     "ClusterDescription": "raftlog.client.admin.descriptions",
     "Consumer": "raftlog.client.consumer.sync_consumer",
     "DeadLetter": "raftlog.client.queue.dead_letter_admin",
@@ -185,6 +190,7 @@ _MODULE_BY_NAME = {
     "KeyState": "raftlog.stateful",
     "LetterOutcome": "raftlog.client.queue.dead_letter_admin",
     "Log": "raftlog.client.log",
+    "LossDescription": "raftlog.client.admin.losses",
     "MemberDescription": "raftlog.client.admin.descriptions",
     "OpenTransaction": "raftlog.client.admin.transactions",
     "Output": "raftlog.client.processing.work",

@@ -65,6 +65,7 @@ MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
             "_GroupedSnapshot",
             "_GapsSnapshot",
             "_DeploymentsSnapshot",
+            "_LossesSnapshot",
         ),
     ),
     "Partitions": (

@@ -321,3 +321,32 @@ spec:
             description: >-
               Running programs continue, but none is restarted. The supervisor is down, or cannot reach the brokers or
               Ray's dashboard. `raftlog deployments list` reports the cause.
+        - alert: RaftlogHealthProblem
+          # The excluded kinds have rules of their own above. So do some, but not all, problems of the archive.
+          expr: >-
+            max by (cluster, kind) (ray_raftlog_health_problems{
+            kind!~"archive|behind|controller|damaged|dead|deployment|disk|filling",
+            kind!~"lag|lost|metadata|power|processor|room|stalled|unwritable"}) > 0
+            or (max by (cluster, kind) (ray_raftlog_health_problems{kind="archive"}) > 0
+            unless on (cluster) ALERTS{alertname=~"RaftlogArchiveBehind|RaftlogArchiveLoses|RaftlogPartitionOffline"})
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: "Cluster {{ $labels.cluster }} has a problem of the kind {{ $labels.kind }}"
+            runbook: docs/MONITORING.md#is-the-cluster-healthy
+            description: >-
+              `raftlog status` says what is wrong and what to do. Skipped records and the findings of tables are
+              reported until you run `raftlog acknowledge`.
+        - alert: RaftlogHealthCheckFailing
+          # The check cannot complete while the metadata or a coordinator has no leader, which has paged already.
+          expr: >-
+            min by (cluster) (ray_raftlog_health_check_age_seconds) > 600
+            unless on (cluster) ALERTS{alertname=~"RaftlogDown|RaftlogPartitionOffline|RaftlogControllerDown"}
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: "The periodic health check of cluster {{ $labels.cluster }} does not complete"
+            runbook: docs/reference/health.md#the-periodic-check
+            description: >-
+              New problems may go unnoticed. Run `raftlog health`, and look for "the periodic health check has
+              failed" in the log of the metadata actor.

@@ -66,6 +66,7 @@ from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.ownership import save, take
 from raftlog.broker.archiving.restore.archive_restore import is_complete
 from raftlog.broker.archiving.restore.takeover import Takeover
+from raftlog.client.admin.health_monitor import HealthMonitor
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.config import BrokerConfig
 from raftlog.controller.controller import Controller, PlannedMove
@@ -516,11 +517,20 @@ class ClusterHost:
     async def _export_metrics(self, controller: Controller) -> None:
         loop, spec = asyncio.get_running_loop(), self._processes.spec
         interval_ms = BrokerConfig.model_validate(spec.config).metrics_interval_ms
-        if interval_ms:
-            metrics = RayMetrics(cluster=spec.name)
+        if not interval_ms:
+            return
+        client = self._make_client()
+        health = HealthMonitor(client, self._deployments.problems)
+        checks = loop.create_task(health.run())
+        try:
             await export(
-                metrics, interval_ms / 1000, lambda _: list(cluster_samples(controller.view, loop.time()))
+                RayMetrics(cluster=spec.name),
+                interval_ms / 1000,
+                lambda _: [*cluster_samples(controller.view, loop.time()), *health.samples()],
             )
+        finally:
+            await cancel([checks])
+            await client.close()
 
     def _make_client(self) -> ClusterClient:
         async def refresh() -> Bootstrap:

@@ -14,6 +14,7 @@ from ray.exceptions import RayError
 from raftlog.actors.broker_processes import RayBrokerProcesses
 from raftlog.actors.deployment_supervisor import SupervisorActor
 from raftlog.actors.options import NAMESPACE, Actor, supervisor_name, supervisor_options
+from raftlog.client.admin.deployment_problems import deployment_problems
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.controller.controller import Controller
 from raftlog.deployment.declaration import needs_upgrade
@@ -24,6 +25,7 @@ logger = logging.getLogger("raftlog.actors")
 
 _CHECK_INTERVAL_S: Final = 2.0
 _CALL_TIMEOUT_S: Final = 60.0
+_STATUS_TIMEOUT_S: Final = 10.0
 _STOP_TIMEOUT_S: Final = 120.0
 _DISCONNECT_S: Final = 10.0
 """How long Ray gets to end the actors of the stopped programs, which are clients too."""
@@ -73,6 +75,18 @@ class DeploymentKeeper:
         if image.feature_level < SetDeployment.needs_level:
             raise needs_upgrade(image.feature_level, SetDeployment.needs_level)
         return await self._ensure()
+
+    async def problems(self) -> list[tuple[str, str]]:
+        """Return what is wrong with the deployments and what to do, for the periodic health check."""
+        actor = self._checked  # the watch creates the supervisor, which takes a moment after a start
+        if actor is None:
+            return []
+        try:
+            async with asyncio.timeout(_STATUS_TIMEOUT_S):
+                statuses = await actor.statuses.remote()
+        except (RayError, RaftlogError, TimeoutError) as error:
+            return [(f"deployments are not being supervised ({error!r})", "check Ray's head node")]
+        return list(deployment_problems(statuses, self._cluster))
 
     @asynccontextmanager
     async def programs_stopped(self, force: bool, ignore: tuple[str, ...]) -> AsyncIterator[None]:

@@ -1,4 +1,4 @@
-"""``raftlog health``: reports a cluster's health as one line and an exit code."""
+"""``raftlog health`` reports a cluster's health, and ``raftlog acknowledge`` clears the losses in it."""
 
 from __future__ import annotations
 
@@ -107,6 +107,38 @@ def health(
     ]
     if code:
         raise typer.Exit(code)
+
+
+def acknowledge(
+    ctx: typer.Context,
+    ids: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[ID...]", help="Ids of the losses, as `raftlog health` prints them."),
+    ] = None,
+    cluster: ClusterOption = "default",
+) -> None:
+    """Acknowledge skipped records or findings of tables, so that they are no longer reported.
+
+    The command then lists the losses that remain, including whatever was lost after an id was printed.
+    Without ids, it only lists them.
+    """
+    from raftlog.client.admin.wrong_results import acknowledge_command, explain_loss
+    from raftlog.errors import RaftlogError
+
+    with connected(ctx, cluster) as log:
+        log.acknowledge(ids or [])
+        described = log.describe_cluster()
+    if (losses := described.losses) is None:
+        raise RaftlogError(
+            "cannot list the losses, because the cluster is below feature level 10 or its metadata has no "
+            "leader",
+            hint="`raftlog health` reports a missing leader, and `raftlog upgrade` raises the level",
+        )
+    lines = [f"{each.id}: {explain_loss(each).what}" for each in losses]
+    if losses:
+        command = acknowledge_command(losses, described.name)
+        lines.append(f"{command} acknowledges {'it' if len(losses) == 1 else 'all of them'}")
+    console().print("\n".join(lines) or "there are no unacknowledged losses", markup=False)
 
 
 def _find_local_fault(log: Log, stored: Mapping[int, str | None]) -> str:

@@ -19,10 +19,12 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
+from raftlog.client.admin.losses import store_loss
+from raftlog.client.extension import client_of
 from raftlog.data.groups import committed_rows
 from raftlog.record.table_findings import KINDS, TABLES_PREFIX, format_findings, parse_findings
 
@@ -67,21 +69,23 @@ class GroupProgress:
     """
     findings: Mapping[str, int] = field(default_factory=dict)
     """The Unix time at which each kind of finding last occurred. See ``record/table_findings.py``."""
+    unstored: frozenset[str] = frozenset()
+    """The kinds whose last occurrence the brokers have not stored as a loss."""
 
     def with_table(self, offset: int, table: str, extent: TableRange) -> GroupProgress:
         """Return a copy with a new committed offset, and with the range of ``table`` added or updated."""
         others = [each for each in self.tables.items() if each[0] != table]
-        return GroupProgress(offset, dict([*others, (table, extent)][-TABLES_MAX:]), self.findings)
+        return replace(self, offset=offset, tables=dict([*others, (table, extent)][-TABLES_MAX:]))
 
-    def with_findings(self, result: WriteResult, now_s: int) -> GroupProgress:
-        """Return a copy that also records the findings of a write."""
-        found = {kind: now_s for kind in KINDS if getattr(result, kind)}
-        return GroupProgress(self.offset, self.tables, {**self.findings, **found})
+    def with_findings(self, found: Mapping[str, bool], now_s: int) -> GroupProgress:
+        """Return a copy that also records the findings of a write, which :func:`store_findings` returned."""
+        unstored = self.unstored.difference(found).union(kind for kind in found if not found[kind])
+        return replace(self, findings={**self.findings, **dict.fromkeys(found, now_s)}, unstored=unstored)
 
     def to_commit(self) -> tuple[int, str]:
         """Return the offset and the metadata string to commit."""
         tables = ",".join(f"{name}={each}" for name, each in self.tables.items())
-        return self.offset, tables and TABLES_PREFIX + tables + format_findings(self.findings)
+        return self.offset, tables and TABLES_PREFIX + tables + format_findings(self.findings, self.unstored)
 
 
 def digest_of(table: str) -> str:
@@ -99,8 +103,15 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
     for name, row in committed_rows(log, group, places).items():
         tables = _TABLE.findall(row.metadata) if row.metadata.startswith(TABLES_PREFIX) else []
         extents = {table: TableRange(*(int(each or 0) for each in numbers)) for table, *numbers in tables}
-        found[name] = GroupProgress(row.offset, extents, parse_findings([row.metadata]))
+        unstored = frozenset(parse_findings([row.metadata], only_unstored=True))
+        found[name] = GroupProgress(row.offset, extents, parse_findings([row.metadata]), unstored)
     return found
+
+
+def store_findings(log: Log, group: str, result: WriteResult) -> dict[str, bool]:
+    """Store the findings of a write as losses. Return for each kind that was found whether it was stored."""
+    client, kinds = client_of(log), [kind for kind in KINDS if getattr(result, kind)]
+    return {kind: client.io.call(store_loss(client.cluster, group, kind)) for kind in kinds}
 
 
 def nearest_table_ahead(

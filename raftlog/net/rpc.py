@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
+from raftlog.record.losses import Loss
 from raftlog.record.volume import Volume
 
 RPC_VERSION_MIN: Final = 1
@@ -638,6 +639,12 @@ class BrokerStatusResponse(Struct, frozen=True):
     """The seconds until the broker's disk is full at the recent rate, or -1 if it is not filling."""
     mixed_partitioners: list[str] = []
     """The topics whose producers send the same key to different partitions."""
+    losses: list[Loss] | None = None
+    """The unacknowledged losses. Only the leader of the metadata lists them, from feature level 10."""
+    client_certificates: list[tuple[str, int, bool]] = []
+    """The certificates that clients have recently presented, as (user, expiry time, whether a connection
+    that has presented it is still open).
+    """
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

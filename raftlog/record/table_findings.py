@@ -5,13 +5,16 @@ findings follow the list of tables (``data/group_tables.py``), each with the Uni
 
     tables:5f1c09aa77b2=0-120;found:possibly_erased@1767225600
 
+A finding ends with "!" if the cluster's metadata has also stored it as a loss (``record/losses.py``). The
+health check then reports that loss instead.
+
 Release 1.1 ignores the findings, and drops them when it commits.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 TABLES_PREFIX: Final = "tables:"
@@ -24,19 +27,21 @@ KINDS: Final = (
 )
 """The fields of ``WriteResult`` that are recorded."""
 _SEPARATOR: Final = ";found:"
-_FINDING: Final = re.compile(rf"({'|'.join(KINDS)})@(\d{{1,12}})")
+_FINDING: Final = re.compile(rf"({'|'.join(KINDS)})@(\d{{1,12}})(!?)")
 
 
-def format_findings(findings: Mapping[str, int]) -> str:
-    """Return the text that follows the list of tables."""
-    return _SEPARATOR + ",".join(f"{kind}@{at}" for kind, at in findings.items()) if findings else ""
+def format_findings(findings: Mapping[str, int], unstored: Collection[str] = KINDS) -> str:
+    """Return the text that follows the list of tables. ``unstored`` has the kinds that get no "!"."""
+    items = (f"{kind}@{at}{'' if kind in unstored else '!'}" for kind, at in findings.items())
+    return _SEPARATOR + ",".join(items) if findings else ""
 
 
-def parse_findings(metadata: Iterable[str]) -> dict[str, int]:
+def parse_findings(metadata: Iterable[str], *, only_unstored: bool = False) -> dict[str, int]:
     """Return the latest time of each kind of finding in the metadata of these offsets."""
     latest: dict[str, int] = {}
     for each in metadata:
         if each.startswith(TABLES_PREFIX):
-            for kind, at in _FINDING.findall(each.partition(_SEPARATOR)[2]):
-                latest[kind] = max(int(at), latest.get(kind, 0))
+            for kind, at, is_stored in _FINDING.findall(each.partition(_SEPARATOR)[2]):
+                if not (only_unstored and is_stored):
+                    latest[kind] = max(int(at), latest.get(kind, 0))
     return latest

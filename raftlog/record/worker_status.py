@@ -22,6 +22,12 @@ class Activity(msgspec.Struct, frozen=True):
     """How many seconds ago that error occurred."""
     skipped: int = 0
     """How many records were deleted before the worker could read them. See :class:`RecentCount`."""
+    skipped_stored: int = 0
+    """How many of the skipped records the metadata has stored as a loss."""
+    state_entries: int = 0
+    """The number of entries in the worker's keyed state."""
+    state_bytes: int = 0
+    """The encoded size of these entries, with their keys."""
 
 
 REPORT_INTERVAL_S: Final = 5.0
@@ -29,7 +35,7 @@ REPORT_INTERVAL_S: Final = 5.0
 REPORT_EXPIRY_S: Final = 20.0
 """A worker counts as lost if a broker has received no report from it for this long."""
 REMEMBERED_S: Final = 86_400
-"""For how long skipped records and the findings of table writes are reported."""
+"""For how long skipped records are counted, and a loss is reported that the metadata could not store."""
 TEXT_CHARS_MAX: Final = 1_000
 """The maximum length of each string in a report."""
 SOURCES_MAX: Final = 100
@@ -67,6 +73,9 @@ class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
     error: str | None = None
     error_age_s: float = 0.0
     skipped: int = 0
+    skipped_stored: int = 0
+    state_entries: int = 0
+    state_bytes: int = 0
 
     def aged(self, seconds: float) -> WorkerReport:
         """Return the report as it reads ``seconds`` after it was made."""

@@ -30,6 +30,7 @@ from raftlog.errors import (
 )
 from raftlog.raft.types import Entry
 from raftlog.record.frame import Buffer
+from raftlog.record.losses import Loss
 from raftlog.security.acls import Acl
 from raftlog.security.quotas import QuotaKey
 from raftlog.security.users import User
@@ -42,8 +43,10 @@ from raftlog.state.command import (
     needs_upgrade,
 )
 from raftlog.state.image import Broker, Member, Partition, Topic
+from raftlog.state.losses import Losses
 from raftlog.state.metadata_commands import (
     CODEC,
+    AcknowledgeLosses,
     AddBroker,
     AddPartitions,
     AllocateProducerIds,
@@ -69,6 +72,7 @@ from raftlog.state.metadata_commands import (
     SetReplication,
     SetSecurity,
     SetTopicConfig,
+    StoreLoss,
     TakeControl,
 )
 
@@ -104,6 +108,8 @@ from reusing offsets.
 """
 _DEPLOYMENTS_SNAPSHOT_VERSION: Final = 7
 """The snapshot version that adds the declarations of deployments, which need feature level 9."""
+_LOSSES_SNAPSHOT_VERSION: Final = 8
+"""The snapshot version that adds unacknowledged losses, which need feature level 10."""
 GAPS_LEVEL: Final = 7
 
 
@@ -144,6 +150,11 @@ class _DeploymentsSnapshot(_GapsSnapshot, frozen=True):
     deployments: dict[str, tuple[int, bytes]]
 
 
+class _LossesSnapshot(_DeploymentsSnapshot, frozen=True):
+    losses: tuple[Loss, ...]
+    next_loss_number: int
+
+
 _Check: TypeAlias = Callable[..., RaftlogError | None]
 _Apply: TypeAlias = Callable[..., object]
 
@@ -175,6 +186,7 @@ class MetadataState:
         "gaps",
         "group_settings",
         "initial_members",
+        "losses",
         "next_broker_id",
         "next_producer_id",
         "next_replica_id",
@@ -229,6 +241,7 @@ class MetadataState:
         """The settings of each group, under Kafka's setting names."""
         self.deployments: dict[str, tuple[int, bytes]] = {}
         """The revision and the opaque declaration of each deployment, by name."""
+        self.losses = Losses()
 
     # -- look up ---------------------------------------------------------------------------------------------
 
@@ -726,6 +739,15 @@ class MetadataState:
             self.deployments[command.name] = revision, command.value
         return revision
 
+    def _store_loss(self, command: StoreLoss) -> None:
+        self.losses = self.losses.added(command.cause, command.group, command.count, command.wall_ms)
+
+    def _check_acknowledge(self, command: AcknowledgeLosses) -> RaftlogError | None:
+        return self.losses.check_seen(command.seen)
+
+    def _acknowledge(self, command: AcknowledgeLosses) -> None:
+        self.losses = self.losses.acknowledged(command.seen)
+
     def _access_changed(self) -> None:
         self.access_revision = self.applied_index + 1  # the entry that is being applied
 
@@ -761,6 +783,8 @@ class MetadataState:
         MoveArchive: (_check_move_archive, _set_archive),
         ChangeGroupSettings: (_check_group_settings, _change_group_settings),
         SetDeployment: (_check_deployment, _set_deployment),
+        StoreLoss: (None, _store_loss),
+        AcknowledgeLosses: (_check_acknowledge, _acknowledge),
     }
 
     # -- copies ----------------------------------------------------------------------------------------------
@@ -790,8 +814,12 @@ class MetadataState:
         )
         secured = self.security, list(self.users.values()), list(self.acls), list(self.quotas.items())
         gaps = {topic_id: count for topic_id, count in self.gaps.items() if topic_id in self._topics_by_id}
+        later = self.archive, self.group_settings, gaps, self.deployments
+        if self.losses != Losses():
+            return msgspec.msgpack.encode(
+                _LossesSnapshot(_LOSSES_SNAPSHOT_VERSION, *state, *secured, *later, *self.losses)
+            )
         if self.deployments:
-            later = self.archive, self.group_settings, gaps, self.deployments
             return msgspec.msgpack.encode(
                 _DeploymentsSnapshot(_DEPLOYMENTS_SNAPSHOT_VERSION, *state, *secured, *later)
             )
@@ -828,6 +856,7 @@ class MetadataState:
             _GROUP_SETTINGS_SNAPSHOT_VERSION: _GroupedSnapshot,
             _OFFSET_GAPS_SNAPSHOT_VERSION: _GapsSnapshot,
             _DEPLOYMENTS_SNAPSHOT_VERSION: _DeploymentsSnapshot,
+            _LOSSES_SNAPSHOT_VERSION: _LossesSnapshot,
         }
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
         restored = cls()
@@ -857,6 +886,8 @@ class MetadataState:
             restored.gaps = state.gaps
         if isinstance(state, _DeploymentsSnapshot):
             restored.deployments = state.deployments
+        if isinstance(state, _LossesSnapshot):
+            restored.losses = Losses(state.losses, state.next_loss_number)
         return restored
 
     def __eq__(self, other: object) -> bool:

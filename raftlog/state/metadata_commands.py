@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
 from raftlog.errors import ConfigError
+from raftlog.record.losses import LOSSES_LEVEL
 from raftlog.security.acls import Acl
 from raftlog.security.users import User
 from raftlog.state.command import CommandCodec, CommandStruct
@@ -313,6 +314,25 @@ class SetDeployment(CommandStruct, frozen=True):
     value: bytes | None
 
 
+class StoreLoss(CommandStruct, frozen=True):
+    """Count a loss of a group, which is then reported until it is acknowledged (see ``state/losses.py``)."""
+
+    type = 26
+    needs_level = LOSSES_LEVEL
+    cause: str
+    group: str
+    count: int
+    wall_ms: int
+
+
+class AcknowledgeLosses(CommandStruct, frozen=True):
+    """Acknowledge losses. ``seen`` maps the number of each to its total as the operator has seen it."""
+
+    type = 27
+    needs_level = LOSSES_LEVEL
+    seen: dict[int, int]
+
+
 Command: TypeAlias = (
     BootstrapCluster
     | RegisterBroker
@@ -339,6 +359,8 @@ Command: TypeAlias = (
     | ChangeGroupSettings
     | MoveArchive
     | SetDeployment
+    | StoreLoss
+    | AcknowledgeLosses
 )
 
 COMMANDS: Final[tuple[type[Command], ...]] = (
@@ -367,6 +389,8 @@ COMMANDS: Final[tuple[type[Command], ...]] = (
     ChangeGroupSettings,
     MoveArchive,
     SetDeployment,
+    StoreLoss,
+    AcknowledgeLosses,
 )
 
 CODEC: Final[CommandCodec[Command]] = CommandCodec("metadata", *COMMANDS)

@@ -374,7 +374,7 @@ class PartitionQueues:
         self.outbox = Outbox()
         self.next_life = 0
         self._markers: list[int] = []
-        """The offsets of recent transaction markers. Only :meth:`count_skipped` uses them."""
+        """The offsets of recent transaction markers. Only :meth:`unfinished_below` uses them."""
 
     def __bool__(self) -> bool:
         return bool(self.by_group)
@@ -390,6 +390,11 @@ class PartitionQueues:
     def kept_from(self) -> int | None:
         """The lowest offset that retention must keep for unfinished tasks, or None if no queue limits it."""
         return min((queue.start for queue in self.by_group.values() if queue.keeps), default=None)
+
+    def deletable_below(self, expired_below: int) -> int:
+        """Return the offset below which retention may delete, if the records below this one have expired."""
+        kept_from = self.kept_from
+        return expired_below if kept_from is None else min(expired_below, kept_from)
 
     # -- decide ----------------------------------------------------------------------------------------------
 
@@ -540,14 +545,22 @@ class PartitionQueues:
         if len(self._markers) > 2 * kept:
             del self._markers[:-kept]
 
-    def count_skipped(self, log_start: int, time_ms: int) -> None:
-        """Count the unfinished tasks that each queue is about to lose to a new log start offset."""
-        for queue in self.by_group.values():
+    def unfinished_below(self, log_start: int) -> dict[str, int]:
+        """Return how many unfinished tasks a new log start offset takes from each queue that loses any."""
+        counts = {}
+        for group, queue in self.by_group.items():
             if queue.start < log_start and not queue.is_placeholder:
                 done = sum(offsets_between(*each) for each in queue.done.within(queue.start, log_start))
                 done += sum(each < log_start and not queue.is_done(each) for each in self._markers)
-                count = max(offsets_between(queue.start, log_start) - done, 0)
-                queue.skipped = queue.skipped.plus(count, time_ms / 1000)
+                if (count := offsets_between(queue.start, log_start) - done) > 0:
+                    counts[group] = count
+        return counts
+
+    def count_skipped(self, log_start: int, time_ms: int) -> None:
+        """Count the unfinished tasks that each queue is about to lose to a new log start offset."""
+        for group, count in self.unfinished_below(log_start).items():
+            queue = self.by_group[group]
+            queue.skipped = queue.skipped.plus(count, time_ms / 1000)
 
     def drop_below(self, log_start: int) -> None:
         """Forget the tasks below the new log start offset in every queue."""
@@ -562,6 +575,7 @@ class PartitionQueues:
         copied.by_group = {group: queue.copy() for group, queue in self.by_group.items()}
         copied.finishing = self.finishing.copy()
         copied.outbox, copied.next_life = Outbox(self.outbox.row(), self.outbox.labels), self.next_life
+        copied._markers = self._markers.copy()
         return copied
 
     def rows(self) -> tuple[tuple[tuple[str, QueueRow], ...], tuple[tuple[int, TransactionTasks], ...]]:

@@ -252,6 +252,18 @@ RECENT_RECORDS = Metric(
     "or late.",
     ("timing", "group"),
 )
+STATE_ENTRIES = Metric(
+    "raftlog_processor_state_entries",
+    Kind.GAUGE,
+    "Entries in the keyed state of a processor's running workers: keys, open windows and rows of joins.",
+    ("group",),
+)
+STATE_BYTES = Metric(
+    "raftlog_processor_state_bytes",
+    Kind.GAUGE,
+    "The encoded size of the keyed state of a processor's running workers, which is less than its memory.",
+    ("group",),
+)
 QUEUE_TASKS = Metric(
     "raftlog_queue_tasks",
     Kind.GAUGE,
@@ -321,6 +333,10 @@ MEMORY = Metric(
     "The broker's memory use: of the whole process, and of the log entries within it.",
     ("of",),
 )
+OPEN_FILES = Metric("raftlog_open_files", Kind.GAUGE, "Files and sockets that the broker has open.")
+OPEN_FILES_LIMIT = Metric(
+    "raftlog_open_files_limit", Kind.GAUGE, "The number of files and sockets that the broker may have open."
+)
 DISK_FREE = Metric("raftlog_disk_free_bytes", Kind.GAUGE, "Free bytes on the device of the data directory.")
 DISK_FULL = Metric(
     "raftlog_disk_full_seconds",
@@ -375,6 +391,15 @@ OBSERVATION_AGE = Metric(
     "Time since the controller last observed the whole cluster.",
 )
 DEPLOYMENTS = Metric("raftlog_deployments", Kind.GAUGE, "Deployments that are declared in the metadata.")
+HEALTH_PROBLEMS = Metric(
+    "raftlog_health_problems",
+    Kind.GAUGE,
+    "Problems that the periodic health check has found, by kind.",
+    ("kind",),
+)
+HEALTH_CHECK_AGE = Metric(
+    "raftlog_health_check_age_seconds", Kind.GAUGE, "Time since the periodic health check last completed."
+)
 
 # -- metrics of the deployment supervisor --------------------------------------------------------------------
 
@@ -425,9 +450,12 @@ BROKER_METRICS: Final = (
     *(ARCHIVE_AGE, ARCHIVE_CUT_KNOWN, ARCHIVE_HOLD, ARCHIVE_MISSING, ARCHIVE_REWRITTEN, DEAD_LETTERS),
     *(MIXED_PARTITIONERS, QUEUE_FORGETTING_IDS, SKIPPED_RECORDS, TABLE_FINDING, TOMBSTONE_EXPIRY),
     *(OLDEST_UNREAD, GROUP_STALLED, PROCESSOR_STATE, PROCESSOR_WORKERS, PROCESSOR_ERROR, DISK_FULL),
-    *(WATERMARK, RECENT_RECORDS),
+    *(WATERMARK, RECENT_RECORDS, STATE_ENTRIES, STATE_BYTES, OPEN_FILES, OPEN_FILES_LIMIT),
 )
-CLUSTER_METRICS: Final = (OFFLINE, PARTITIONS, BROKERS, MOVES, OBSERVATION_AGE, DEPLOYMENTS)
+CLUSTER_METRICS: Final = (
+    *(OFFLINE, PARTITIONS, BROKERS, MOVES, OBSERVATION_AGE, DEPLOYMENTS),
+    *(HEALTH_PROBLEMS, HEALTH_CHECK_AGE),
+)
 DEPLOYMENT_METRICS: Final = (
     *(DEPLOYMENT_WANTED, DEPLOYMENT_RUNNING, DEPLOYMENT_VERSION, DEPLOYMENT_RESTARTS, DEPLOYMENT_LAG),
     SUPERVISOR_UP,

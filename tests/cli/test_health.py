@@ -13,6 +13,8 @@ from waiting import until_passes
 
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
+from raftlog.client.admin.losses import store_loss
+from raftlog.client.extension import client_of
 from raftlog.client.log import Log
 from raftlog.errors import NoRay, NotRunning
 from raftlog.testing.local_cluster import LocalCluster
@@ -79,3 +81,17 @@ def test_health_fails_without_a_majority_and_names_the_missing_brokers(
 def test_ready_passes_before_the_first_start_but_fails_if_nothing_responds(error, code) -> None:
     session = Session(MagicMock(side_effect=error), start=None, shutdown=None, plan=None)
     assert CliRunner().invoke(app, ["health", "--ready"], obj=session).exit_code == code
+
+
+def test_the_command_that_health_prints_acknowledges_a_loss(run: Run, cluster: LocalCluster) -> None:
+    with Log(cluster.bootstrap) as log:
+        client = client_of(log)
+        for group in "billing", "[bold]audit":
+            assert client.io.call(store_loss(client.cluster, group, "skipped", 7))
+    listed = run("acknowledge").stdout
+    assert "group [bold]audit has skipped up to 7 records" in listed
+    assert "raftlog acknowledge 1-7 2-7" in listed
+    assert "`raftlog acknowledge 1-7" in " ".join(run("health").stdout.split())
+    assert run("acknowledge", "1-8").exit_code != 0
+    assert run("acknowledge", "1-7").stdout.startswith("2-7: ")
+    assert run("acknowledge", "2-7").stdout == "there are no unacknowledged losses\n"

@@ -15,6 +15,7 @@ from raftlog.telemetry.counters import Latency
 from simulator.environment.sim_cluster import broker_name
 from simulator.faults.reassignments import CONTROLLER, Reassignments
 from tests.broker.coordinators.coordination_kit import CoordinatedWorld
+from tests.client.admin.monitor_kit import start_monitor
 from tests.deployment.supervisor_kit import Deployments
 
 SCRAPE_S = 15
@@ -62,10 +63,12 @@ class ScrapedWorld(CoordinatedWorld):
         self._exposed = {}
         self.controllers = Reassignments(self.cluster, Policy(), set())
         self.controllers.run_controller()
-        self.loop.run_for(1)
+        self.health = start_monitor(self, CONTROLLER)  # this also gives the controller a second to start
         controller = self.controllers._controllers[CONTROLLER]
         self._export(
-            CONTROLLER, Exposed(), lambda _: list(cluster_samples(controller.view, self.loop.time()))
+            CONTROLLER,
+            Exposed(),
+            lambda _: [*cluster_samples(controller.view, self.loop.time()), *self.health.samples()],
         )
         for broker_id in range(brokers):
             self.export_broker(broker_id)

@@ -13,10 +13,12 @@ from pathlib import Path
 import pytest
 import yaml
 
+from raftlog.broker.archiving.access.archive import REMOVALS
 from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_losses import StoreLossRequest
 from raftlog.net.rpc_processors import ReportWorkerRequest
 from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.security.credentials import Credentials
@@ -283,6 +285,27 @@ def kill_the_deployment_supervisor(world):
     world.deployments.kill_supervisor()
 
 
+@causes("RaftlogHealthProblem", minutes=7)
+def lose_records(world):
+    world.call(world.connection(0), StoreLossRequest(GROUP, "skipped", 7))
+
+
+@causes("RaftlogHealthProblem", minutes=7, **ARCHIVE)
+def forbid_deletions_in_the_archive(world):
+    def fail_again():
+        world.broker(0).archive._faults[REMOVALS] = "access denied"
+
+    return fail_again
+
+
+@causes("RaftlogHealthCheckFailing", minutes=16)
+def break_the_health_check(world):
+    async def fail():
+        raise RaftlogError("the check has a bug")
+
+    world.health._deployment_problems = fail
+
+
 def test_each_alert_has_a_cause():
     assert {rule["alert"] for rule in RULES} == {each[0] for each in CAUSES.values()}
 
@@ -323,6 +346,8 @@ def test_it_fires_in_the_expected_minute(name, tmp_path):
             firing(after - 60 // SCRAPE_S, False, named),
             firing(after, True, named),
         ]
+        if not alert.startswith("RaftlogHealth"):  # a fault that has its own rule must not page twice
+            checks.append(firing(after, False, ',alertname=~"RaftlogHealth.*"'))
         test = {"interval": f"{SCRAPE_S}s", "input_series": world.input_series(), "promql_expr_test": checks}
     file = tmp_path / "test.yaml"
     whole = {"rule_files": [str(ALERTS)], "evaluation_interval": f"{SCRAPE_S}s", "tests": [test]}

@@ -17,7 +17,7 @@ import urllib.request
 from collections.abc import Callable
 from math import nan
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import ray
 from ray_nodes import SECRET, local_ray
@@ -26,7 +26,7 @@ from waiting import PATIENCE_S, leader_of, until
 from raftlog.actors import launch
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.log import Log
-from raftlog.stateful import EventTime
+from raftlog.stateful import EventTime, State
 
 CLUSTER = "metered"
 RECORDS = 1000
@@ -107,6 +107,7 @@ def missing(scrape: Scrape) -> dict[str, float]:
         "lag": (scrape.find("group_lag_records", group="billing"), RECORDS // 2),
         "dead": (scrape.find("dead_letters", topic="jobs"), 1),
         "finished": (scrape.find("queue_finished_total", topic="jobs"), 1),
+        "health": ([1.0 for _ in scrape.find("health_problems", kind="skipped")], 1),
         "alive": (scrape.find("brokers", state="alive"), 3),
         "connections": (scrape.find("connections", role="broker"), 3),
         "brokers": ([1.0 for _ in scrape.find("disk_free_bytes")], 3),
@@ -174,11 +175,21 @@ def with_a_processor(log: Log, port: int) -> str:
     """Return the metrics while a processor with event time runs, whose first call has failed."""
     failures = iter([0])
     wanted = {f"ray_raftlog_processor_{each}_seconds" for each in ("watermark", "last_error")}
+    wanted.add("ray_raftlog_processor_state_bytes")
 
     def fail_once(_: object) -> None:
         _ = 1 // next(failures, 1)
 
-    with log.process("orders", None, "timed", fail_once, event_time=EventTime("1h")):
+    def remember(_: object, state: Any) -> None:
+        state.value = 1
+
+    log.create_topic("users")
+    with log.producer() as producer:
+        producer.send("users", b"x", b"ann")
+    with (
+        log.process("orders", None, "timed", fail_once, event_time=EventTime("1h")),
+        log.process("users", None, "stateful", remember, state=State()),
+    ):
         return seen(port, "the processor is to be seen", lambda scrape: wanted <= scrape.names)
 
 

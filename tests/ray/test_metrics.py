@@ -69,6 +69,7 @@ def test_every_metric_of_the_dashboard_is_exported(seen: Seen) -> None:
 def test_all_metrics_have_cluster_and_broker_labels(seen: Seen) -> None:
     of_cluster = {f"ray_raftlog_{each}" for each in ("offline_partitions", "partitions", "brokers")}
     of_cluster |= {"ray_raftlog_moving_partitions", "ray_raftlog_controller_look_seconds"}
+    of_cluster |= {"ray_raftlog_health_problems", "ray_raftlog_health_check_age_seconds"}
     for name, tags, _ in seen.before.series:
         assert tags["cluster"] == CLUSTER
         assert tags.get("broker", "") in (("",) if name in of_cluster else ("0", "1", "2")), name

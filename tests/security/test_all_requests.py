@@ -12,7 +12,16 @@ import pytest
 
 from raftlog.config import BrokerConfig
 from raftlog.errors import PermissionDenied
-from raftlog.net import rpc, rpc_archive, rpc_cluster, rpc_queues, rpc_repair, rpc_schedules, rpc_security
+from raftlog.net import (
+    rpc,
+    rpc_archive,
+    rpc_cluster,
+    rpc_losses,
+    rpc_queues,
+    rpc_repair,
+    rpc_schedules,
+    rpc_security,
+)
 from raftlog.net import rpc_processors as processors
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.catalogue import REQUESTS
@@ -199,6 +208,12 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
             (on_group(DESCRIBE),),
             shows=lambda answer: GROUP in [row.group_id for row in answer.groups],
         ),
+    ],
+    rpc_losses.StoreLossRequest: [
+        Row(lambda ids: rpc_losses.StoreLossRequest(GROUP, "skipped", 1), (on_group(READ),))
+    ],
+    rpc_losses.AcknowledgeLossesRequest: [
+        Row(lambda ids: rpc_losses.AcknowledgeLossesRequest({}), (on_cluster(ALTER),))
     ],
     processors.OldestUnreadRequest: [
         Row(lambda ids: processors.OldestUnreadRequest(ids.topic, 0, [0], []), None)

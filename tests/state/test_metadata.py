@@ -43,6 +43,7 @@ from raftlog.state.metadata import (
 from raftlog.state.metadata_commands import (
     CODEC,
     COMMANDS,
+    AcknowledgeLosses,
     AddBroker,
     AddPartitions,
     AllocateProducerIds,
@@ -68,6 +69,7 @@ from raftlog.state.metadata_commands import (
     SetReplication,
     SetSecurity,
     SetTopicConfig,
+    StoreLoss,
     TakeControl,
 )
 from raftlog.state.restored import restored_metadata
@@ -441,6 +443,8 @@ EXAMPLES: list[Command] = [
     ChangeGroupSettings("workers", {"share.auto.offset.reset": "earliest", "share.isolation.level": None}),
     MoveArchive("s3://other/folder"),
     SetDeployment("embed", 0, b"{}"),
+    StoreLoss("skipped", "billing", 7, 1_800_000_000_000),
+    AcknowledgeLosses({1: 7}),
 ]
 
 
@@ -479,6 +483,8 @@ def test_command_numbers_never_change() -> None:
         ("ChangeGroupSettings", 23, 1),
         ("MoveArchive", 24, 1),
         ("SetDeployment", 25, 1),
+        ("StoreLoss", 26, 1),
+        ("AcknowledgeLosses", 27, 1),
     ]
     assert tuple(type(command) for command in EXAMPLES) == COMMANDS
 

@@ -31,6 +31,11 @@ LAYERS: Final = (
 )
 """The layers of ``broker/`` from top to bottom, as ``pyproject.toml`` defines them."""
 
+ACTOR_ONLY_IMPORT: Final = {"importer": "raftlog.actors.metadata", "imported": "raftlog.actors.cluster_host"}
+"""An import that crosses into another process. Clients import the metadata actor's class in order to call it,
+but only the actor's own process imports the implementation, which is itself a client of the cluster.
+"""
+
 SENDING: Final = re.compile(r"(^|[._])((ask|send)(_\w+)?|(query|request)_\w+|call(_broker)?|probe)$")
 """Matches the names of functions that send a request."""
 LEADER: Final = re.compile(r"^_?(known_|current_|find_)?leaders?(_of)?$")
@@ -67,6 +72,7 @@ def largest_circle() -> list[str]:
     graph = grimp.build_graph("raftlog", cache_dir=None)
     for imported in graph.find_modules_directly_imported_by("raftlog"):
         graph.remove_import(importer="raftlog", imported=imported)
+    graph.remove_import(**ACTOR_ONLY_IMPORT)
     modules = sorted(graph.modules)
     below = {each: graph.find_upstream_modules(each) for each in modules}
     circles = [

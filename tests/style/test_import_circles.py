@@ -9,6 +9,8 @@ import grimp
 import pytest
 from grimp import ImportGraph
 
+from tests.style.structure import ACTOR_ONLY_IMPORT
+
 KNOWN_CYCLES = (
     ("actors.processors", "client.log"),
     ("broker.coordinators.classic_groups", "broker.coordinators.group_replica"),
@@ -41,6 +43,8 @@ def test_import_cycles_are_detected() -> None:
 @pytest.mark.parametrize("package", ["raftlog", "simulator"])
 def test_there_are_no_import_cycles(package: str) -> None:
     graph = grimp.build_graph(package, exclude_type_checking_imports=True, cache_dir=None)
+    if package == "raftlog":
+        graph.remove_import(**ACTOR_ONLY_IMPORT)
     assert circles(graph) == []
 
 
@@ -50,6 +54,7 @@ def test_imports_for_types_close_only_the_known_cycles() -> None:
     # import Log`` in another module would look like a cycle.
     for imported in graph.find_modules_directly_imported_by("raftlog"):
         graph.remove_import(importer="raftlog", imported=imported)
+    graph.remove_import(**ACTOR_ONLY_IMPORT)
     for importer, imported in KNOWN_CYCLES:
         assert graph.chain_exists(importer=f"raftlog.{imported}", imported=f"raftlog.{importer}")
         graph.remove_import(importer=f"raftlog.{importer}", imported=f"raftlog.{imported}")

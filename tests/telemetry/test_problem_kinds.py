@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import ast
+import re
 from pathlib import Path
 
-from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
+import yaml
+
+from raftlog.telemetry.problem_kinds import GENERAL_ALERT, PROBLEM_KINDS
 
 ROOT = Path(__file__).parents[2]
 
@@ -26,6 +29,16 @@ def test_the_list_has_exactly_the_kinds_that_the_source_reports():
     sources = [path.read_text() for folder in folders for path in folder.rglob("*.py")]
     reported = set().union(*(kinds_in(each) for each in sources if "Problem(" in each or "Finding(" in each))
     assert reported == PROBLEM_KINDS.keys(), "add the kind to raftlog/telemetry/problem_kinds.py"
+
+
+def test_each_kind_has_either_its_own_rules_or_the_general_one():
+    (group,) = yaml.safe_load((ROOT / "deploy/grafana/alerts.yaml").read_text())["groups"]
+    rules = {rule["alert"]: rule["expr"] for rule in group["rules"]}
+    general = rules[GENERAL_ALERT]
+    excluded = set("|".join(re.findall(r'kind!~"(.*?)"', general)).split("|"))
+    excluded -= set(re.findall(r'kind="(.*?)"', general))
+    assert excluded == {name for name, kind in PROBLEM_KINDS.items() if kind.alerts}
+    assert {alert for kind in PROBLEM_KINDS.values() for alert in kind.alerts} <= rules.keys()
 
 
 def test_a_new_kind_is_noticed():

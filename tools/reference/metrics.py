@@ -13,6 +13,7 @@ from raftlog.telemetry.catalogue import (
     DEPLOYMENT_METRICS,
     Metric,
 )
+from raftlog.telemetry.problem_kinds import GENERAL_ALERT, PROBLEM_KINDS
 from tools.reference.markdown import inline, joined, table
 
 _INTRODUCTION: Final = f"""\
@@ -44,8 +45,19 @@ def page() -> str:
             "## Metrics of brokers",
             "Every broker reports these metrics. Each has the labels `cluster` and `broker`.",
             _table(BROKER_METRICS),
+            "## Kinds of problems",
+            "These are the values of the label `kind` of `raftlog_health_problems`, and of `Problem.kind`.",
+            _kinds(),
         ]
     )
+
+
+def _kinds() -> str:
+    rows = [
+        [f"`{name}`", inline(kind.meaning), ", ".join(f"`{each}`" for each in kind.alerts or [GENERAL_ALERT])]
+        for name, kind in sorted(PROBLEM_KINDS.items())
+    ]
+    return table(["kind", "meaning", "[alert](../MONITORING.md#alerts)"], rows)
 
 
 def _table(metrics: Iterable[Metric]) -> str:

@@ -42,7 +42,7 @@ _SHUTDOWN_S: Final = 60.0
 """When one worker fails, its pool stops the others. A failure therefore explains the end of a processor even
 if other workers report for this much longer.
 """
-_SKIPPED_MAX: Final = 2**63 - 1
+_COUNT_MAX: Final = 2**63 - 1
 _SEVERITY: Final = {STUCK: 2, WAITING: 1}
 
 
@@ -53,6 +53,25 @@ class _Received(NamedTuple):
 
     def as_of(self, now: float) -> WorkerReport:
         return self.report.aged(now - self.at)
+
+
+class _SumOfWorkers:
+    """Adds up a recent count over the present and past workers of a processor."""
+
+    def __init__(self) -> None:
+        self._sum = RecentCount()
+        self._by_worker: dict[tuple[str, str], int] = {}
+        """The last count of each (worker, client id), because every report repeats the worker's total."""
+
+    def add(self, worker: tuple[str, str], count: int, has_ended: bool, now: float) -> None:
+        self._sum = self._sum.plus(max(count - self._by_worker.pop(worker, 0), 0), now)
+        if count and not has_ended:
+            self._by_worker[worker] = count
+            if len(self._by_worker) > WORKERS_MAX:  # forget the worker that has been silent for longest
+                del self._by_worker[next(iter(self._by_worker))]
+
+    def at(self, now: float) -> int:
+        return min(self._sum.at(now), _COUNT_MAX)
 
 
 class Processor:
@@ -67,10 +86,8 @@ class Processor:
         """When the processor last went from having no workers to having one."""
         self._ending = _Received(WorkerReport(LOST), now)
         """How the last worker ended."""
-        self._skipped = RecentCount()
-        """The records that present and past workers have skipped."""
-        self._skipped_by: dict[tuple[str, str], int] = {}
-        """The last count of each (worker, client id), because every report repeats the worker's total."""
+        self._skipped = _SumOfWorkers()
+        self._skipped_stored = _SumOfWorkers()
         self._failed_at = -math.inf
         self._error: str | None = None
         self._error_at = -math.inf
@@ -90,22 +107,17 @@ class Processor:
             self._times.add(request.worker, request.time, now)
         if report.error is not None and now - report.error_age_s >= self._error_at:
             self._error, self._error_at = report.error, now - report.error_age_s
-        self._count_skipped((request.worker, client_id), report, now)
+        worker, has_ended = (request.worker, client_id), report.state in ENDED_STATES
+        self._skipped.add(worker, report.skipped, has_ended, now)
+        self._skipped_stored.add(worker, report.skipped_stored, has_ended, now)
         if report.state == FAILED:
             self._failed_at = now
         elif is_new:
             self._failed_at = -math.inf  # the failed worker was replaced
-        if report.state in ENDED_STATES:
+        if has_ended:
             self._end(report.state, now)
         else:
             self.workers[request.worker] = _Received(report, now, client_id)
-
-    def _count_skipped(self, worker: tuple[str, str], report: WorkerReport, now: float) -> None:
-        self._skipped = self._skipped.plus(max(report.skipped - self._skipped_by.pop(worker, 0), 0), now)
-        if report.skipped and report.state not in ENDED_STATES:
-            self._skipped_by[worker] = report.skipped
-            if len(self._skipped_by) > WORKERS_MAX:  # forget the worker that has been silent for longest
-                del self._skipped_by[next(iter(self._skipped_by))]
 
     def expire(self, now: float) -> None:
         """Remove the workers that have gone silent."""
@@ -130,7 +142,13 @@ class Processor:
             key=lambda report: (_SEVERITY.get(report.state, 0), report.for_s),
             default=self._ending.as_of(now),
         )
-        summary = replace(summary, skipped=min(self._skipped.at(now), _SKIPPED_MAX))
+        summary = replace(
+            summary,
+            skipped=self._skipped.at(now),
+            skipped_stored=self._skipped_stored.at(now),
+            state_entries=min(sum(each.report.state_entries for each in workers), _COUNT_MAX),
+            state_bytes=min(sum(each.report.state_bytes for each in workers), _COUNT_MAX),
+        )
         if summary.state == WORKING:
             # The processor has been working only since the last of its workers resumed or started.
             summary = replace(summary, for_s=min(each.report.for_s for each in workers))
@@ -219,6 +237,8 @@ def _check(request: ReportWorkerRequest) -> None:
     for seconds in report.for_s, report.error_age_s:
         if not 0 <= seconds < 1e10:
             raise ConfigError(f"a duration in a worker's report must be from 0 to 1e10 s, got {seconds}")
+    if (size := min(report.state_entries, report.state_bytes)) < 0:
+        raise ConfigError(f"the size of a worker's state must not be negative, got {size}")
     if request.time is not None:
         check_time_status(request.time)
     if len(setup.sources) > SOURCES_MAX:

@@ -31,6 +31,7 @@ from raftlog.raft.types import Role
 from raftlog.telemetry import catalogue as c
 from raftlog.telemetry.catalogue import Sample
 from raftlog.telemetry.counters import Latency
+from raftlog.telemetry.open_files import open_files_and_limit
 from raftlog.telemetry.process_memory import resident_bytes
 
 _DISK_TIMEOUT_S: Final = 1.0
@@ -294,6 +295,9 @@ class BrokerSampler:
         yield Sample(c.REQUEST_BYTES, (server.in_flight_bytes,))
         yield Sample(c.MEMORY, (resident_bytes(),), ("process",))
         yield Sample(c.MEMORY, (store.entries_memory_bytes,), ("entries",))
+        open_files, limit = open_files_and_limit()
+        yield Sample(c.OPEN_FILES, (open_files,))
+        yield Sample(c.OPEN_FILES_LIMIT, (limit,))
         roles = [connection.peer.role for connection in server.connections]
         for role in _ROLES:
             yield Sample(c.CONNECTIONS, (roles.count(role),), (role,))

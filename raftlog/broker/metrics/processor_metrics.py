@@ -30,6 +30,9 @@ def status_samples(row: GroupStatusRow, image: MetadataState) -> Iterator[Sample
     yield Sample(c.PROCESSOR_STATE, (summary.for_s,), (summary.state, group))
     for state, count in Counter(each.report.state for each in row.processor.workers).items():
         yield Sample(c.PROCESSOR_WORKERS, (count,), (state, group))
+    if summary.state_entries:
+        yield Sample(c.STATE_ENTRIES, (summary.state_entries,), (group,))
+        yield Sample(c.STATE_BYTES, (summary.state_bytes,), (group,))
     if summary.error is not None:
         # Export only the type. A message may quote a record, metrics are not protected by ACLs, and Ray keeps
         # a series for every value that a tag has ever had.

@@ -14,12 +14,14 @@ from raftlog.broker.broker import Broker
 from raftlog.broker.metadata.internal_topics import check_reserved
 from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX
 from raftlog.broker.metadata.topic_config import check_min_insync_replicas, plan_change
+from raftlog.broker.partitions.skipped_tasks import store_skipped_tasks
 from raftlog.broker.requests.metadata_changes import propose_changes
-from raftlog.broker.requests.replies import respond
+from raftlog.broker.requests.replies import fail_reply_on_error, respond
 from raftlog.config import TopicConfig
 from raftlog.errors import ConfigError, InvalidReplicationFactor, RaftlogError
 from raftlog.net import rpc_cluster
 from raftlog.net.rpc_cluster import (
+    OFFSET_END,
     UNCHANGED,
     AlterTopicRequest,
     AlterTopicResponse,
@@ -145,7 +147,18 @@ class AdminRequests:
         def done(start: Any, error: RaftlogError | None) -> None:
             respond(reply, None if error is not None else DeleteRecordsResponse(start), error)
 
-        replica.delete_records(request.offset, done)
+        # Fix the offset now, so that no more tasks are deleted than were counted.
+        start = replica.committed_offset if request.offset == OFFSET_END else request.offset
+
+        async def store_losses_and_delete() -> None:
+            with fail_reply_on_error(reply):
+                await store_skipped_tasks(replica.host, replica.check_leading().queues, start)
+                replica.delete_records(start, done)
+
+        if replica.check_leading().queues and start <= replica.committed_offset:
+            self._broker.spawn(store_losses_and_delete())
+        else:
+            replica.delete_records(start, done)
 
     def _drain(self, request: DrainRequest, payload: memoryview, reply: Reply) -> None:
         replica = self._broker.metadata.replica

@@ -22,6 +22,7 @@ from raftlog.broker.requests.admin_requests import AdminRequests
 from raftlog.broker.requests.controller_requests import ControllerRequests
 from raftlog.broker.requests.coordinator_requests import CoordinatorRequests
 from raftlog.broker.requests.fetch_sessions import FetchSessions
+from raftlog.broker.requests.loss_requests import LossRequests
 from raftlog.broker.requests.offsets import list_offsets
 from raftlog.broker.requests.permissions import PERMISSIONS, ROLES, Needs, PerPartition, UserAccess
 from raftlog.broker.requests.processor_requests import ProcessorRequests
@@ -130,6 +131,8 @@ class RequestDispatcher:
         self._handlers |= SecurityRequests(broker).handlers
         self._handlers |= QueueRequests(broker).handlers
         self._handlers |= ProcessorRequests(broker).handlers
+        self._losses = LossRequests(broker)
+        self._handlers |= self._losses.handlers
         self._handlers |= ScheduleRequests(
             lambda topic_id, partition: broker.replicas.partition(topic_id, partition),
             lambda replica: broker.queues.schedulers.of(replica),
@@ -627,6 +630,8 @@ class RequestDispatcher:
                 mixed_partitioners=self._broker.partitioners.topics(
                     self._broker.image, self._broker.now_ms()
                 ),
+                losses=self._losses.listing(),
+                client_certificates=self._broker.client_certificates.in_use(self._broker.now_ms()),
             )
         )
 

@@ -32,6 +32,7 @@ from raftlog.errors import PermissionDenied, RaftlogError, UnknownReplica
 from raftlog.net import rpc
 from raftlog.net import rpc_archive as archive
 from raftlog.net import rpc_cluster as admin
+from raftlog.net import rpc_losses as losses
 from raftlog.net import rpc_processors as processors
 from raftlog.net import rpc_queues as queues
 from raftlog.net import rpc_repair as repair
@@ -41,6 +42,7 @@ from raftlog.net import rpc_transactions as txn
 from raftlog.net.frames import Buffer
 from raftlog.net.handshake import encode_error
 from raftlog.net.server import Reply, ServerConnection
+from raftlog.record.losses import OTHER_GROUPS
 from raftlog.record.worker_status import WorkerReport, error_type_of
 from raftlog.security.acls import ANY_NAME, CLUSTER_NAME, Operation, Resource
 from raftlog.security.users import Client, User
@@ -395,12 +397,17 @@ def _filter_status(
         elif topic is not None and topic.internal:
             replicas.append(_without_offsets_and_sizes(row))  # all users may see if coordinators are healthy
     settings = response.settings if user.allows(Operation.DESCRIBE_CONFIGS, Resource.CLUSTER) else None
+    shown = response.losses and [
+        each
+        for each in response.losses
+        if (shows_all if each.group == OTHER_GROUPS else user.allows(DESCRIBE, Resource.GROUP, each.group))
+    ]
     if shows_all:
         mixed = [name for name in response.mixed_partitioners if user.sees_topic(name)]
-        return replace(response, replicas=replicas, settings=settings, mixed_partitioners=mixed)
+        return replace(response, replicas=replicas, settings=settings, mixed_partitioners=mixed, losses=shown)
     broker = _filter_broker(user, response.broker)
     return rpc.BrokerStatusResponse(
-        broker, replicas, [], response.version, response.started_ms, settings=settings
+        broker, replicas, [], response.version, response.started_ms, settings=settings, losses=shown
     )
 
 
@@ -691,6 +698,8 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     ),
     processors.CountDeadLettersRequest: Needs(show=_filter_dead_letter_counts),
     processors.OldestUnreadRequest: TrustedOnly(),
+    losses.StoreLossRequest: Needs(group(READ)),
+    losses.AcknowledgeLossesRequest: Needs(cluster(ALTER)),
     # Requests about task queues.
     queues.TakeTasksRequest: Needs(group(READ), partition(READ)),
     queues.SettleTasksRequest: Needs(group(READ), partition(READ), claim=_producer_of_tasks),

@@ -12,8 +12,10 @@ from typing import Any
 
 import msgspec
 
+from raftlog.client.admin.client_certificates import ClientCertificateDescription
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.event_time import EventTimeDescription
+from raftlog.client.admin.losses import LossDescription
 from raftlog.client.admin.replicas import ReplicaDescription, describe_replicas
 from raftlog.client.cluster.leaderless import METADATA
 from raftlog.net.rpc import BrokerRow, BrokerStatusResponse, GroupOffset, GroupRow, ReplicaRow, TopicRow
@@ -239,6 +241,14 @@ class WorkerDescription(Description, frozen=True):
     """How many seconds ago that error occurred."""
     skipped: int = 0
     """How many records were deleted before this worker could read them."""
+    skipped_stored: int = 0
+    """How many of those records were stored as a loss. See ``ClusterDescription.losses``."""
+    state_entries: int = 0
+    """The number of entries in this worker's keyed state."""
+    state_bytes: int = 0
+    """The encoded size of those entries, with their keys."""
+
+    _first_fields = 8
 
 
 class ProcessorDescription(Description, frozen=True):
@@ -272,6 +282,14 @@ class ProcessorDescription(Description, frozen=True):
     """
     event_time: EventTimeDescription | None = None
     """The watermarks and the late records, or None if the processor does not use event time."""
+    skipped_stored: int = 0
+    """How many of the skipped records were stored as a loss. See ``ClusterDescription.losses``."""
+    state_entries: int = 0
+    """The number of entries in the keyed state of the running workers."""
+    state_bytes: int = 0
+    """The encoded size of those entries, with their keys. They take more than this in memory."""
+
+    _first_fields = 8
 
 
 class DeadLetterCount(Description, frozen=True):
@@ -377,6 +395,12 @@ class ClusterDescription(Description, frozen=True):
     """Maps each reason why a Ray node runs no broker to the ids of the affected nodes. The ids are shortened
     to 12 characters.
     """
+    losses: list[LossDescription] | None = None
+    """The losses that no operator has acknowledged yet. The value is None while the metadata has no leader,
+    and below feature level 10.
+    """
+    client_certificates: list[ClientCertificateDescription] = []
+    """The certificates with which Kafka clients are logging in, starting with the one that expires first."""
 
     _first_fields = 5
 

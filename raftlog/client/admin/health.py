@@ -68,7 +68,7 @@ STOPPED_STALL_MAX_S: Final = 25 * 3_600
 it.
 """
 CERTIFICATE_MIN_MS: Final = 14 * 86_400_000
-"""A broker's certificate is reported as a problem if it expires within this time."""
+"""The certificate of a broker or a client is reported as a problem if it expires within this time."""
 IDLE_S_MAX: Final = 600
 """The health check reports a task queue that has waiting tasks but has had no worker for this many
 seconds.
@@ -98,11 +98,7 @@ class Problem(Description, frozen=True):
     """A problem found by the health check, with its suggested remedy."""
 
     kind: str
-    """The category of the problem: "metadata", "power", "damaged", "unwritable", "disk", "missing", "room",
-    "filling", "lost", "drain", "behind", "placement", "controller", "certificate", "archive", "skipped",
-    "table", "tombstones", "ids", "deployment", "processor", "stalled", "watermark", "late", "lag", "queue",
-    "partitioner" or "dead".
-    """
+    """The category of the problem, such as "disk" or "skipped". docs/reference/metrics.md lists them all."""
     severity: Severity
     """The severity is "failing" if something cannot be written or changed. It is "attention" if everything
     still works, but may stop working soon.
@@ -168,11 +164,12 @@ def judge(
         *_lagging_replica_problems(all_topics, cluster),
         *_single_node_risks(cluster, all_topics),
         *certificates(cluster),
+        *_client_certificates(cluster),
         *archive_problems(cluster),
         *(Problem("volumes", "attention", *each) for each in long_volume_lists(topics)),
         *(
             Problem(kind, "attention", what, do)
-            for kind, what, do in find_wrong_results(topics, groups, queues)
+            for kind, what, do in find_wrong_results(cluster, topics, groups, queues)
         ),
         *deployments,
         *_processors(groups, cluster.name),
@@ -451,6 +448,22 @@ def certificates(cluster: ClusterDescription) -> Iterator[Problem]:
             yield Problem("certificate", "failing", what, do)
         else:
             yield Problem("certificate", "attention", f"{which} expires soon ({at})", do)
+
+
+def _client_certificates(cluster: ClusterDescription) -> Iterator[Problem]:
+    """Report the certificates of Kafka clients that have expired or will expire soon."""
+    now_ms = time.time() * 1000 if cluster.client_certificates else 0.0
+    for each in cluster.client_certificates:
+        if each.expires_ms - now_ms <= CERTIFICATE_MIN_MS:
+            at = f"{datetime.fromtimestamp(each.expires_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
+            state = "has expired" if each.expires_ms <= now_ms else "expires soon"
+            yield Problem(
+                "client_certificate",
+                "attention",
+                f"the client certificate of user {visible(each.user)} {state} ({at})",
+                "issue a new one, with `raftlog ca --user` or your own authority, and restart the user's "
+                "Kafka clients with it",
+            )
 
 
 def unsaved_s(cluster: ClusterDescription) -> int | None:

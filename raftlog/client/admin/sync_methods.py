@@ -223,6 +223,24 @@ class BlockingMethods(ABC):
         """
         self._call(self._admin().drain(brokers, undo, timeout))
 
+    def acknowledge(self, losses: str | Sequence[str], timeout: float = CALL_TIMEOUT_S) -> None:
+        """Acknowledge skipped records or findings of tables, so that the health check stops reporting them.
+
+        An id stands for a loss as it was when the id was read. If the loss has grown since then, the rest is
+        still reported. Acknowledging an id twice changes nothing.
+
+        Args:
+            losses: One id or several, from the health check or from ``describe_cluster().losses``.
+            timeout: The timeout in seconds.
+
+        Raises:
+            ConfigError: One of the ids has never existed. Nothing was acknowledged.
+            PermissionDenied: The user may not alter the cluster.
+            NeedsUpgrade: The cluster is below feature level 10.
+            ConnectionLost, RequestTimeout.
+        """
+        self._call(self._admin().acknowledge(losses, timeout))
+
     def upgrade(self, level: int = 0, timeout: float = CALL_TIMEOUT_S) -> int:
         """Raise the cluster's feature level, to enable the features of a new release.
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 
+from raftlog.client.admin.client_certificates import describe_client_certificates
 from raftlog.client.admin.descriptions import (
     ClusterDescription,
     TopicDescription,
@@ -25,6 +26,7 @@ from raftlog.client.admin.descriptions import (
     describe_topics,
     nodes_without_brokers,
 )
+from raftlog.client.admin.losses import describe_losses, parse_loss_ids
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.admin.partition_hazards import find_hazard
 from raftlog.client.cluster.arguments import is_offset
@@ -67,6 +69,7 @@ from raftlog.net.rpc_cluster import (
     DeleteRecordsRequest,
     DrainRequest,
 )
+from raftlog.net.rpc_losses import AcknowledgeLossesRequest
 from raftlog.record.types import TopicPartition
 from raftlog.util.names import validate_topic_name
 
@@ -465,6 +468,28 @@ class TopicMethods(ClusterMethods):
         request = DrainRequest(list(brokers), not undo)
         await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
 
+    async def acknowledge(self, losses: str | Sequence[str], timeout: float = CALL_TIMEOUT_S) -> None:
+        """Acknowledge skipped records or findings of tables, so that the health check stops reporting them.
+
+        An id stands for a loss as it was when the id was read. If the loss has grown since then, the rest is
+        still reported. Acknowledging an id twice changes nothing.
+
+        Args:
+            losses: One id or several, from the health check or from ``describe_cluster().losses``.
+            timeout: The timeout in seconds.
+
+        Raises:
+            ConfigError: One of the ids has never existed. Nothing was acknowledged.
+            PermissionDenied: The user may not alter the cluster.
+            NeedsUpgrade: The cluster is below feature level 10.
+            ConnectionLost, RequestTimeout.
+        """
+        check_timeout(timeout)
+        is_several = isinstance(losses, Iterable) and not isinstance(losses, str | bytes)
+        if seen := parse_loss_ids(losses if is_several else [losses]):
+            request = AcknowledgeLossesRequest(seen)
+            await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
+
     async def upgrade(self, level: int = 0, timeout: float = CALL_TIMEOUT_S) -> int:
         """Raise the cluster's feature level, to enable the features of a new release.
 
@@ -516,15 +541,17 @@ class TopicMethods(ClusterMethods):
         answer = await self._cluster.metadata(None, timeout=timeout)
         statuses = await self._statuses(answer.brokers, None, answer.topics)
         rows = sorted(answer.topics, key=lambda row: row.name)
-        bootstrap = self._cluster.bootstrap
+        bootstrap, metadata = self._cluster.bootstrap, describe_metadata(statuses)
         cluster = ClusterDescription(
             bootstrap.name,
             bootstrap.cluster_id,
             describe_brokers(answer.brokers, answer.topics, statuses),
-            describe_metadata(statuses),
+            metadata,
             describe_topics([row for row in rows if row.internal], statuses),
             controller_silent_s(statuses),
             nodes_without_brokers(statuses),
+            describe_losses(statuses, None if metadata is None else metadata.leader),
+            describe_client_certificates(statuses),
         )
         return cluster, describe_topics([row for row in rows if not row.internal], statuses)
 

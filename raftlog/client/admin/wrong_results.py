@@ -5,14 +5,21 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from raftlog.client.admin.descriptions import QUEUE_PROTOCOL, GroupDescription, TopicDescription
+from raftlog.client.admin.descriptions import (
+    QUEUE_PROTOCOL,
+    ClusterDescription,
+    GroupDescription,
+    TopicDescription,
+)
+from raftlog.client.admin.losses import LossDescription
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.errors import ConfigError
 from raftlog.record.table_findings import TABLES_PREFIX, parse_findings
 from raftlog.record.worker_status import REMEMBERED_S
-from raftlog.telemetry.visible import visible
+from raftlog.telemetry.visible import shell_command, visible
 from raftlog.util.units import format_rounded_duration
 
 _TABLE_FINDINGS: Final = {
@@ -51,13 +58,20 @@ class Finding(NamedTuple):
 
 
 def find_wrong_results(
-    topics: Sequence[TopicDescription], groups: Sequence[GroupDescription], queues: Sequence[QueueDescription]
+    cluster: ClusterDescription,
+    topics: Sequence[TopicDescription],
+    groups: Sequence[GroupDescription],
+    queues: Sequence[QueueDescription],
 ) -> Iterator[Finding]:
     """Report skipped records, wrong values in tables, and task ids that are forgotten early."""
-    yield from _skipped_records(groups, queues)
+    for loss in cluster.losses or ():
+        kind, what, do = explain_loss(loss)
+        yield Finding(kind, what, f"{do}; then run {acknowledge_command([loss], cluster.name)}")
+    # A cluster that stores losses has stored all those of queues.
+    yield from _unstored_skipped_records(groups, queues if cluster.losses is None else ())
     by_name = {topic.name: topic for topic in topics}
     for group in groups:
-        yield from _table_findings(group)
+        yield from _unstored_table_findings(group)
         yield from _expiring_tombstones(group, by_name)
     for topic in topics:
         if count := sum(each.forgets_task_ids for each in topic.partitions):
@@ -69,21 +83,43 @@ def find_wrong_results(
             )
 
 
-def _skipped_records(
+def explain_loss(loss: LossDescription) -> Finding:
+    """Return what has happened and what to do, apart from acknowledging the loss."""
+    group = f"group {visible(loss.group)}" if loss.group else "another group"
+    since = f"since {datetime.fromtimestamp(loss.start_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
+    if loss.records is not None:
+        what = f"{group} has skipped up to {loss.records:,} records that were deleted unread ({since})"
+        return Finding("skipped", what, _SKIPPED_ADVICE)
+    # A newer release may know further causes.
+    what, do = _TABLE_FINDINGS.get(loss.cause, (f"has reported {visible(loss.cause)}", "see its log"))
+    return Finding("table", f"the table pipeline of {group} {what} ({since})", do)
+
+
+def acknowledge_command(losses: Sequence[LossDescription], cluster: str) -> str:
+    """Return the command that acknowledges these losses, for a user to copy."""
+    option = None if cluster == "default" else cluster
+    return shell_command("raftlog acknowledge", *(each.id for each in losses), cluster=option)
+
+
+def _unstored_skipped_records(
     groups: Sequence[GroupDescription], queues: Sequence[QueueDescription]
 ) -> Iterator[Finding]:
-    counts = [(each.name, each.processor.skipped) for each in groups if each.processor is not None]
+    counts = [
+        (each.name, each.processor.skipped - each.processor.skipped_stored)
+        for each in groups
+        if each.processor is not None
+    ]
     processors = {each.name for each in groups if each.protocol == QUEUE_PROTOCOL}
     # A plain queue that is protected from retention loses tasks only if a user deletes them on purpose.
     counts += [(each.group, each.skipped) for each in queues if each.group in processors or not each.keeps]
     for group, count in counts:
-        if count:
+        if count > 0:
             what = f"group {visible(group)} has skipped up to {count:,} records that were deleted unread"
             yield Finding("skipped", what, _SKIPPED_ADVICE)
 
 
-def _table_findings(group: GroupDescription) -> Iterator[Finding]:
-    for kind, at in parse_findings(each.metadata for each in group.offsets).items():
+def _unstored_table_findings(group: GroupDescription) -> Iterator[Finding]:
+    for kind, at in parse_findings((each.metadata for each in group.offsets), only_unstored=True).items():
         if time.time() - at < REMEMBERED_S:
             what, do = _TABLE_FINDINGS[kind]
             yield Finding("table", f"the table pipeline of group {visible(group.name)} {what}", do)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import traceback
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final
 
@@ -55,6 +56,10 @@ class FailureReport:
         self._last_error: tuple[str, str] | None = None
         self.skipped = RecentCount()
         """The records that were deleted before the worker could read them."""
+        self.skipped_stored = RecentCount()
+        """Those of the skipped records that the metadata has stored as a loss."""
+        self.state_size: Callable[[], tuple[int, int]] = lambda: (0, 0)
+        """Returns the number of entries in the worker's keyed state, and their size in bytes."""
         self._last_error_at = 0.0
         self._current = Activity()
         self._since: float | None = None
@@ -181,14 +186,14 @@ class FailureReport:
     def activity(self, now: float) -> Activity:
         """Return what the worker is doing."""
         for_s = 0.0 if self._since is None else now - self._since
-        skipped = self.skipped.at(now)
+        counts = self.skipped.at(now), self.skipped_stored.at(now), *self.state_size()
         if self._last_error is None:
-            return Activity(self._current.state, for_s, self._current.record, skipped=skipped)
+            return Activity(self._current.state, for_s, self._current.record, None, 0.0, *counts)
         return Activity(
             self._current.state,
             for_s,
             self._current.record,
             self._last_error[0],
             now - self._last_error_at,
-            skipped,
+            *counts,
         )

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from raftlog.client.admin.losses import store_loss
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.missed_tombstones import MissedTombstones
 from raftlog.client.processing.calls import Calls
 from raftlog.errors import RaftlogError
 from raftlog.record.gap import offsets_between
+from raftlog.record.losses import SKIPPED
 from raftlog.record.types import Record, TopicPartition
 
 log = logging.getLogger("raftlog.client")
@@ -29,6 +32,7 @@ class GroupReader:
         self._stop_watching: Callable[[], object] = lambda: None
         self._skipped_to: dict[TopicPartition, int] = {}
         """Where the last skip in each partition ended. A batch that is tried again skips the same offsets."""
+        self._skipped_to_store = 0
         consumer._core.on_skipped = self._count_skipped
         consumer._core.on_missed_tombstones = self.skip_tombstones
 
@@ -45,6 +49,13 @@ class GroupReader:
         if (start := max(start, self._skipped_to.get(place, 0))) < end:
             self._skipped_to[place] = end
             self._calls.note_skipped(offsets_between(start, end))
+            self._skipped_to_store += offsets_between(start, end)
+
+    async def _store_skipped(self) -> None:
+        core, report, count = self._consumer._core, self._calls.report, self._skipped_to_store
+        if await store_loss(core._cluster, core.in_group.member.group, SKIPPED, count):
+            report.skipped_stored = report.skipped_stored.plus(count, asyncio.get_running_loop().time())
+        self._skipped_to_store -= count
 
     async def poll(self, room: int) -> list[Record]:
         """Return up to ``room`` buffered records. Even without room, follow the group's rebalances."""
@@ -56,12 +67,14 @@ class GroupReader:
         records = await (consumer.poll(0.0, room) if room > 0 else consumer._poll(0.0, list[Record]))
         self._stop_watching = consumer._core.when_arrived(seen, self._wake)
         self._share_rate_limit()
+        if self._skipped_to_store:  # store the loss before the worker can commit an offset beyond it
+            await self._store_skipped()
         return records
 
     def poll_buffered(self, room: int) -> list[Record]:
         """Return up to ``room`` buffered records, or none if the group is rebalancing."""
         core, records = self._consumer._core, []
-        if room > 0 and not core.needs_update:
+        if room > 0 and not core.needs_update and not self._skipped_to_store:
             with suppress(RaftlogError):  # the next regular poll meets the same error, and raises it
                 records = core.take(room)
             core.assignment.undo = None  # the records are handed over, so they must not be put back

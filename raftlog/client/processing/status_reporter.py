@@ -12,6 +12,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.client.processing.dead_letters import format_error
@@ -110,11 +112,10 @@ class _Reporter:
             async with asyncio.timeout(_LAST_REPORT_TIMEOUT_S):
                 last = self._current_report()
                 if error is None:
-                    report = WorkerReport(
-                        state, error=last.error, error_age_s=last.error_age_s, skipped=last.skipped
-                    )
+                    report = WorkerReport(state, error=last.error, error_age_s=last.error_age_s)
                 else:
-                    report = WorkerReport(state, error=_wire_text(format_error(error)), skipped=last.skipped)
+                    report = WorkerReport(state, error=_wire_text(format_error(error)))
+                report = replace(report, skipped=last.skipped, skipped_stored=last.skipped_stored)
                 await asyncio.gather(*(self._send(each, report) for each in await self._brokers()))
         except (RaftlogError, TimeoutError) as failure:
             log.debug("group %s: a worker cannot report its end: %r", self._work.group, failure)
@@ -154,6 +155,9 @@ class _Reporter:
             _wire_text(now.error),
             max(now.error_age_s, 0.0),
             now.skipped,
+            now.skipped_stored,
+            now.state_entries,
+            now.state_bytes,
         )
 
     async def _send(self, broker_id: int, report: WorkerReport) -> None:

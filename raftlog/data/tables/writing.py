@@ -32,6 +32,7 @@ from raftlog.data.group_tables import (
     digest_of,
     open_batches,
     read_group_tables,
+    store_findings,
     tables_written_from_read,
 )
 from raftlog.data.groups import commit_offsets
@@ -198,6 +199,7 @@ class _Write:
         for name, each in self._group_progress.items():
             if (known := each.tables.get(self._table)) is not None and known.needs_tombstones_from:
                 self._tombstones.watch.set_needed_from(*self._key(name), known.needs_tombstones_from)
+        self._findings: dict[str, bool] = {}
         self.skipped: dict[TopicPartition, range] = {}
         self._offsets_before_skip = self._skip_removed_records()
         self.already_written = {
@@ -241,6 +243,8 @@ class _Write:
             missed = self._tombstones.before_read(offsets, resumed=self._table_offsets)
             written = self._target.write(ds, step)
             self._report_missed_tombstones(missed + self._tombstones.after_read())
+            # Store the findings before the table commits, because the rows are not written again.
+            self._findings = store_findings(self._log, self._group, self._target.result)
             if self._batches and given.starts.keys() - self._group_progress.keys():
                 # Commit the start offsets first. Otherwise, after a crash, the next run might resolve
                 # "latest" to a later offset.
@@ -441,7 +445,7 @@ class _Write:
                 origin = self._required_starts.get(name, self._dataset_offsets.starts.get(name, 0))
             else:
                 origin = followed.tables.get(self._table, TableRange(0, 0)).origin
-            followed = followed.with_findings(self._target.result, int(time.time()))
+            followed = followed.with_findings(self._findings, int(time.time()))
             extent = TableRange(origin, positions[name], self._tombstones.watch.needed_from(*self._key(name)))
             rows[name] = followed.with_table(offset, self._table, extent).to_commit()
         _try_commit_offsets(self._log, self._group, rows)

@@ -407,7 +407,11 @@ def test_every_metric_of_the_catalogue_is_sampled_and_no_other() -> None:
         world.create(f"{TOPIC}.dead")
         time = TimeStatus([PartitionTime(0, 1_000)])
         report = ReportWorkerRequest(
-            GROUP, "w", ProcessorSetup((TOPIC,)), WorkerReport("waiting", error="OSError"), time
+            GROUP,
+            "w",
+            ProcessorSetup((TOPIC,)),
+            WorkerReport("waiting", error="OSError", state_entries=1),
+            time,
         )
         for broker_id in world.cluster.brokers:
             world.call(world.dial(broker_id), report)

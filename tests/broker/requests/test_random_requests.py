@@ -57,6 +57,7 @@ from raftlog.net.rpc_cluster import (
     ImageRequest,
     ReportRequest,
 )
+from raftlog.net.rpc_losses import AcknowledgeLossesRequest, StoreLossRequest
 from raftlog.net.rpc_processors import (
     CountDeadLettersRequest,
     GroupStatusRequest,
@@ -220,6 +221,10 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
         OldestUnreadRequest, topic_ids, numbers, st.lists(numbers, max_size=2), st.lists(names, max_size=2)
     ),
     CountDeadLettersRequest: st.just(CountDeadLettersRequest()),
+    StoreLossRequest: st.builds(StoreLossRequest, names, st.just("skipped") | names, numbers),
+    AcknowledgeLossesRequest: st.builds(
+        AcknowledgeLossesRequest, st.dictionaries(numbers, numbers, max_size=2)
+    ),
     KeepOffsetsRequest: st.builds(KeepOffsetsRequest, topic_ids, numbers, names),
     DeleteGroupRequest: st.builds(DeleteGroupRequest, topic_ids, numbers, names),
     StageOffsetsRequest: st.builds(

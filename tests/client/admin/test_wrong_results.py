@@ -10,12 +10,17 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
+from raftlog.broker.requests import permissions
 from raftlog.client.admin import wrong_results
 from raftlog.client.admin.readiness import why_not_ready
+from raftlog.errors import ConfigError
+from raftlog.net.rpc import BrokerRow, BrokerStatusResponse
 from raftlog.record.table_findings import KINDS, format_findings
 from raftlog.state.partition import PartitionState
 from raftlog.telemetry import catalogue
+from tests.client.admin.monitor_kit import store
 from tests.client.group_kit import TOPIC
 from tests.client.processing.test_status import World
 
@@ -30,7 +35,7 @@ def world():
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_finding_is_reported_for_a_day(world, kind, monkeypatch):
+def test_a_finding_that_was_not_stored_is_reported_for_a_day(world, kind, monkeypatch):
     now = 1_800_000_000
     monkeypatch.setattr(wrong_results, "time", SimpleNamespace(time=lambda: now))
     for at, kinds in (now - 90_000, []), (now, ["table"]):
@@ -38,6 +43,50 @@ def test_a_finding_is_reported_for_a_day(world, kind, monkeypatch):
         world.run(world.admin.commit_offsets("lake", {(TOPIC, 0): (0, metadata)}))
         assert world.kinds() == kinds
         assert world.metric(catalogue.TABLE_FINDING) == {(kind, "lake"): at}
+
+
+def test_a_repeated_finding_is_logged_only_once_for_each_time_that_it_was_seen(world):
+    def find():
+        store(world, "lake", "sibling_values")
+
+    world.run(world.admin.commit_offsets("lake", {(TOPIC, 0): (0, TABLES)}))
+    assert world.kinds() == []
+    find()
+    logged = world.cluster.brokers[0].image.applied_index
+    for _ in range(20):
+        find()
+    assert world.cluster.brokers[0].image.applied_index == logged
+
+    (seen,) = world.survey()[0].losses
+    find()
+    world.run(world.admin.acknowledge(seen.id))
+    (unseen,) = world.survey()[0].losses
+    world.restart()
+    find()
+    world.run(world.admin.acknowledge(unseen.id))
+    assert world.kinds() == ["table"]
+    world.run(world.admin.acknowledge(world.survey()[0].losses[0].id))
+    assert world.kinds() == []
+
+
+@pytest.mark.parametrize(
+    "ids", ["2-1", "1-2", "1-0", ["1-1", "7-1"], "1", 1, 1.1, None, b"1-1", "1-" + "9" * 19]
+)
+def test_a_wrong_id_acknowledges_nothing(world, ids):
+    store(world, "lake", "skipped")
+    with pytest.raises(ConfigError, match="loss"):
+        world.run(world.admin.acknowledge(ids))
+    assert world.kinds() == ["skipped"]
+
+
+def test_a_user_sees_only_the_losses_of_groups_that_they_may_describe(world):
+    for group in "lake", "secret":
+        store(world, group, "skipped")
+    losses = list(world.cluster.brokers[0].image.losses.entries)
+    status = BrokerStatusResponse(BrokerRow(0, "", 0, 0, "", "alive"), [], [], "", 0, losses=losses)
+    user = SimpleNamespace(allows=lambda operation, resource, name="": name == "lake")
+    shown = permissions._filter_status(user, None, replace(status, client_certificates=[("ann", 1, True)]))
+    assert ([each.group for each in shown.losses], shown.client_certificates) == (["lake"], [])
 
 
 def test_tombstones_that_are_about_to_expire_are_reported(world):

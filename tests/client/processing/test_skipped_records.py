@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from raftlog import State
 from raftlog.client.admin.readiness import why_not_ready
+from raftlog.client.extension import cluster_of
+from raftlog.client.processing import status_reporter
+from raftlog.client.queue.browsing import QueuePartition
+from raftlog.errors import NeedsUpgrade
 from raftlog.record import worker_status
+from raftlog.state.metadata import MetadataState
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
 from tests.client.processing.test_status import World, copy
@@ -74,8 +81,87 @@ def test_skipped_records_are_reported(world, settings, monkeypatch):
     assert why_not_ready(*world.survey()) == ""
 
     monkeypatch.setattr(worker_status, "REMEMBERED_S", 5)
-    world.loop.run_for(6)
+    world.restart()
+    assert world.health().problems == [problem]
+    world.run(world.admin.acknowledge(id_in(problem)))
     assert world.kinds() == []
+    process(world, settings)
+    world.restart()
+    assert world.kinds() == []
+
+
+def id_in(problem):
+    return re.search(r"`raftlog acknowledge (\S+)[^`]*`", problem.do)[1]
+
+
+def skip(world, count, settings):
+    write(world, count)
+    world.run(world.admin.delete_records(TOPIC, "latest"))
+    write(world, 1)
+    process(world, settings)
+
+
+@pytest.mark.parametrize("settings", [{}, {"order": "none"}], ids=["partition", "queue"])
+def test_an_acknowledgement_leaves_what_the_operator_has_not_seen(world, settings):
+    write(world, 1)
+    process(world, settings)
+    skip(world, 4, settings)
+    (seen,) = world.health().problems
+    skip(world, 3, settings)
+    for _ in range(2):
+        world.run(world.admin.acknowledge(id_in(seen)))
+        (rest,) = world.health().problems
+        assert "up to 3 records" in rest.what
+    world.run(world.admin.acknowledge([id_in(rest)]))
+    assert world.kinds() == []
+
+    skip(world, 2, settings)
+    world.run(world.admin.acknowledge([id_in(seen), id_in(rest)]))
+    (new,) = world.health().problems
+    assert "up to 2 records" in new.what
+
+
+def test_a_loss_is_stored_before_the_worker_commits_beyond_it(world, monkeypatch):
+    async def never_report(*_):
+        """The worker is as good as killed before its next report."""
+
+    monkeypatch.setattr(status_reporter._Reporter, "_send", never_report)
+    write(world, 1)
+    process(world, {})
+    skip(world, 4, {})
+    assert world.kinds() == ["skipped"]
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+def test_retention_stores_the_tasks_that_it_takes_from_a_queue(world, keeps):
+    async def open_queue():
+        client = cluster_of(world.admin)
+        view = (await client.topic(TOPIC, timeout=5)).partitions[0]
+        await QueuePartition(client, view, GROUP).open(keeps=keeps)
+
+    world.run(world.admin.alter_topic(TOPIC, config={"retention_ms": 60_000}))
+    world.run(open_queue())
+    write(world, 5)
+    world.loop.run_for(150)
+    world.restart()
+    assert [each.records for each in world.survey()[0].losses] == ([] if keeps else [5])
+
+
+@pytest.mark.parametrize("settings", [{}, {"order": "none"}], ids=["partition", "queue"])
+def test_below_feature_level_10_a_loss_is_reported_for_a_day(settings, monkeypatch):
+    monkeypatch.setattr(MetadataState, "level_max", 9)
+    with World() as world:
+        world.loop.on_step = None
+        write(world, 1)
+        process(world, settings)
+        skip(world, 4, settings)
+        (problem,) = world.health().problems
+        assert ("up to 4 records" in problem.what, "acknowledge" in problem.do) == (True, False)
+        with pytest.raises(NeedsUpgrade):
+            world.run(world.admin.acknowledge("1-4"))
+        monkeypatch.setattr(worker_status, "REMEMBERED_S", 5)
+        world.loop.run_for(6)
+        assert world.kinds() == []
 
 
 @MODES

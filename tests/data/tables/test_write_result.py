@@ -46,6 +46,9 @@ def test_values_in_siblings_are_counted_in_every_write(feed: Feed) -> None:
     assert feed.step({"price": 3}) == WriteResult()
     problems = [each for each in raftlog.health(feed.log).problems if f"group {feed.name} " in each.what]
     assert [(each.kind, "sibling columns" in each.what) for each in problems] == [("table", True)]
+    feed.log.acknowledge([each.id for each in feed.log.describe_cluster().losses if each.group == feed.name])
+    feed.step({"price": 4})
+    assert not [each for each in raftlog.health(feed.log).problems if f"group {feed.name} " in each.what]
 
 
 @kinds("iceberg")

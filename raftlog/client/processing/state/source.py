@@ -82,6 +82,10 @@ class StateSource:
         self._call = StateCall(
             work, calls.caller.function, calls.converter, calls.check.checked, calls.check.sink_accepts
         )
+        calls.report.state_size = lambda: (
+            sum(len(part.store.entries) for part in self._parts.values()),
+            sum(part.store.committed_bytes for part in self._parts.values()),
+        )
         self._failures = StateFailures(calls, self._call, self._parts)
         self._topic = StateTopic(cluster, work, self._call.operator)
         self._owned = OwnedPartitions(cluster, work, calls, self._topic, self._parts, self._on_revoked)

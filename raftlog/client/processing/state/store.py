@@ -15,6 +15,11 @@ _TIMER_BYTES: Final = 14
 _SPACE: Final = ord(" ")
 
 
+def _growth(address: bytes, old: bytes | None, new: bytes | None) -> int:
+    """Return by how many bytes the state grows when an entry is added, replaced or deleted."""
+    return (0 if new is None else len(address) + len(new)) - (0 if old is None else len(address) + len(old))
+
+
 class Store:
     """Maps addresses to entries.
 
@@ -28,6 +33,8 @@ class Store:
         """The committed entry of each address that has changed since the last commit."""
         self.changed_bytes = 0
         """An estimate of what the next commit writes. Each entry counts as it was after its first change."""
+        self.committed_bytes = 0
+        """The size of all addresses and entries as of the last commit."""
         self._timers: list[tuple[int, bytes]] = []
         """A heap of (time, address). A pair is stale, and is skipped, if the entry's timer has changed."""
         self._slots: Final[dict[bytes, list[bytes]] | None] = {} if is_ordered else None
@@ -58,16 +65,21 @@ class Store:
     def load(self, address: bytes, entry: bytes | None) -> None:
         """Apply a committed record of the state topic."""
         if entry != (old := self.entries.get(address)):
+            self.committed_bytes += _growth(address, old, entry)
             self._replace(address, old, entry)
 
     def roll_back(self) -> None:
         """Return to the entries and timers of the last commit."""
         for address, entry in self.undo.items():
-            self.load(address, entry)
+            if entry != (old := self.entries.get(address)):
+                self._replace(address, old, entry)
         self.clear_undo()
 
     def clear_undo(self) -> None:
         """Make the current entries those to which :meth:`roll_back` returns."""
+        # Count once for each commit, because doing so in `put` would slow down every call.
+        get = self.entries.get
+        self.committed_bytes += sum(map(_growth, self.undo, self.undo.values(), map(get, self.undo)))
         self.undo.clear()
         self.changed_bytes = 0
 

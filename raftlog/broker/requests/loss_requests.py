@@ -1,0 +1,95 @@
+"""Handles the requests that store and acknowledge losses, on the leader of the metadata group."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from raftlog.broker.metadata.metadata_service import MetadataService
+from raftlog.broker.requests.metadata_changes import propose_changes
+from raftlog.errors import ConfigError
+from raftlog.net.network import Runtime
+from raftlog.net.rpc import Empty
+from raftlog.net.rpc_losses import AcknowledgeLossesRequest, StoreLossRequest
+from raftlog.net.server import Reply
+from raftlog.raft.types import Role
+from raftlog.record.losses import CAUSES, LOSSES_LEVEL, SKIPPED, Loss
+from raftlog.record.worker_status import TEXT_CHARS_MAX
+from raftlog.state.losses import TOTAL_MAX
+from raftlog.state.metadata import MetadataState
+from raftlog.state.metadata_commands import AcknowledgeLosses, Command, StoreLoss
+
+
+class LossHost(Protocol):
+    """The parts of the broker that these handlers need."""
+
+    @property
+    def metadata(self) -> MetadataService: ...
+    @property
+    def runtime(self) -> Runtime: ...
+
+
+class LossRequests:
+    """Handlers for the requests of ``raftlog.net.rpc_losses``.
+
+    Attributes:
+        handlers: The handler for each request type.
+    """
+
+    def __init__(self, host: LossHost) -> None:
+        self._host = host
+        self._listed: tuple[int, tuple[Loss, ...]] = 0, ()
+        """The term in which this broker has last listed the losses, and what it listed."""
+        self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
+            StoreLossRequest: self._store,
+            AcknowledgeLossesRequest: self._acknowledge,
+        }
+
+    def listing(self) -> list[Loss] | None:
+        """Return the losses, or None unless this broker leads the metadata and the cluster stores losses."""
+        replica = self._host.metadata.replica
+        if replica.node.role is not Role.LEADER or replica.machine.feature_level < LOSSES_LEVEL:
+            return None
+        if replica.staged is not None:  # before that, it may know less than its predecessor has listed
+            self._listed = replica.node.term, replica.machine.losses.entries
+        return list(replica.machine.losses.entries)
+
+    def _store(self, request: StoreLossRequest, payload: memoryview, reply: Reply) -> None:
+        _check(request)
+        replica, wall_ms = self._host.metadata.replica, self._host.runtime.wall_ms()
+        staged = replica.check_leading()
+
+        def decide() -> list[Command]:
+            if request.cause != SKIPPED and self._is_unseen(staged, request):
+                return []
+            return [StoreLoss(request.cause, request.group_id, request.count, wall_ms)]
+
+        propose_changes(replica, decide, reply, Empty)
+
+    def _is_unseen(self, staged: MetadataState, request: StoreLossRequest) -> bool:
+        """Return whether the loss has an entry that has grown since anybody could have seen it.
+
+        A pipeline may report the same finding for every batch, and each change of the metadata costs work on
+        all brokers. No acknowledgement can clear such an entry, so it already stands for the new report.
+        """
+        term, listed = self._listed
+        known = staged.losses.find(request.cause, request.group_id)
+        if known is None or term != self._host.metadata.replica.node.term:
+            return False
+        return all(each.total < known.total for each in listed if each.number == known.number)
+
+    def _acknowledge(self, request: AcknowledgeLossesRequest, payload: memoryview, reply: Reply) -> None:
+        propose_changes(self._host.metadata.replica, lambda: [AcknowledgeLosses(request.seen)], reply, Empty)
+
+
+def _check(request: StoreLossRequest) -> None:
+    if request.cause not in CAUSES:
+        raise ConfigError(
+            f"the cause of a loss must be one of {', '.join(CAUSES)}, got {request.cause[:50]!r}"
+        )
+    if not 0 < len(request.group_id) <= TEXT_CHARS_MAX:
+        raise ConfigError(
+            f"the group of a loss must have 1 to {TEXT_CHARS_MAX} characters, got {len(request.group_id)}"
+        )
+    if not 0 < request.count <= TOTAL_MAX:
+        raise ConfigError(f"the count of a loss must be from 1 to {TOTAL_MAX}, got {request.count}")

@@ -1,0 +1,29 @@
+"""Combines what the brokers know about the certificates of Kafka clients."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftlog.client.admin.display import Description
+from raftlog.net.rpc import BrokerStatusResponse
+
+
+class ClientCertificateDescription(Description, frozen=True):
+    """Describes a certificate with which a Kafka client is connected, or has recently been connected."""
+
+    user: str
+    expires_ms: int
+
+
+def describe_client_certificates(
+    statuses: Sequence[BrokerStatusResponse],
+) -> list[ClientCertificateDescription]:
+    """Return the certificates that are in use, starting with the one that expires first.
+
+    A certificate counts as replaced once it has no connection, and any broker has seen a later one of the
+    same user.
+    """
+    rows = [row for status in statuses for row in status.client_certificates]
+    latest = {user: expires_ms for user, expires_ms, _ in sorted(rows)}
+    in_use = {(at, user) for user, at, is_connected in rows if is_connected or at == latest[user]}
+    return [ClientCertificateDescription(user, at) for at, user in sorted(in_use)]

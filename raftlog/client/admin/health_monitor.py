@@ -1,0 +1,102 @@
+"""Repeats the health check in the background, and turns its result into metrics.
+
+The metadata actor runs the monitor, so every problem reaches Prometheus without a call of ``raftlog health``.
+A check takes a few requests for each broker and coordinator, and larger clusters are checked less often.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+from raftlog.client.admin.descriptions import GroupDescription
+from raftlog.client.admin.groups import GroupAdmin, Span
+from raftlog.client.admin.health import Problem, judge, survey_readers
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC
+from raftlog.errors import RaftlogError
+from raftlog.telemetry import catalogue as c
+from raftlog.telemetry.catalogue import Sample
+from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
+
+log = logging.getLogger("raftlog.client")
+
+INTERVAL_MIN_S: Final = 60.0
+INTERVAL_MAX_S: Final = 240.0
+"""The longest pause between two checks. It is shorter than the time after which ``RaftlogHealthProblem``
+fires, so that no alert rests on a single check.
+"""
+_ITEMS_PER_S: Final = 100
+"""The number of partitions and committed offsets for which the pause lasts one second."""
+_STEP_TIMEOUT_S: Final = 25.0
+_REQUEST_TIMEOUT_S: Final = 30.0
+"""A survey omits what it does not receive in time. This timeout is longer than that of the whole step, so
+that a slow response fails the check instead.
+"""
+
+
+class HealthMonitor:
+    """Checks the health of one cluster until it is cancelled.
+
+    Args:
+        client: A client of the monitor's own, because a timeout closes the connection on which it occurs.
+        deployment_problems: Returns what is wrong with the deployments and what to do, for each problem.
+    """
+
+    def __init__(
+        self, client: ClusterClient, deployment_problems: Callable[[], Awaitable[list[tuple[str, str]]]]
+    ) -> None:
+        self._client = client
+        self._deployment_problems = deployment_problems
+        self._clock = asyncio.get_running_loop().time
+        self._counts: Counter[str] | None = None
+        """The number of problems of each kind, or None before the first check."""
+        self._completed_at = self._clock()
+        self._interval_s = INTERVAL_MIN_S
+        self._empty_span_cache: dict[Span, bool] = {}
+
+    async def run(self) -> None:
+        """Check repeatedly. A check that fails leaves the previous result in place, which then ages."""
+        while True:
+            try:
+                await self._check()
+            except (RaftlogError, TimeoutError) as error:
+                log.warning("the periodic health check has failed: %r", error)
+            except Exception:  # a bug in one check must neither end the checks nor stop the controller
+                log.exception("the periodic health check has failed")
+            await asyncio.sleep(self._interval_s)
+
+    def samples(self) -> Iterator[Sample]:
+        """Yield the metrics, without any I/O."""
+        yield Sample(c.HEALTH_CHECK_AGE, (self._clock() - self._completed_at,))
+        if self._counts is not None:
+            for kind in dict.fromkeys([*PROBLEM_KINDS, *self._counts]):
+                yield Sample(c.HEALTH_PROBLEMS, (self._counts[kind],), (kind,))
+
+    async def _check(self) -> None:
+        async with asyncio.timeout(_STEP_TIMEOUT_S):
+            cluster, topics = await Admin(self._client).survey(_REQUEST_TIMEOUT_S)
+        partitions = [each for topic in (*topics, *cluster.internal) for each in topic.partitions]
+        internal = [cluster.metadata, *(each for topic in cluster.internal for each in topic.partitions)]
+        if any(each is None or each.leader is None for each in internal):
+            # Groups and losses cannot be read now. Keep their problems, or their alerts would fire twice.
+            found = Counter(each.kind for each in judge(cluster, topics).problems)
+            self._counts = found | (self._counts or Counter())
+            return
+        groups: list[GroupDescription] = []
+        if any(topic.name == GROUPS_TOPIC for topic in cluster.internal):  # listing would create the topic
+            async with asyncio.timeout(_STEP_TIMEOUT_S):
+                groups = await GroupAdmin(self._client).describe_all(topics, self._empty_span_cache)
+        async with asyncio.timeout(_STEP_TIMEOUT_S):
+            groups, queues, letters = await survey_readers(self._client, cluster, groups, _REQUEST_TIMEOUT_S)
+        deployments = [
+            Problem("deployment", "attention", *each) for each in await self._deployment_problems()
+        ]
+        health = judge(cluster, topics, groups, queues=queues, dead_letters=letters, deployments=deployments)
+        self._counts, self._completed_at = Counter(each.kind for each in health.problems), self._clock()
+        items = len(partitions) + sum(len(each.offsets) for each in groups)
+        self._interval_s = min(max(items / _ITEMS_PER_S, INTERVAL_MIN_S), INTERVAL_MAX_S)

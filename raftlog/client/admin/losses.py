@@ -1,0 +1,84 @@
+"""Stores, describes and acknowledges losses. ``raftlog/record/losses.py`` defines the term."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from raftlog.client.admin.display import Description
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade, RaftlogError
+from raftlog.net.rpc import BrokerStatusResponse
+from raftlog.net.rpc_losses import StoreLossRequest
+from raftlog.record.losses import SKIPPED
+
+log = logging.getLogger("raftlog.client")
+
+_STORE_TIMEOUT_S: Final = 10.0
+_ID: Final = re.compile(r"([0-9]{1,18})-([0-9]{1,19})")
+
+
+class LossDescription(Description, frozen=True):
+    """Describes skipped records, or a finding of a table, that no operator has acknowledged yet."""
+
+    id: str
+    """The argument for ``acknowledge``. It changes whenever the loss grows."""
+    cause: str
+    """Either "skipped", or the field of ``WriteResult`` that has reported the finding."""
+    group: str
+    """The group's name. It is empty for the losses of groups for which the brokers had no more room."""
+    records: int | None
+    """An upper bound on the number of skipped records, or None for a finding of a table."""
+    start_ms: int
+    """When the first of these losses happened."""
+
+
+def describe_losses(
+    statuses: Sequence[BrokerStatusResponse], leader: int | None
+) -> list[LossDescription] | None:
+    """Return the losses that the leader of the metadata has listed, or None if it has not."""
+    listed = next((each.losses for each in statuses if each.broker.id == leader), None)
+    if listed is None:
+        return None
+    return [
+        LossDescription(
+            f"{each.number}-{each.total}",
+            each.cause,
+            each.group,
+            each.total - each.acknowledged if each.cause == SKIPPED else None,
+            each.start_ms,
+        )
+        for each in listed
+    ]
+
+
+def parse_loss_ids(ids: Iterable[object]) -> dict[int, int]:
+    """Return the total that each of these ids names, by the number of its loss. Raises ConfigError."""
+    seen: dict[int, int] = {}
+    for each in ids:
+        if not isinstance(each, str) or (match := _ID.fullmatch(each)) is None:
+            raise ConfigError(f"the id of a loss must be a string such as '3-120', got {each!r}")
+        number, total = map(int, match.groups())
+        seen[number] = max(total, seen.get(number, 0))
+    return seen
+
+
+async def store_loss(cluster: ClusterClient, group: str, cause: str, count: int = 1) -> bool:
+    """Store a loss in the metadata, and return whether that has succeeded.
+
+    Call this before committing the progress that passes the loss, so that a crash cannot hide it. If the
+    result is False, the caller reports the loss in the way of release 1.2, which lasts for a day.
+    """
+    request = StoreLossRequest(group, cause, count)
+    try:
+        await cluster.call_leader(cluster.metadata_view, request, timeout=_STORE_TIMEOUT_S)
+    except (IncompatibleVersion, NeedsUpgrade):
+        return False
+    except RaftlogError as error:
+        log.warning(
+            "group %s: cannot store a loss (%s), so it is reported for one day: %s", group, cause, error
+        )
+        return False
+    return True

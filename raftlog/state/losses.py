@@ -1,0 +1,60 @@
+"""The part of the metadata that keeps losses until they are acknowledged (see ``record/losses.py``)."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftlog.errors import ConfigError
+from raftlog.record.losses import OTHER_GROUPS, Loss
+
+LOSSES_MAX: Final = 1_000
+"""The number of entries beyond which the losses of further groups share one entry for each cause.
+
+The limit is part of the state machine, so changing it needs a new feature level.
+"""
+TOTAL_MAX: Final = 2**63 - 1
+
+
+class Losses(NamedTuple):
+    """The unacknowledged losses, from the oldest to the newest. The value is immutable."""
+
+    entries: tuple[Loss, ...] = ()
+    next_number: int = 1
+
+    def find(self, cause: str, group: str) -> Loss | None:
+        """Return the entry to which a further loss would be added, or None if it needs a new entry."""
+        by_group = {each.group: each for each in self.entries if each.cause == cause}
+        if group not in by_group and len(self.entries) >= LOSSES_MAX:
+            group = OTHER_GROUPS
+        return by_group.get(group)
+
+    def added(self, cause: str, group: str, count: int, wall_ms: int) -> Losses:
+        """Return a copy that also counts this loss."""
+        if (known := self.find(cause, group)) is not None:
+            grown = replace(known, total=min(known.total + count, TOTAL_MAX))
+            return self._replace(entries=tuple(grown if each is known else each for each in self.entries))
+        group = group if len(self.entries) < LOSSES_MAX else OTHER_GROUPS
+        new = Loss(self.next_number, cause, group, wall_ms, count)
+        return Losses((*self.entries, new), self.next_number + 1)
+
+    def check_seen(self, seen: dict[int, int]) -> ConfigError | None:
+        """Return an error if ``seen``, which maps numbers to totals, names a loss that never existed."""
+        totals = {each.number: each.total for each in self.entries}
+        for number, total in seen.items():
+            # An entry that is gone has been acknowledged, and repeating an acknowledgement is harmless.
+            if not (0 < number < self.next_number and 0 < total <= totals.get(number, TOTAL_MAX)):
+                return ConfigError(
+                    f"there is no loss with the id {number}-{total}",
+                    hint="`raftlog acknowledge` without arguments lists the ids",
+                )
+        return None
+
+    def acknowledged(self, seen: dict[int, int]) -> Losses:
+        """Return a copy without the losses that were seen. What an entry has gained since then remains."""
+        marked = (
+            replace(each, acknowledged=max(each.acknowledged, seen.get(each.number, 0)))
+            for each in self.entries
+        )
+        return self._replace(entries=tuple(each for each in marked if each.acknowledged < each.total))

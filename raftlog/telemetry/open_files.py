@@ -1,0 +1,18 @@
+"""Counts the open files of this process."""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+
+
+def open_files_and_limit() -> tuple[int, int]:
+    """Return the number of open file descriptors, which includes sockets, and the limit on that number."""
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    try:
+        return len(os.listdir("/dev/fd")) - 1, limit
+    except OSError as error:
+        if error.errno not in (errno.EMFILE, errno.ENFILE):
+            raise
+        return limit, limit  # no descriptor is left for the listing
