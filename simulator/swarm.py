@@ -13,7 +13,7 @@ from typing import Any, Final
 from raftlog.config import BrokerConfig
 from raftlog.controller.reconcile import Policy
 from raftlog.storage.config import StorageConfig
-from simulator.checks.bundles import VOLUMES_PER_BUNDLE
+from simulator.checks.bundles import with_small_bundles
 from simulator.faults.archive import ARCHIVE_FAULTS, draw_archive
 from simulator.faults.clocks import draw_clocks
 from simulator.kafka.profile import KafkaProfile, draw_kafka
@@ -229,11 +229,12 @@ def draw(seed: int) -> Profile:
             index_interval_bytes=1024,
             index_checkpoint_bytes=64 << 10,
             snapshot_bytes=rng.choice([8, 32, 1024]) << 10,
-            volumes_per_bundle=VOLUMES_PER_BUNDLE,
         ),
         liveness=rng.random() < 0.4,
     )
-    profile = replace(_with_policy(profile), kafka=draw_kafka(seed))
+    profile = replace(
+        _with_policy(profile), kafka=draw_kafka(seed), storage=with_small_bundles(profile.storage)
+    )
     pipeline = draw_pipeline(seed)
     if pipeline is not None:
         weights = profile.weights | CLIENT_FAULTS

@@ -92,6 +92,8 @@ class StorageConfig:
     """The distance in bytes between entries of a volume file's sparse index."""
     volumes_per_bundle: int = 250
     """The number of archived volumes that are described by one bundle (``volumes/bundles.py``)."""
+    volume_list_length: int = 1000
+    """The length above which a partition's list of volumes is shortened with bundles."""
     compaction_keys_bytes: int = 256 << 20
     """The memory budget for the keys in one pass of a compaction, at 24 bytes per key. More keys require
     several passes.

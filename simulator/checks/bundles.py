@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from dataclasses import replace
+from typing import Any
 
 from raftlog.broker.replication.replica import Replica
 from raftlog.errors import DamagedData
 from raftlog.record.volume import Volume
+from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.bundles import decode_bundle
 from raftlog.storage.volumes.volume_file import volume_path
 from simulator.environment.disk import SimDisk
 
-VOLUMES_PER_BUNDLE: Final = 2
-"""Simulated partitions have few volumes, so their bundles are as small as possible."""
+
+def with_small_bundles(storage: StorageConfig) -> StorageConfig:
+    """Return settings under which even the few volumes of a simulated partition are bundled."""
+    return replace(storage, volumes_per_bundle=2, volume_list_length=1)
 
 
 def files_of(replica: Replica[Any], entries: Sequence[Volume], log_start: int) -> Iterator[Volume]:
@@ -28,6 +32,6 @@ def files_of(replica: Replica[Any], entries: Sequence[Volume], log_start: int) -
         yield entry
         if entry.is_bundle:
             path = volume_path(replica.replica_id, entry)
-            with suppress(DamagedData, FileNotFoundError):
+            with suppress(DamagedData, KeyError):
                 bundled = decode_bundle(entry, disk.content(path), path)
                 yield from (each for each in bundled if each.end_offset > log_start)

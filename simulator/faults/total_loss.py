@@ -26,7 +26,7 @@ import itertools
 import random
 from collections import Counter
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
@@ -49,7 +49,7 @@ from raftlog.record.gap import offsets_between
 from raftlog.state.metadata import MetadataState
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_state
-from simulator.checks.bundles import VOLUMES_PER_BUNDLE
+from simulator.checks.bundles import with_small_bundles
 from simulator.checks.observed_state import Violation
 from simulator.checks.whole_cuts import Transactions
 from simulator.environment.bucket import SimBucket
@@ -189,7 +189,7 @@ class TotalLoss:
         latency = rng.choice([0.001, 0.01])
         brokers = rng.choice([1, 2, 3, 3, 4])
         cluster = SimCluster(rng.getrandbits(32), brokers, config=config, latency=(latency / 20, latency))
-        cluster.storage = replace(cluster.storage, volumes_per_bundle=VOLUMES_PER_BUNDLE)
+        cluster.storage = with_small_bundles(cluster.storage)
         cluster.loop.on_step = None  # skip the per-event invariant checks, which other runs cover
         return cluster
 

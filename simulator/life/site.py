@@ -10,7 +10,6 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
 
@@ -32,7 +31,7 @@ from raftlog.net.rpc import MetadataCommandRequest
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import MoveArchive
 from raftlog.storage.identity import Identity, load_identity
-from simulator.checks.bundles import VOLUMES_PER_BUNDLE
+from simulator.checks.bundles import with_small_bundles
 from simulator.checks.observed_state import Violation
 from simulator.environment.bucket import SimBucket
 from simulator.environment.disk import SimDisk
@@ -102,7 +101,7 @@ class Site:
         latency = self.profile.latency / 20, self.profile.latency
         sync, seed = (self.profile.sync_seconds / 3, self.profile.sync_seconds), self.random.getrandbits(32)
         cluster = SimCluster(seed, brokers, config=self._config, latency=latency, sync_seconds=sync)
-        cluster.storage = replace(cluster.storage, volumes_per_bundle=VOLUMES_PER_BUNDLE)
+        cluster.storage = with_small_bundles(cluster.storage)
         if self.profile.has_interval:
             cluster.loop.on_step = None
         return cluster

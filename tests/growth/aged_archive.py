@@ -63,7 +63,7 @@ def aged_site(volumes, brokers=1, *, readable=(), is_bundled=True):
     entries = [store(*(real if offset in readable else filler)(offset)) for offset in range(volumes)]
     if is_bundled:
         size = StorageConfig().volumes_per_bundle
-        starts = list(choose_bundles(entries, size))
+        starts = list(choose_bundles(entries, StorageConfig()))
         bundles = [store(*encode_bundle(entries[start : start + size], 0, 0)) for start in starts]
         entries = bundles + entries[len(starts) * size :]
     state = PartitionState.restore(snapshot.data)

@@ -87,6 +87,6 @@ def test_a_partition_with_a_million_volumes_is_restored_elects_a_leader_and_gain
     loop.run_until(has_joined, 300.0)
     (replica,) = [each for each in cluster.brokers[joined].replicas if each.log.spec.topic == TOPIC]
     assert replica.log.volumes.listed == find_leader(site).machine.volumes
-    assert {read_one(site, offset) for offset in offsets} == offsets
     loop.run_for(FIRST_SCAN_S + 60.0)
     assert not find_leader(site).archiving.upkeep.missing()
+    assert {read_one(site, offset) for offset in offsets} == offsets

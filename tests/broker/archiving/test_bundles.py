@@ -1,6 +1,6 @@
 """A partition whose old volumes are described by bundles behaves like one that lists them all.
 
-A bundle has two volumes here, so a list is shortened from its ninth entry on.
+A bundle has two volumes here, and a list is shortened from its ninth entry on.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from raftlog.client.admin.health import judge
 from raftlog.errors import CorruptBatch
 from raftlog.record.volume import Volume
 from raftlog.state.metadata import MetadataState
+from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.volume_file import volume_path
 from simulator.checks.bundles import files_of
 from simulator.environment.sim_cluster import broker_name
@@ -30,13 +31,14 @@ from tests.broker.archiving.test_volume_upkeep import Kept
 from tests.broker.host_kit import TOPIC
 
 pytestmark = pytest.mark.usefixtures("close_clusters")
+STORAGE = {"volumes_per_bundle": 2, "volume_list_length": 8, "volume_bytes": 1}
 
 
 class Bundled(Kept):
     """A cluster whose partition has 14 volumes of two records each."""
 
     def __init__(self, brokers=1, **topic):
-        super().__init__(1, brokers, storage={"volumes_per_bundle": 2, "volume_bytes": 1}, **topic)
+        super().__init__(1, brokers, storage=STORAGE, **topic)
         self.add_volumes(14)
 
     def add_volumes(self, count):
@@ -100,7 +102,7 @@ def test_only_runs_of_archived_volumes_are_bundled_and_never_the_newest():
     }
 
     def chosen(letters):
-        return list(choose_bundles([kinds[each] for each in letters], 2))
+        return list(choose_bundles([kinds[each] for each in letters], StorageConfig(**STORAGE)))
 
     assert chosen("aaaaaaaa") == []
     assert chosen("aaaaaaaaaa") == [0, 2]
@@ -268,7 +270,7 @@ def test_aborted_transactions_are_forgotten_once_their_segments_are_deleted(brok
 
 def stopped_site():
     """Return a stopped cluster with 14 volumes of one record each, and the files of its first two bundles."""
-    site = Site(1, storage={"volumes_per_bundle": 2, "volume_bytes": 1})
+    site = Site(1, storage=STORAGE)
     site.create(TOPIC, segment_bytes=64 << 10, local_retention_bytes=0)
     site.write(TOPIC, range(14), size=64 << 10)
     (replica,) = [each for each in site.cluster.brokers[0].replicas if each.log.spec.topic == TOPIC]

@@ -56,6 +56,7 @@ class Kept(QueueWorld):
             reserve_bytes=512 << 10,
             volume_bytes=volume_bytes,
             volumes_per_bundle=2,
+            volume_list_length=8,
         )
         settings = {"segment_bytes": SEGMENT_BYTES, "retention_ms": 1_000, **topic}
         super().__init__(brokers, topic_config=settings, storage=storage, config=config)

@@ -14,20 +14,19 @@ from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.partitions.compaction import PartitionCompaction
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.record.volume import Volume
+from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.bundles import encode_bundle
 
 BUNDLES_LEVEL: Final = 10
-_UNBUNDLED_BUNDLES: Final = 4
-"""A list is left alone until it has as many entries as would fill this many bundles."""
 
 
-def choose_bundles(volumes: Sequence[Volume], size: int) -> Iterator[int]:
-    """Yield the positions at which the next ``size`` volumes should become a bundle, oldest first.
+def choose_bundles(volumes: Sequence[Volume], config: StorageConfig) -> Iterator[int]:
+    """Yield the positions at which a run of volumes begins that should become a bundle, oldest first.
 
     Only as many are chosen as it takes to make the list short enough. The newest volume is never bundled,
     because it says where the Raft log continues.
     """
-    excess, run = len(volumes) - _UNBUNDLED_BUNDLES * size, 0
+    size, excess, run = config.volumes_per_bundle, len(volumes) - config.volume_list_length, 0
     for position in range(len(volumes) - 1):
         if excess <= 0:
             return
@@ -46,7 +45,7 @@ async def bundle_old_volumes(
     Raises:
         RaftlogError: The list is unchanged, and the caller tries again later.
     """
-    files, size = partition.log.volumes, partition.log.config.volumes_per_bundle
+    files, config = partition.log.volumes, partition.log.config
     if partition.host.feature_level < BUNDLES_LEVEL:
         return
     async with compaction.changing:
@@ -56,13 +55,14 @@ async def bundle_old_volumes(
         bundles: list[Volume] = []
         end = 0
         try:
-            for start in choose_bundles(volumes, size):
-                bundle, data = encode_bundle(volumes[start : start + size], term, index)
+            for start in choose_bundles(volumes, config):
+                stop = start + config.volumes_per_bundle
+                bundle, data = encode_bundle(volumes[start:stop], term, index)
                 await archive.store_volume(partition.log.spec, bundle, data)
                 await files.store_bundle(bundle, data)
                 bundles.append(bundle)
                 shorter += (*volumes[end:start], bundle)
-                end = start + size
+                end = stop
             # Within a term, the lock keeps everything but retention from changing the list.
             if bundles and partition.node.term == term:
                 await compaction.commit_volumes((*shorter, *volumes[end:]))
