@@ -19,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 
 import ray
@@ -255,7 +256,39 @@ def _connect() -> Any:
             # Ray's client has no timeout, so a dashboard that hangs would block the supervisor for ever.
             return super()._do_request(*args, **{"timeout": _HTTP_TIMEOUT_S} | kwargs)
 
+        def list_jobs(self) -> list[Any]:
+            found = _read_job_table()
+            if found is None:
+                return super().list_jobs()
+            self.get_version()  # raises if the dashboard is down, in which case no job can be changed
+            return found
+
     return Client(ray.get_runtime_context().gcs_address)
+
+
+def _read_job_table() -> list[Any] | None:
+    """Read the details of deployments' jobs from Ray's key-value store, or return None if this Ray release
+    does not allow that.
+
+    The dashboard's list has no filter. It includes every job and every driver that Ray has ever had, such as
+    each run of a ``raftlog`` command, and the supervisor lists the jobs every second.
+    """
+    try:
+        from ray.dashboard.modules.job.common import JobInfo, JobInfoStorageClient
+
+        gcs = ray_private("worker", "global_worker", "gcs_client")
+        list_keys, get_values, decode = gcs.internal_kv_keys, gcs.internal_kv_multi_get, JobInfo.from_json
+        prefix = JobInfoStorageClient.JOB_DATA_KEY_PREFIX.encode()
+    except (ImportError, AttributeError):
+        return None
+    if (namespace := ray_private("ray_constants", "KV_NAMESPACE_JOB")) is None:
+        return None
+    keys = list_keys(prefix + b"raftlog-", namespace, timeout=_HTTP_TIMEOUT_S)
+    values = get_values(keys, namespace, timeout=_HTTP_TIMEOUT_S) if keys else {}
+    return [
+        SimpleNamespace(**vars(decode(json.loads(value))), submission_id=key.removeprefix(prefix).decode())
+        for key, value in values.items()
+    ]
 
 
 def _write_own_copy(path: Path, files: bytes, job: Job) -> None:

@@ -30,8 +30,8 @@ PASS_INTERVAL_S: Final = 1.0
 _HANDOVER_INTERVAL_S: Final = 0.2
 """The interval between passes, and between a program's reports, while processing pauses for a handover."""
 _REST_FACTOR: Final = 2.0
-"""The pause after a pass is at least this many times as long as listing the jobs took. Ray's list also has
-every driver that ever attached, so it can grow long, and must not keep Ray's dashboard busy.
+"""The pause after a pass is at least this many times as long as listing the jobs took, so that the
+supervisor does not keep a slow head node busy.
 """
 _CONCURRENT_SUBMISSIONS: Final = 4
 """Each submission holds one package in memory."""
