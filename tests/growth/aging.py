@@ -105,5 +105,6 @@ def aging_cluster(**config: Any) -> Iterator[AgingCluster]:
     cluster = AgingCluster(**config)
     try:
         yield cluster
+        cluster.run(cluster.log.close())
     finally:
         cluster.cluster.close()

@@ -915,7 +915,7 @@ class TaskQueues:
         if found is None:
             # Prune unused entries, because workers can name arbitrary groups.
             if len(self._queues) >= 2 * self._count_after_pruning + _PRUNE_MARGIN:
-                self._queues = {key: each for key, each in self._queues.items() if each.exists}
+                self._drop_queues([key for key, each in self._queues.items() if not each.exists])
                 self._count_after_pruning = len(self._queues)
             led = self._led_replicas.setdefault(topic_id, {})
             found = self._queues[topic_id, group] = TaskQueue(
@@ -981,8 +981,17 @@ class TaskQueues:
             self._writers.pop(replica).close()
         for group in list(replica.queues):
             self.forget(replica, group, error)
-        for key in [key for key, queue in self._queues.items() if queue.is_idle]:
+        self._drop_queues([key for key, queue in self._queues.items() if queue.is_idle], spec.topic_id)
+
+    def _drop_queues(self, keys: Sequence[tuple[bytes, str]], *topic_ids: bytes) -> None:
+        """Drop these queue objects. Also forget their topics and ``topic_ids``, where nothing is left."""
+        for key in keys:
             del self._queues[key]
+        # A queue object shares its topic's dict of replicas, so that dict must stay even if it is empty.
+        with_queues = {topic_id for topic_id, _ in self._queues}
+        for topic_id in {*topic_ids, *(topic_id for topic_id, _ in keys)} - with_queues:
+            if not self._led_replicas.get(topic_id):
+                self._led_replicas.pop(topic_id, None)
 
     def batch_committed(self, replica: PartitionReplica, frame: Buffer, first: int) -> None:
         """Offer a newly committed batch to each of the partition's queues."""

@@ -105,6 +105,7 @@ class ProducerCore:
         self._key_serializer = config.key_serializer
         self._value_serializer = config.value_serializer
         self._routes: dict[str, Route] = {}
+        self._routes_until_pruning = 0
         self._has_warned_of_timestamp = False
         self.transactions: TransactionManager | None = None
         identities: IdentitySource | None = None
@@ -270,7 +271,26 @@ class ProducerCore:
 
     def fits(self, topic: str, size: int) -> bool:
         """Return whether the topic is loaded, and accepts a record whose key and value have this size."""
-        return self.knows_topic(topic) and size + RECORD_OVERHEAD <= self._routes[topic].record_bytes_max
+        route = self.route(topic)
+        return route is not None and size + RECORD_OVERHEAD <= route.record_bytes_max
+
+    def _loaded_route(self, topic: str) -> Route:
+        """Return the route of a topic that the caller has just loaded. Thread-safe."""
+        route = self._routes.get(topic)
+        if route is None:
+            raise UnknownTopic(f"topic {topic!r} was deleted")
+        return route
+
+    def _forget_deleted_topics(self) -> None:
+        """Drop what is kept for deleted topics. This is called for each new route, and does its work only
+        once per as many calls as there were routes.
+        """
+        self._routes_until_pruning -= 1
+        if self._routes_until_pruning < 0:
+            for name in list(self._routes):
+                self.knows_topic(name)
+            self._routes_until_pruning = len(self._routes)
+            self.sender.forget_deleted_partitions()
 
     def split(
         self,
@@ -289,7 +309,7 @@ class ProducerCore:
             InvalidRecord, SerializationError, RecordTooLarge, UnknownPartition: Raised before the first batch
             is built. Only an iterator input can also fail later.
         """
-        route = self._routes[topic]
+        route = self._loaded_route(topic)
         for name, given in (("values", values), ("keys", keys)):  # a string would be sent letter by letter
             if isinstance(given, (str, bytes, Mapping)) and given:
                 raise InvalidRecord(
@@ -367,7 +387,7 @@ class ProducerCore:
         Raises:
             UnknownPartition, RecordTooLarge, InvalidRecord.
         """
-        route = self._routes[topic]
+        route = self._loaded_route(topic)
         if route.needs_keys:
             check_keys(encoded, topic)
         if len(encoded) > route.bytes_max:
@@ -397,6 +417,7 @@ class ProducerCore:
             raise InvalidTopic(f"topic {name!r} is internal: only brokers write to it")
         self.knows_topic(name)
         if name not in self._routes:
+            self._forget_deleted_topics()
             partitioner = DefaultPartitioner(self._random, self.config.partitioner)
             self._routes[name] = Route(topic, partitioner, self.config, self._bulk_bytes)
             self.sender.resume_after_topic_lookup(name)

@@ -497,6 +497,14 @@ class Sender:
 
     # -- deleted topics --------------------------------------------------------------------------------------
 
+    def forget_deleted_partitions(self) -> None:
+        """Drop the idle queues of deleted topics."""
+        for view, queue in list(self._by_view.items()):
+            # The open transaction must still find out if it has lost records with the topic.
+            is_needed = queue in self._active or (self._transactional and queue.window.has_acknowledged)
+            if view.deleted and not is_needed:
+                del self._by_view[view]
+
     def _move_to_recreated_topic(self, queue: PartitionQueue) -> None:
         """Move the unacknowledged batches of a deleted topic to the recreated topic of the same name.
 

@@ -126,6 +126,11 @@ class JournalFiles:
         for file in self._files:
             file.needed.pop(replica_id, None)
 
+    def forget_removed(self, replica_id: int) -> None:
+        """Drop everything that is recorded about a replica that has been removed."""
+        self.forget(replica_id)
+        self._checkpoint_indexes.pop(replica_id, None)
+
     # -- letting go ------------------------------------------------------------------------------------------
 
     def can_release(self) -> bool:

@@ -228,7 +228,7 @@ class Journal:
 
     def forget(self, replica_id: int) -> None:
         """Drop all state of a removed replica, so that no journal file is kept for it."""
-        self._files.forget(replica_id)
+        self._files.forget_removed(replica_id)
         self._due_checkpoints.pop(replica_id, None)
         self._resets.pop(replica_id, None)
         self._logs_to_copy.pop(replica_id, None)
@@ -457,7 +457,8 @@ class Journal:
             if replica_id in self._logs or replica_id in self._unrecovered_replicas:
                 self._files.mark_needed(file, replica_id, first, last)
         for log, index in write.checkpoints:
-            self._files.on_checkpoint(log.spec.replica_id, index)
+            if not log.removed:
+                self._files.on_checkpoint(log.spec.replica_id, index)
         items, self._appends_in_flight = self._appends_in_flight, []
         counts = self._unsynced_writes.appends
         for item in items:
