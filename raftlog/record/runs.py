@@ -182,6 +182,11 @@ class Runs:
         outside = max(start - starts[low], 0) + max(ends[high - 1] - end, 0)
         return sum(ends[low:high]) - sum(starts[low:high]) - outside
 
+    def count_common(self, other: Runs) -> int:
+        """Return the size of the intersection of the two sets, without building it."""
+        few, many = (self, other) if len(self) < len(other) else (other, self)
+        return sum(many.count(start, end) for start, end in few)
+
     def missing(self, start: int, end: int) -> Iterator[tuple[int, int]]:
         """Yield the ranges in ``[start, end)`` that are not in the set. The set must not change during
         iteration.

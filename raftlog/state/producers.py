@@ -108,6 +108,12 @@ class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return tuple(RecentBatch(*fields) for fields in _BATCH.iter_unpack(self.window))
 
     @property
+    def first_offset(self) -> int:
+        """The base offset of the oldest remembered batch."""
+        offset: int = _BATCH.unpack_from(self.window)[2]
+        return offset
+
+    @property
     def expected_sequence(self) -> int:
         """The first sequence that a new batch of this epoch must have."""
         last: int = _BATCH.unpack_from(self.window, len(self.window) - _BATCH.size)[1]

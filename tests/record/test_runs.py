@@ -90,3 +90,8 @@ def test_sets_round_trip_through_packing(changes: list[tuple[str, int, int]]) ->
 def test_invalid_packed_numbers_are_rejected(numbers: tuple[int, ...]) -> None:
     with pytest.raises(ValueError, match="offset"):
         Runs.unpack(numbers)
+
+
+def test_the_intersection_can_be_counted_without_building_it() -> None:
+    few, many = Runs([(3, 8), (11, 12)]), Runs.of(range(0, 20, 2))
+    assert few.count_common(many) == many.count_common(few) == few.common(many).size == 2

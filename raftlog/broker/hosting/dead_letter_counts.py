@@ -112,21 +112,19 @@ class _DeadLetterOffsets:
         replica, counts = self.replica, Counter[Origin]()
         for named, offsets in self._found.items():
             if (origin := origin_of(named)) is not None:
-                counts[origin] += self._unfinished(offsets, origin).size
+                counts[origin] += self._count_unfinished(offsets, origin)
         unread = Runs(self._finder.unread.within(0, replica.machine.last_stable_offset))
         if unread and (origin := origin_of(self._latest_origin)) is not None:
             total = offsets_between(replica.first_offset, replica.committed_offset)
             share = max(total - replica.markers, 0) / max(total, 1)
-            counts[origin] += math.ceil(offsets_between(0, self._unfinished(unread, origin).size) * share)
+            counts[origin] += math.ceil(offsets_between(0, self._count_unfinished(unread, origin)) * share)
         return counts
 
-    def _unfinished(self, offsets: Runs, origin: Origin) -> Runs:
+    def _count_unfinished(self, offsets: Runs, origin: Origin) -> int:
         queue = self.replica.machine.queues.by_group.get(dead_letter_admin_group(origin[0]))
         if queue is None:
-            return offsets
-        left = offsets.without(queue.done)
-        left.remove(0, queue.start)
-        return left
+            return offsets.size
+        return offsets.size - offsets.count(0, queue.start) - offsets.count_common(queue.done)
 
 
 def _origin_of(letter: Record) -> Origin:

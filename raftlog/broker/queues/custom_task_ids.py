@@ -41,9 +41,7 @@ def find_task(state: PartitionState, producer_id: int) -> RecentBatch | None:
 def has_room(state: PartitionState) -> bool:
     """Return whether new producers can be added without evicting the id of an unfinished task."""
     evicted_count = len(state.producers) + _IN_FLIGHT_HEADROOM - state.PRODUCERS_MAX
-    return not any(
-        _is_unfinished_task(state, each) for each in islice(state.producers.values(), max(evicted_count, 0))
-    )
+    return evicted_count <= 0 or not _unfinished_among_oldest(state, evicted_count)
 
 
 def forgets_ids_early(state: PartitionState, expired_before_ms: int) -> bool:
@@ -117,7 +115,7 @@ class TaskIdKeeper:
             islice(producers.items(), first, None),
         )
         kept = (
-            *(key for key, each in islice(producers.items(), first) if _is_unfinished_task(state, each)),
+            *_unfinished_among_oldest(state, first),
             *(
                 key
                 for key, each in expiring
@@ -137,6 +135,19 @@ def _has_ended_after(state: PartitionState, producer: ProducerState, wall_ms: in
     task = _task_of(producer)
     queues = state.queues.by_group.values()
     return task is not None and any(each.ends.ended_after_ms(task.base_offset) > wall_ms for each in queues)
+
+
+def _unfinished_among_oldest(state: PartitionState, count: int) -> list[int]:
+    """Return the ids of the unfinished tasks among the ``count`` producers that would be evicted first."""
+    # Nearly all of these tasks finished long ago, which a comparison with the queues' start shows quickly.
+    kept_from = state.queues.kept_from
+    if kept_from is None:
+        return []
+    return [
+        key
+        for key, each in islice(state.producers.items(), count)
+        if each.window and each.first_offset >= kept_from and _is_unfinished_task(state, each)
+    ]
 
 
 def _is_unfinished_task(state: PartitionState, producer: ProducerState) -> bool:
