@@ -179,19 +179,20 @@ class KeptCuts:
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
         """
+        # If this call is slow, the next scan may move the limit. The files of cuts that have not been removed
+        # yet must stay nevertheless.
+        oldest = self.oldest
         for number, known in list(self._cuts.items()):
-            if number < self.oldest and known.takeover is not None:
+            if number < oldest and known.takeover is not None:
                 bare = msgspec.structs.replace(known.takeover, tails=())
                 await self._bucket.put(cut_name(number), encode_cut(bare))
                 self._cuts[number] = _CutInfo(known.cluster_id)
-        old = [
-            number for number, known in self._cuts.items() if number < self.oldest and not known.is_permanent
-        ]
+        old = [number for number, known in self._cuts.items() if number < oldest and not known.is_permanent]
         await self._bucket.remove([cut_name(number) for number in old])
         for number in old:
-            del self._cuts[number]
-        tails = [name for name, last in self._last_reference.items() if last < self.oldest]
+            self._cuts.pop(number, None)
+        tails = [name for name, last in self._last_reference.items() if last < oldest]
         await self._bucket.remove([*tails, *sorted(self._garbage)])
         for name in tails:
-            del self._last_reference[name]
+            self._last_reference.pop(name, None)
         self._garbage.clear()

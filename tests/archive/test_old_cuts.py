@@ -255,3 +255,24 @@ def test_a_cut_removed_after_it_was_listed_causes_no_error(
             await newest_cut(world.bucket)
 
     world.cluster.run(scenario())
+
+
+def test_a_scan_during_a_slow_removal_does_not_remove_the_tails_of_remaining_cuts(world, monkeypatch):
+    remove = world.bucket.remove
+
+    async def remove_slowly(names):
+        await asyncio.sleep(1000)
+        await world.kept.look()
+        await remove(names)
+
+    async def scenario():
+        for number in (1, 2, 3):
+            await world.make(number, [f"tails/{number}"])
+            await asyncio.sleep(500)
+        await asyncio.sleep(2800)
+        monkeypatch.setattr(world.bucket, "remove", remove_slowly)
+        await world.clean()
+        assert world.cuts() == [2, 3]
+        await world.check()
+
+    world.cluster.run(scenario(), seconds=10_000.0)
