@@ -203,6 +203,15 @@ class SimLoop(asyncio.BaseEventLoop):
         clock.base_ms += ahead_ms
         self._clocks[node] = clock
 
+    def lift_limits(self) -> None:
+        """Allow any number of steps and any amount of virtual time."""
+        self._steps_max, self._end = sys.maxsize, math.inf
+
+    def leap(self, seconds: float) -> None:
+        """Move all clocks forward without running anything, as if every node had been suspended meanwhile.
+        The timers that have expired fire when the loop runs again."""
+        self._now += seconds
+
     def spend(self, seconds: float) -> None:
         """Add ``seconds`` of virtual time to the duration of the running callback."""
         self._spent += seconds
@@ -233,6 +242,17 @@ class SimLoop(asyncio.BaseEventLoop):
     def running(self) -> list[str]:
         """Return the names of all live nodes that are not paused, in the order in which they were started."""
         return [name for name, node in self._nodes.items() if not node.paused]
+
+    def pending(self) -> dict[str, list[Task[Any] | TimerHandle]]:
+        """Return the unfinished tasks and the timers of each live node, by the node's name."""
+        found: dict[str, list[Task[Any] | TimerHandle]] = {
+            name: [task for task in sorted(node._tasks, key=hash) if not task.done()]
+            for name, node in self._nodes.items()
+        }
+        for _, _, handle, node in self._timers:
+            if node is not self._world and not handle.cancelled():
+                found[node.name].append(handle)
+        return found
 
     def is_alive(self, name: str) -> bool:
         """Whether a node of that name was started and not killed since."""
