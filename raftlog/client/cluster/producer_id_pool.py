@@ -37,10 +37,12 @@ class Identity(NamedTuple):
 class Lease:
     """A producer id and epoch, with the next sequence number for each partition that it has written to."""
 
-    __slots__ = ("identity", "sequences")
+    __slots__ = ("began_s", "identity", "sequences")
 
-    def __init__(self, identity: Identity) -> None:
+    def __init__(self, identity: Identity, began_s: float) -> None:
         self.identity = identity
+        self.began_s = began_s
+        """When the epoch began, on the monotonic clock."""
         self.sequences: dict[PartitionKey, int] = {}
 
 

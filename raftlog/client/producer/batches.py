@@ -143,6 +143,7 @@ class PartitionQueue:
         "ready",
         "target",
         "topic",
+        "used_at",
         "view",
         "waiting",
         "window",
@@ -172,6 +173,8 @@ class PartitionQueue:
         backoff.
         """
         self.pause_until = 0.0
+        self.used_at = 0.0
+        """When the queue last had something to send."""
         self.failures = 0
         """The number of failed sends since the last acknowledgement."""
         self.open: ProducerBatch | None = None

@@ -9,13 +9,21 @@ partition. After it is closed, the next producer in the process reuses the ident
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.producer_id_pool import Identity, Lease, PartitionKey
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import CommittedBefore, InitProducerRequest
+
+IDLE_S: Final = 3600.0
+"""After this long without a write to a partition, a producer continues there under its next epoch.
+
+A partition forgets a producer after ``producer_expiry_ms``, and then accepts only sequence number 0. Waiting
+for its rejection is not enough: if the first attempt gets no response, for example because the connection
+has died meanwhile, the batch may have been written, and could no longer move to a new epoch.
+"""
 
 Obtained: TypeAlias = Callable[[RaftlogError | None], None]
 """A callback that runs on the loop with None once an identity is available, or with the error that prevented
@@ -47,7 +55,9 @@ class IdentitySource(Protocol):
         """
 
     def broken(self, identity: Identity | None) -> None:
-        """Report that a partition cannot continue under this identity, because a batch failed permanently."""
+        """Report that a partition cannot continue under this identity, because a batch failed permanently
+        or the partition was idle for :data:`IDLE_S`.
+        """
 
     def failed(self, error: BaseException) -> None:
         """Report that a batch has failed permanently."""
@@ -74,6 +84,7 @@ class IdempotentIdentity:
 
     def __init__(self, cluster: ClusterClient, timeout_s: float) -> None:
         self._cluster = cluster
+        self._now_s = cluster.runtime.clock_s
         self._timeout_s = timeout_s
         self._lease: Lease | None = None
         self._waiting: list[tuple[Callable[[], bool], Obtained]] = []
@@ -82,9 +93,12 @@ class IdempotentIdentity:
         """Return the identity and the partition's next sequence number, or None if there is no identity
         yet.
         """
-        lease = self._lease
-        if lease is None:
-            lease = self._lease = self._cluster.identities.take()
+        lease = self._lease = self._lease or self._cluster.identities.take()
+        if lease is not None and lease.sequences and self._now_s() - lease.began_s > IDLE_S:
+            # The sequences of earlier producers may be as old as the epoch. Dropping them also forgets the
+            # partitions of deleted topics.
+            self.broken(lease.identity)
+            lease = self._lease
         if lease is None:
             return None
         return lease.identity, lease.sequences.pop((view.topic_id, view.index), 0)
@@ -106,7 +120,7 @@ class IdempotentIdentity:
                     continue
                 error = failure
             else:
-                self._lease = Lease(Identity(answer.producer_id, answer.epoch))
+                self._lease = Lease(Identity(answer.producer_id, answer.epoch), self._now_s())
             break
         waiting, self._waiting = self._waiting, []
         for _, obtained in waiting:
@@ -116,7 +130,7 @@ class IdempotentIdentity:
         """Continue under the next epoch, in which sequences begin at 0."""
         if self._lease is not None and self._lease.identity == identity:
             renewed = identity.renewed()
-            self._lease = None if renewed is None else Lease(renewed)
+            self._lease = None if renewed is None else Lease(renewed, self._now_s())
 
     def failed(self, error: BaseException) -> None:
         """Do nothing: other batches are not affected."""

@@ -33,7 +33,7 @@ from raftlog.client.producer.batches import NO_SEQUENCE, PartitionQueue, Produce
 from raftlog.client.producer.delivery import NO_OFFSET, FailedBatches
 from raftlog.client.producer.inflight_window import Verdict
 from raftlog.client.producer.produce_requests import ProduceRequestInFlight, ProduceRequests
-from raftlog.client.producer.producer_identity import IdentitySource
+from raftlog.client.producer.producer_identity import IDLE_S, IdentitySource
 from raftlog.errors import (
     Busy,
     Closed,
@@ -300,6 +300,10 @@ class Sender:
                 return
             if not (queue.ready or queue.open or window.retry or window.broken):
                 return  # nothing to send; most calls end here
+            now = self._loop.time()
+            if now - queue.used_at > IDLE_S:
+                self._end_idle_window(queue)
+            queue.used_at = now
             if (window.broken or window.identity is None) and (
                 window.needs_identity() and not self._begin_window(queue)
             ):
@@ -307,7 +311,6 @@ class Sender:
             resend = bool(window.retry) and window.may_resend()
             if not resend and not window.may_send_new():
                 return
-            now = self._loop.time()
             if resend and now < queue.pause_until:
                 queue.waiting = True
                 self._loop.call_at(queue.pause_until, self._resume, queue)
@@ -574,6 +577,14 @@ class Sender:
         self._outbox.flush()
 
     # -- identity --------------------------------------------------------------------------------------------
+
+    def _end_idle_window(self, queue: PartitionQueue) -> None:
+        """Make a partition that may have forgotten this producer continue under the next epoch."""
+        window, identities = queue.window, self._identities
+        assert identities is not None, "with acks=0 there is no window"
+        if not (self._transactional or window.identity is None or window.broken or window.unresolved()):
+            identities.broken(window.identity)
+            window.end()
 
     def _begin_window(self, queue: PartitionQueue) -> bool:
         """Set up the partition's producer id and epoch. Return False if none is available yet or there is
