@@ -16,6 +16,7 @@ The subpackages are:
 - ``checks``: the rules that judge a run. ``invariants`` checks the brokers after every event, and ``checker``
   looks for anomalies in the history of client operations.
 - ``life``: lifecycle runs, which scale, stop, start, restore and upgrade a cluster, one step after another.
+- ``year``: a simulated year, which finds what expires or grows. It has its own command.
 - ``planted``: bugs that are planted on purpose (mutation testing), and the seeds that find them.
 
 At the top level, ``simulate`` implements the command, ``workers`` provides its worker processes, and ``run``
@@ -29,6 +30,7 @@ To extend the simulator:
   from ``self.random``. A fault that loses data permanently must call ``mark_lost``. A fault that causes
   repairable damage must first check ``DamageMap.may_damage``.
 - **Add an administrative step** as described in ``life``.
+- **Add clients or incidents to the year** as described in ``year``.
 - **Add an invariant** as a check in ``InvariantChecker`` that raises ``Violation("name: …")``. Then plant a
   bug that only this check finds.
 - **Add a planted bug** as a ``Mutation`` (a fragment of source code and its replacement) in

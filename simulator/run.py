@@ -6,7 +6,7 @@ import signal
 import time
 import traceback
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum
@@ -17,6 +17,7 @@ from simulator.checks.observed_state import Violation, render
 from simulator.environment.loop import START_TIME, SimulationError, UnhandledError
 from simulator.swarm import Profile
 from simulator.workloads.workload import Workload
+from simulator.year.run import Year
 
 SHRINK_RUNS_MAX: Final = 40
 CPU_SECONDS_MAX: Final = 120.0
@@ -91,21 +92,13 @@ class Result:
 
 def run_once(profile: Profile) -> Result:
     """Run a profile and judge how it ends."""
+    if profile.year is not None:
+        return run_year(profile)
     result = Result(profile)
     begin = time.process_time()
     workload = Workload(profile)
-    try:
-        factor = max(TOTAL_LOSS_CPU_FACTOR if profile.total_loss else 1, profile.brokers // 15)
-        with cpu_limit(CPU_SECONDS_MAX * factor):
-            workload.run()
-    except Violation as error:
-        _judge(result, Verdict.CORRECTNESS, error)
-    except UnhandledError as error:
-        _judge(result, Verdict.CRASH, error)
-    except (SimulationError, CpuTimeExceeded) as error:
-        _judge(result, Verdict.LIVENESS, error)
-    except Exception as error:  # noqa: BLE001 - any error from the code under test is a finding
-        _judge(result, Verdict.CRASH, error)
+    factor = max(TOTAL_LOSS_CPU_FACTOR if profile.total_loss else 1, profile.brokers // 15)
+    _run_and_judge(result, workload.run, CPU_SECONDS_MAX * factor)
     cluster = workload.cluster
     for broker_id in sorted(cluster.brokers):
         cluster.invariants.ended(broker_id)
@@ -136,6 +129,39 @@ def run_once(profile: Profile) -> Result:
     workload.close()
     result.cpu_seconds = time.process_time() - begin
     return result
+
+
+def run_year(profile: Profile, on_month: Callable[[Year], None] = lambda year: None) -> Result:
+    """Run the simulated year of a profile and judge how it ends. ``on_month`` is called after each month."""
+    assert profile.year is not None
+    result = Result(profile)
+    begin = time.process_time()
+    year = Year(profile.seed, profile.year, on_month)
+    _run_and_judge(result, year.run, CPU_SECONDS_MAX * profile.year.months)
+    cluster = year.site.cluster
+    if result.verdict is not Verdict.GOOD:
+        result.text += f" (on day {year.site.day})"
+    result.faults, result.fault_log, result.counts = year.incidents, year.site.log, year.counts
+    result.seconds = cluster.loop.time() - START_TIME
+    result.steps, result.trace = cluster.loop.steps, cluster.loop.trace
+    result.events = render(cluster.invariants.events, len(cluster.disks))
+    cluster.close()
+    result.cpu_seconds = time.process_time() - begin
+    return result
+
+
+def _run_and_judge(result: Result, run: Callable[[], object], cpu_seconds: float) -> None:
+    try:
+        with cpu_limit(cpu_seconds):
+            run()
+    except Violation as error:
+        _judge(result, Verdict.CORRECTNESS, error)
+    except UnhandledError as error:
+        _judge(result, Verdict.CRASH, error)
+    except (SimulationError, CpuTimeExceeded) as error:
+        _judge(result, Verdict.LIVENESS, error)
+    except Exception as error:  # noqa: BLE001 - any error from the code under test is a finding
+        _judge(result, Verdict.CRASH, error)
 
 
 def _judge(result: Result, verdict: Verdict, error: BaseException) -> None:

@@ -22,6 +22,7 @@ from simulator.workloads.compacted_topic import CompactedProfile, draw_compacted
 from simulator.workloads.pipeline_profile import CLIENT_FAULTS, PipelineProfile, draw_pipeline
 from simulator.workloads.processors import ProcessorsProfile, draw_processors
 from simulator.workloads.queue_workers import QueueProfile, draw_queue
+from simulator.year.profile import YearProfile
 
 FAULTS: Final[dict[str, float]] = {
     "blackout": 1.5,
@@ -158,11 +159,15 @@ class Profile:
     life: LifeProfile | None = None
     """The settings of the lifecycle run, if there is one. It uses a separate cluster, before the main run.
     Its steps are numbered after the faults."""
+    year: YearProfile | None = None
+    """If this is set, the run is a simulated year instead, and only ``seed`` applies to it."""
     skip: frozenset[int] = frozenset()
 
     @property
     def numbers(self) -> range:
         """The numbers of all faults and lifecycle steps, as used in ``skip``."""
+        if self.year is not None:
+            return range(0)
         return range(self.fault_count + (0 if self.life is None else self.life.steps))
 
     @property

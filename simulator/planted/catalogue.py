@@ -24,6 +24,7 @@ from simulator.planted.bugs_losses import LOSSES
 from simulator.planted.bugs_permissions import PERMISSIONS
 from simulator.planted.bugs_processing import PROCESSING
 from simulator.planted.bugs_queues import QUEUES
+from simulator.planted.bugs_year import YEAR
 from simulator.planted.mutation import Mutation
 from simulator.swarm import SEGMENT_BYTES_MIN, SMALL_UNCOMMITTED_LIMIT, Profile
 
@@ -383,6 +384,7 @@ MUTATIONS: Final = (
     *QUEUES,
     *LIFE,
     *PROCESSING,
+    *YEAR,
 )
 
 
@@ -419,11 +421,13 @@ def shaped(mutation: Mutation, profile: Profile) -> Profile:
     """Give a profile the faults and settings that reveal a rare bug.
 
     Kafka clients, queues, lifecycle runs, ``log.process`` workers and the ``last_voters`` scenario are
-    included only if the bug's own profile requests them.
+    included only if the bug's own profile requests them. A simulated year replaces the whole run.
     """
     kafka, queue = mutation.profile.get("kafka"), mutation.profile.get("queue")
     profile = replace(profile, kafka=kafka, queue=queue, life=None, last_voters=False, unflushed_bytes_max=0)
-    profile = replace(profile, processors=mutation.profile.get("processors"))
+    profile = replace(
+        profile, processors=mutation.profile.get("processors"), year=mutation.profile.get("year")
+    )
     if not mutation.faults:
         return profile
     usual = {"brokers": 3, "replication": 3, "fault_count": 14, "gap_seconds": (0.02, 0.5)}

@@ -1,0 +1,82 @@
+"""Planted bugs that only time reveals, and that the simulated year must find. See ``catalogue``.
+
+Most of them put back a fault of release 1.2. Each runs with only the workload that finds it.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from simulator.planted.mutation import Mutation
+from simulator.year.profile import YearProfile
+
+
+def _year(workload: str, incident: str = "controller restarts", months: int = 2) -> dict[str, Any]:
+    return {"year": YearProfile(months=months, workloads=(workload,), incidents=(incident,))}
+
+
+YEAR: Final = (
+    Mutation(
+        "year: a processor dies when its transactional id has expired",
+        "raftlog.broker.coordinators.transaction_replica",
+        "self._expired_before_ms(), EXPIRED_IDS_KEPT)",
+        "self._expired_before_ms(), 0)",
+        profile=_year("processors", "programs are suspended"),
+    ),
+    Mutation(
+        "year: a lookup table keeps a row whose tombstone it has missed",
+        "raftlog.client.consumer.table_follower",
+        "core.on_missed_tombstones = raise_missed",
+        "core.on_missed_tombstones = core.continue_without",
+        profile=_year("tables", "programs are suspended"),
+    ),
+    Mutation(
+        "year: a join keeps a row whose tombstone it has missed",
+        "raftlog.client.processing.state.ownership",
+        "core.on_missed_tombstones = self._on_missed_tombstones",
+        "core.on_missed_tombstones = core.tombstones.accept",
+        profile=_year("tables", "programs are stopped"),
+    ),
+    Mutation(
+        "year: auto_commit does not commit while the consumer waits",
+        "raftlog.client.consumer.core",
+        "return commit_in_s if left_s is None else min(left_s, commit_in_s)",
+        "return left_s",
+        profile=_year("consumers"),
+    ),
+    Mutation(
+        "year: a weekly group loses its offsets",
+        "raftlog.config",
+        "return self.offsets_retention_ms if is_set else NATIVE_OFFSETS_RETENTION_MS",
+        "return self.offsets_retention_ms",
+        profile=_year("consumers"),
+    ),
+    Mutation(
+        "year: a result expires a day after its task was created",
+        "raftlog.client.queue.results",
+        "max(open_at_ms, row.ended_after_ms)",
+        "task.time_ms",
+        profile=_year("queues"),
+    ),
+    Mutation(
+        "year: an idle producer loses its next record in a broker fault",
+        "raftlog.client.producer.sender",
+        "if now - queue.used_at > IDLE_S:",
+        "if False:",
+        profile=_year("consumers", "network partition"),
+    ),
+    Mutation(
+        "year: a reused producer id remembers deleted partitions",
+        "raftlog.client.producer.producer_identity",
+        "self._now_s() - lease.began_s > IDLE_S",
+        "False",
+        profile=_year("jobs", months=13),
+    ),
+    Mutation(
+        "year: expired transactional ids are never removed",
+        "raftlog.broker.coordinators.transaction_replica",
+        "self._expired_before_ms(), EXPIRED_IDS_KEPT)",
+        "self._expired_before_ms(), 10**9)",
+        profile=_year("jobs", months=13),
+    ),
+)

@@ -1,0 +1,57 @@
+"""Makes raftlog's caches and limits small, so that the year reaches them during its warm-up.
+
+A size that is bounded then visibly levels off, and the code that enforces the bound runs. No expiry time is
+changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from raftlog.broker.archiving.cuts import cut_maker
+from raftlog.broker.coordinators import transaction_replica
+from raftlog.broker.metadata import metadata_replica
+from raftlog.broker.replication import leader_table
+from raftlog.config import KIB
+from raftlog.state import metadata
+from raftlog.storage.config import ReplicaSpec, StorageConfig
+from raftlog.telemetry import counters
+from simulator.environment.short_intervals import hurried
+
+SEGMENT_BYTES: Final = 64 * KIB
+"""The segment size of the internal topics, which is the smallest that a topic may have."""
+STORAGE: Final = StorageConfig(
+    journal_bytes=64 * KIB,
+    direct_bytes=8 * KIB,
+    flush_bytes=32 * KIB,
+    cache_bytes=32 * KIB,
+    reserve_bytes=512 * KIB,
+)
+
+_METADATA_SEGMENT_BYTES: Final = 4 * KIB
+_CONSTANTS: Final = (
+    # This must exceed the number of programs that are suspended together, or they could not continue.
+    (transaction_replica, "EXPIRED_IDS_KEPT", 40),
+    (metadata, "DELETIONS_KEPT", 8),
+    (leader_table, "_DELETED_TOPICS_MAX", 8),
+    (cut_maker, "MERGE_AFTER_TAILS", 10),
+    (cut_maker, "TAILS_MAX", 30),
+    (counters, "SAMPLES_PER_INTERVAL", 2),
+)
+
+
+@contextmanager
+def small_limits() -> Iterator[None]:
+    """Within the block, reduce the limits that no setting controls."""
+    usual_spec = metadata_replica.metadata_spec
+
+    def small_spec(members: Sequence[tuple[int, int]], own: int) -> ReplicaSpec:
+        return replace(usual_spec(members, own), segment_bytes=_METADATA_SEGMENT_BYTES)
+
+    with hurried(_CONSTANTS), patch.object(metadata_replica, "metadata_spec", small_spec):
+        yield

@@ -1,0 +1,19 @@
+"""The workloads of the simulated year, by name."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from simulator.year.workloads.consumers import Consumers
+from simulator.year.workloads.deployments import Deployments
+from simulator.year.workloads.jobs import Jobs
+from simulator.year.workloads.kafka import Kafka
+from simulator.year.workloads.processors import Processors
+from simulator.year.workloads.queues import Queues
+from simulator.year.workloads.tables import Tables
+from simulator.year.workloads.transactions import Transactions
+from simulator.year.workloads.windows import Windows
+from simulator.year.workloads.workload import Workload
+
+_ALL: Final = (Consumers, Transactions, Processors, Windows, Tables, Queues, Jobs, Kafka, Deployments)
+WORKLOADS: Final[dict[str, type[Workload]]] = {each.name: each for each in _ALL}

@@ -1,0 +1,112 @@
+"""A task queue with delayed tasks, custom ids, results, dead letters and a daily schedule."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import cached_property
+from typing import Final
+
+from raftlog import Task, aio
+from raftlog.config import DAY_MS
+from raftlog.errors import UnknownTask
+from simulator.checks.observed_state import Violation
+from simulator.year.health import find_problems
+from simulator.year.site import OPERATOR, RETENTION
+from simulator.year.workloads.workload import Workload
+
+_TOPIC: Final = "tasks"
+_WORKER: Final = "worker"
+_DAILY: Final = b"daily"
+_DELAY_DAYS: Final = (3, 15)
+
+
+def _result_of(value: bytes) -> bytes | None:
+    return None if value.startswith(b"silent") else value.upper()
+
+
+class Queues(Workload):
+    """Every task must run once, no earlier than it is due, and its result must be readable afterwards."""
+
+    name = "queues"
+
+    def set_up(self, stack: ExitStack) -> None:
+        site = self.site
+        site.create_topic(_TOPIC, 2)
+        site.create_topic(f"{_TOPIC}.dead", retention_ms=RETENTION)
+        site.add_program(_WORKER, self._work)
+        self._calls = site.add_results(_TOPIC, _WORKER, semantics="at-least-once")
+        self._unread: dict[bytes, str] = {}
+        """The ids of the tasks whose result or dead letter has not been checked yet, by value."""
+        self._scheduled: set[str] = set()
+        schedule = site.connect(OPERATOR).set_schedule(
+            _TOPIC, "daily", _DAILY, cron="@daily", missed="all", missed_max=31
+        )
+        site.run(OPERATOR, schedule)
+
+    async def _work(self, log: aio.Log) -> None:
+        await log.queue(_TOPIC, retries=0).work(self._handle)
+
+    async def _handle(self, task: Task[bytes]) -> bytes | None:
+        if task.value == _DAILY:
+            self._scheduled.add(task.id)
+            return None
+        self._calls.arrive(task.value)
+        if task.value.startswith(b"bad"):
+            raise ValueError("this task always fails")
+        return _result_of(task.value)
+
+    @cached_property
+    def _queue(self) -> aio.Queue[bytes]:
+        return self.log.queue(_TOPIC)
+
+    async def feed(self) -> None:
+        rng = self.site.random
+        now, later, last = self.new_values(3)
+        await self._put(b"now " + now, 0, task_id=f"task-{now.decode()}")
+        await self._put(rng.choice([b"silent ", b"later "]) + later, rng.randint(*_DELAY_DAYS))
+        if rng.random() < 0.25:
+            await self._put(b"bad " + last, 0)
+
+    async def _put(self, value: bytes, delay_days: int, task_id: str | None = None) -> None:
+        # Visits are between 9 and 15 o'clock. The extra half day keeps a task from becoming due during one.
+        delay_ms = delay_days and delay_days * DAY_MS + DAY_MS // 2
+        self._calls.expect(value, self.site.now_ms + delay_ms)
+        self._unread[value] = await self._queue.put(value, delay=delay_ms / 1000, id=task_id)
+
+    def unfinished(self) -> Iterator[str]:
+        if _WORKER not in self.site.away and len(self._scheduled) != self.site.day:
+            yield f"the daily schedule has run {len(self._scheduled)} times in {self.site.day} days"
+
+    def visit(self) -> None:
+        ended = {value: self._unread.pop(value) for value in list(self._unread) if value in self._calls}
+        bad = [value for value in ended if value.startswith(b"bad")]
+        for value, task_id in ended.items():
+            if value not in bad:
+                self.site.run(self.writer, self._check_result(value, task_id))
+        if bad:
+            self._remove_dead_letters(bad)
+
+    async def _check_result(self, value: bytes, task_id: str) -> None:
+        try:
+            result = await self._queue.result(task_id, timeout=60)
+        except UnknownTask as error:
+            raise Violation(f"wrong result: task {value!r} has just ended, but {error}") from error
+        if result != _result_of(value):
+            raise Violation(f"wrong result: task {value!r} has the result {result!r}")
+
+    def _remove_dead_letters(self, values: list[bytes]) -> None:
+        """Act as an operator who learns of dead letters from ``health``."""
+        site, log = self.site, self.site.connect(OPERATOR)
+
+        def obstacles() -> Iterator[str]:
+            found = [each.value or b"" for each in site.run(OPERATOR, log.dead_letters(_TOPIC))]
+            if sorted(found) != sorted(values):
+                yield f"the queue's dead letters are {found}, expected {values}"
+            elif all(each.kind != "dead" for each in find_problems(site)):
+                yield "health does not report the queue's dead letters"
+
+        site.wait(obstacles, "dead letters")
+        letters = site.run(OPERATOR, log.dead_letters(_TOPIC))
+        site.run(OPERATOR, log.remove_dead_letters(_TOPIC, [each.id for each in letters]))
+        site.counts["dead letters removed"] += len(letters)

@@ -1,0 +1,62 @@
+"""Transactional producers: one that lives for the whole year, and one that crashes in every transaction."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from functools import cached_property
+from typing import Final
+
+from raftlog import aio
+from raftlog.errors import TransactionAborted
+from simulator.year.workloads.workload import Workload
+
+_TOPIC: Final = "ledger"
+"""An open transaction here hides all later records, so the topic is not shared with other workloads."""
+_CRASHER: Final = "crashing writer"
+
+
+class Transactions(Workload):
+    """Only the records of committed transactions may be read."""
+
+    name = "transactions"
+
+    def set_up(self, stack: ExitStack) -> None:
+        self._committed = self.site.add_results(self.name)
+        self.site.audit(_TOPIC, None, self._committed.arrive)
+        self._is_busy = False
+
+    @cached_property
+    def producer(self) -> aio.Producer:
+        return self.log.producer(transactional_id="bookkeeper")
+
+    async def feed(self) -> None:
+        self._is_busy = True
+        committed, aborted = self.new_values(2)
+        self._committed.expect(committed)
+        await self._write(committed, commit=True)
+        await self._write(aborted, commit=False)
+
+    async def _write(self, value: bytes, *, commit: bool) -> None:
+        while True:
+            try:
+                async with self.producer.transaction() as transaction:
+                    await (await transaction.send(_TOPIC, value))
+                    if not commit:
+                        await transaction.abort()
+            except TransactionAborted:
+                if not self.site.is_disturbed:
+                    raise
+            else:
+                return
+
+    def visit(self) -> None:
+        """Leave a transaction open. It must time out, or it would hide all later records from the auditor."""
+        if self._is_busy:
+            self._is_busy = False
+            self.site.run(_CRASHER, self._leave_open())
+            self.site.kill(_CRASHER)
+
+    async def _leave_open(self) -> None:
+        producer = self.site.connect(_CRASHER).producer(transactional_id=f"crasher-{self.site.day}")
+        transaction = await producer.transaction().__aenter__()
+        await (await transaction.send(_TOPIC, b"never committed"))

@@ -1,0 +1,114 @@
+"""The base class of the year's workloads."""
+
+from __future__ import annotations
+
+import itertools
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from contextlib import ExitStack
+from functools import cached_property
+from typing import Any, ClassVar, Final
+
+from raftlog import aio
+from raftlog.client.admin.health import Problem
+from raftlog.config import Semantics
+from simulator.year.incidents import Incident
+from simulator.year.results import Results
+from simulator.year.site import Site
+
+OUTPUTS: Final = "outputs"
+
+
+class Workload(ABC):
+    """Some clients, their topics, and the results that they must produce. Workloads do not depend on each
+    other, so each can also run alone.
+
+    Attributes:
+        writer: the process in which :meth:`feed` runs. It lives for the whole year.
+    """
+
+    name: ClassVar[str]
+
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.writer = f"writer of {self.name}"
+        self._numbers = itertools.count()
+
+    @abstractmethod
+    def set_up(self, stack: ExitStack) -> None:
+        """Create the topics, and add the programs and their results. ``stack`` closes when the year ends."""
+
+    @abstractmethod
+    async def feed(self) -> None:
+        """Write the input of a busy day, and say which results it must produce. An incident may strike."""
+
+    def visit(self) -> None:  # noqa: B027 - this method is optional
+        """Run periodic jobs and further checks. This is called in every visit, once the results are there."""
+
+    def unfinished(self) -> Iterable[str]:
+        """Describe what the visit must still wait for, apart from results."""
+        return ()
+
+    def incidents(self) -> Iterable[Incident]:
+        """Return the incidents that concern only this workload."""
+        return ()
+
+    def problems(self) -> Iterable[Problem]:
+        """Return the problems that ``health`` could find only through Ray."""
+        return ()
+
+    def explains(self, problem: Problem) -> bool:
+        """Return whether ``health`` is right to report a problem, although no incident has caused it."""
+        return False
+
+    # -- for subclasses --------------------------------------------------------------------------------------
+
+    @property
+    def log(self) -> aio.Log:
+        """The writer's Log."""
+        return self.site.connect(self.writer)
+
+    @cached_property
+    def producer(self) -> aio.Producer:
+        """The writer's producer, which stays open for the whole year. Use it only in :meth:`feed`."""
+        return self.log.producer()
+
+    def new_values(self, count: int) -> list[bytes]:
+        """Return values that this workload has not used yet. All have the same length."""
+        return [b"%03d.%05d" % (self.site.day, next(self._numbers)) for _ in range(count)]
+
+    def add_outputs(
+        self,
+        name: str,
+        *needs: str,
+        semantics: Semantics = "exactly-once",
+        decode: Callable[[bytes], Hashable] = bytes,
+    ) -> Results:
+        """Return the results that must appear in the topic ``OUTPUTS``, with the key ``name``.
+
+        All workloads share that topic, because each further partition makes every visit slower.
+
+        Args:
+            name: the key of the records.
+            needs: the programs that produce the results.
+            semantics: what these programs guarantee.
+            decode: converts a record's value to the result.
+        """
+        results = self.site.add_results(name, *needs, semantics=semantics)
+        self.site.audit(OUTPUTS, name.encode(), lambda value: results.arrive(decode(value)))
+        return results
+
+    def add_processor(
+        self,
+        name: str,
+        source: str | Sequence[str],
+        function: Callable[..., Any],
+        sink: str = OUTPUTS,
+        **settings: Any,
+    ) -> None:
+        """Add a program that runs ``log.process``. Its group has the same name."""
+
+        async def main(log: aio.Log) -> None:
+            await log.process(source, sink, name, function, **settings).wait()
+
+        self.site.add_program(name, main)
