@@ -26,7 +26,14 @@ from weakref import WeakSet
 from raftlog.client.admin.losses import store_loss
 from raftlog.client.extension import client_of
 from raftlog.data.groups import committed_rows
-from raftlog.record.table_findings import KINDS, TABLES_PREFIX, format_findings, parse_findings
+from raftlog.record.table_findings import (
+    KINDS,
+    TABLES_PREFIX,
+    LongHistory,
+    format_findings,
+    parse_findings,
+    parse_long_history,
+)
 
 if TYPE_CHECKING:
     from raftlog import Log
@@ -71,6 +78,14 @@ class GroupProgress:
     """The Unix time at which each kind of finding last occurred. See ``record/table_findings.py``."""
     unstored: frozenset[str] = frozenset()
     """The kinds whose last occurrence the brokers have not stored as a loss."""
+    long_history: LongHistory | None = None
+
+    def with_history(self, table: str, is_long: bool, now_s: int) -> GroupProgress:
+        """Return a copy that records whether a table's history is too long. No other table clears this."""
+        if is_long:
+            return replace(self, long_history=LongHistory(table, now_s))
+        is_cleared = self.long_history is not None and self.long_history.table == table
+        return replace(self, long_history=None) if is_cleared else self
 
     def with_table(self, offset: int, table: str, extent: TableRange) -> GroupProgress:
         """Return a copy with a new committed offset, and with the range of ``table`` added or updated."""
@@ -85,7 +100,9 @@ class GroupProgress:
     def to_commit(self) -> tuple[int, str]:
         """Return the offset and the metadata string to commit."""
         tables = ",".join(f"{name}={each}" for name, each in self.tables.items())
-        return self.offset, tables and TABLES_PREFIX + tables + format_findings(self.findings, self.unstored)
+        history = "" if self.long_history is None else self.long_history.format()
+        findings = format_findings(self.findings, self.unstored) + history
+        return self.offset, tables and TABLES_PREFIX + tables + findings
 
 
 def digest_of(table: str) -> str:
@@ -104,7 +121,9 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
         tables = _TABLE.findall(row.metadata) if row.metadata.startswith(TABLES_PREFIX) else []
         extents = {table: TableRange(*(int(each or 0) for each in numbers)) for table, *numbers in tables}
         unstored = frozenset(parse_findings([row.metadata], only_unstored=True))
-        found[name] = GroupProgress(row.offset, extents, parse_findings([row.metadata]), unstored)
+        found[name] = GroupProgress(
+            row.offset, extents, parse_findings([row.metadata]), unstored, parse_long_history(row.metadata)
+        )
     return found
 
 

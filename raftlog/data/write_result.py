@@ -48,3 +48,7 @@ class WriteResult:
     """The offsets that were not written again, because the table already has their records. This happens
     after a crash, and after a reset of the group.
     """
+    long_history: bool = False
+    """True if the table has so many versions that writes are slow. ``keep_history=`` deletes the old ones.
+    Only a write with ``commit=`` checks this.
+    """

@@ -8,6 +8,9 @@ findings follow the list of tables (``data/group_tables.py``), each with the Uni
 A finding ends with "!" if the cluster's metadata has also stored it as a loss (``record/losses.py``). The
 health check then reports that loss instead.
 
+A history that is too long is not a loss, because it ends when the table is maintained. It comes last, with
+the table's digest and the time when a write last saw it, such as ``;long-history:5f1c09aa77b2@1767225600``.
+
 Release 1.1 ignores the findings, and drops them when it commits.
 """
 
@@ -15,7 +18,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 TABLES_PREFIX: Final = "tables:"
 KINDS: Final = (
@@ -28,6 +31,25 @@ KINDS: Final = (
 """The fields of ``WriteResult`` that are recorded."""
 _SEPARATOR: Final = ";found:"
 _FINDING: Final = re.compile(rf"({'|'.join(KINDS)})@(\d{{1,12}})(!?)")
+_LONG_HISTORY: Final = re.compile(r";long-history:([0-9a-f]{12})@(\d{1,12})")
+
+
+class LongHistory(NamedTuple):
+    """Says that a table has so many versions that writes are slow."""
+
+    table: str
+    """The digest of the table's name."""
+    seen_s: int
+
+    def format(self) -> str:
+        """Return the text that follows the findings."""
+        return f";long-history:{self.table}@{self.seen_s}"
+
+
+def parse_long_history(metadata: str) -> LongHistory | None:
+    """Return the long history that an offset's metadata reports, if any."""
+    found = _LONG_HISTORY.search(metadata) if metadata.startswith(TABLES_PREFIX) else None
+    return None if found is None else LongHistory(found[1], int(found[2]))
 
 
 def format_findings(findings: Mapping[str, int], unstored: Collection[str] = KINDS) -> str:

@@ -63,6 +63,7 @@ PROBLEM_KINDS: Final = {
     "stalled": ProblemKind("A group has stopped making progress.", ("RaftlogGroupStalled",)),
     "watermark": ProblemKind("A processor's watermark is waiting for a quiet partition."),
     "lag": ProblemKind("A group is far behind.", ("RaftlogGroupBehind",)),
+    "table_history": ProblemKind("A table has so many versions that a pipeline's writes are slow."),
     "queue": ProblemKind("A queue has no workers, holds back new tasks, or is not protected from retention."),
     "dead": ProblemKind("A queue or a processor has dead letters.", ("RaftlogDeadLetters",)),
 }

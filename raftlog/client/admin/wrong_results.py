@@ -17,7 +17,7 @@ from raftlog.client.admin.descriptions import (
 from raftlog.client.admin.losses import LossDescription
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.errors import ConfigError
-from raftlog.record.table_findings import TABLES_PREFIX, parse_findings
+from raftlog.record.table_findings import TABLES_PREFIX, parse_findings, parse_long_history
 from raftlog.record.worker_status import REMEMBERED_S
 from raftlog.telemetry.visible import shell_command, visible
 from raftlog.util.units import format_rounded_duration
@@ -72,6 +72,7 @@ def find_wrong_results(
     by_name = {topic.name: topic for topic in topics}
     for group in groups:
         yield from _unstored_table_findings(group)
+        yield from _long_history(group)
         yield from _expiring_tombstones(group, by_name)
     for topic in topics:
         if count := sum(each.forgets_task_ids for each in topic.partitions):
@@ -123,6 +124,18 @@ def _unstored_table_findings(group: GroupDescription) -> Iterator[Finding]:
         if time.time() - at < REMEMBERED_S:
             what, do = _TABLE_FINDINGS[kind]
             yield Finding("table", f"the table pipeline of group {visible(group.name)} {what}", do)
+
+
+def _long_history(group: GroupDescription) -> Iterator[Finding]:
+    # An old report is ignored, because the pipeline has stopped or has moved on to another table.
+    reports = filter(None, (parse_long_history(each.metadata) for each in group.offsets))
+    if any(time.time() - each.seen_s < REMEMBERED_S for each in reports):
+        yield Finding(
+            "table_history",
+            f"group {visible(group.name)} writes to a table with so many versions that its writes are slow",
+            'pass keep_history="1h" to write_iceberg or write_delta, which deletes older versions; if you '
+            "already do, shorten that duration or raise the stream's max_seconds",
+        )
 
 
 def _expiring_tombstones(group: GroupDescription, topics: dict[str, TopicDescription]) -> Iterator[Finding]:

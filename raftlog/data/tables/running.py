@@ -88,6 +88,8 @@ class Table(Protocol[W_contra]):
     """
 
     rules: TableRules
+    has_long_history: bool
+    """Whether :meth:`positions` has found so many versions that writes are slow."""
 
     def positions(self, step: Step) -> Positions: ...
     def read_rows(self, keys: pa.Table, columns: Sequence[str]) -> pa.Table: ...
@@ -259,7 +261,9 @@ class TasksTarget(Generic[W]):
         return str(self._table)
 
     def positions(self, step: Step) -> Positions:
-        return self._table.positions(step)
+        positions = self._table.positions(step)
+        self.result = replace(self.result, long_history=self._table.has_long_history)
+        return positions
 
     def write(self, ds: ray.data.Dataset, step: Step | None) -> W | Unmade:
         """Run the Dataset and write its files. If the rows have new columns, add them to the table and run
@@ -299,7 +303,7 @@ class TasksTarget(Generic[W]):
         else:
             written = files.written(result.files)
         dead_letter_table_rejects(ds, rejected)
-        self.result = result.findings.result()
+        self.result = replace(result.findings.result(), long_history=self.result.long_history)
         warn_of_possibly_erased(str(self), self.result.possibly_erased)
         if self._keyed is not None and self.result.unmatched_keys:
             logger.warning(

@@ -446,6 +446,7 @@ class _Write:
             else:
                 origin = followed.tables.get(self._table, TableRange(0, 0)).origin
             followed = followed.with_findings(self._findings, int(time.time()))
+            followed = followed.with_history(self._table, self._target.result.long_history, int(time.time()))
             extent = TableRange(origin, positions[name], self._tombstones.watch.needed_from(*self._key(name)))
             rows[name] = followed.with_table(offset, self._table, extent).to_commit()
         _try_commit_offsets(self._log, self._group, rows)

@@ -16,7 +16,9 @@ import pytest
 from deltalake import DeltaTable
 from pyiceberg.io.pyarrow import PyArrowFile
 
+import raftlog
 from raftlog.archive.folder_bucket import FolderBucket
+from raftlog.data.group_tables import GroupProgress, TableRange
 from raftlog.data.tables import delta, iceberg, iceberg_expiry, parquet
 from raftlog.data.tables.delta import DeltaLog
 from raftlog.data.tables.history import parse_keep_history
@@ -25,8 +27,10 @@ from raftlog.data.tables.iceberg_removal import Removal
 from raftlog.data.tables.parquet import ParquetFolder, file_prefix, parquet_files
 from raftlog.data.tables.positions import Place
 from raftlog.errors import ConfigError
+from raftlog.record.table_findings import parse_long_history
 from tests.data.tables import iceberg_kit, test_delta
 from tests.data.tables.iceberg_kit import NAME, make_catalog, numbers, position
+from tests.data.tables.local_kit import Feed, kinds
 from tests.data.tables.table_kit import TOPIC_ID, patient, step
 
 
@@ -35,6 +39,28 @@ def test_keep_history_must_be_a_duration(given: Any) -> None:
     assert parse_keep_history("1h") == 3600
     with pytest.raises(ConfigError, match="keep_history"):
         parse_keep_history(given)
+
+
+@kinds("iceberg")
+def test_health_names_the_option_until_the_history_is_short(
+    feed: Feed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def advice() -> list[str]:
+        return [each.do for each in raftlog.health(feed.log).problems if each.kind == "table_history"]
+
+    monkeypatch.setattr(iceberg, "LONG_HISTORY_SNAPSHOTS", 2)
+    monkeypatch.setattr(iceberg_expiry, "EXPIRED_AT_ONCE_MIN", 1)
+    assert [feed.step({"n": n}).long_history for n in range(4)] == [False, False, False, True]
+    assert ["keep_history=" in each for each in advice()] == [True]
+    monkeypatch.setattr(iceberg, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+    assert [feed.step({"n": n}, keep_history="1h").long_history for n in range(2)] == [True, False]
+    assert advice() == []
+
+
+def test_another_table_does_not_clear_the_report_of_a_long_history() -> None:
+    progress = GroupProgress(0).with_table(0, "a" * 12, TableRange(0, 0)).with_history("a" * 12, True, 7)
+    metadata = progress.with_history("b" * 12, False, 8).to_commit()[1]
+    assert parse_long_history(metadata) == ("a" * 12, 7)
 
 
 # -- Iceberg -------------------------------------------------------------------------------------------------
