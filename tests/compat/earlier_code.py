@@ -10,10 +10,10 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
-def code_of(commit: str, folder: Path) -> Path:
-    """Extract a commit's package into a folder, and return the folder for use in PYTHONPATH."""
+def code_of(commit: str, folder: Path, *more: str) -> Path:
+    """Extract a commit's package, and any ``more`` folders, into a folder to be used in PYTHONPATH."""
     packed = subprocess.run(
-        ["git", "-C", ROOT, "archive", commit, "raftlog"], capture_output=True, check=False
+        ["git", "-C", ROOT, "archive", commit, "raftlog", *more], capture_output=True, check=False
     )
     if packed.returncode:
         pytest.skip(f"this clone does not have commit {commit}")
