@@ -41,15 +41,15 @@ class Allowance(NamedTuple):
 ALLOWANCES = (
     # A partition lists its volumes in memory, and this partition has no retention.
     Allowance("broker *: memory", 1 * KIB, "volume"),
-    # Ray never deletes the logs of a worker or a job that has ended.
+    # Ray's agent keeps the counters of every worker that has ever reported metrics.
+    Allowance("ray::DashboardAgent *: memory", 100 * KIB, "worker"),
+    # Ray never deletes the logs of a worker that has ended. raftlog deletes those of its deployments.
     Allowance("logs/worker-*: files", 2, "worker"),
     Allowance("logs/worker-*: size", 4 * KIB, "worker"),
     Allowance("logs/python-core-*: files", 2, "worker"),
     Allowance("logs/python-core-*: size", 64 * KIB, "worker"),
     Allowance("logs/events/event_CORE_WORKER_*: files", 1, "worker"),
     Allowance("logs/export_events/event_EXPORT_TASK_*: files", 1, "worker"),
-    Allowance("logs/job-driver-*: files", 1, "deploys"),
-    Allowance("logs/jobs/supervisor-*: files", 1, "deploys"),
     Allowance("logs/runtime_env_setup-*: files", 1, "deploys"),
 )
 

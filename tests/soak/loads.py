@@ -122,6 +122,7 @@ def load_table(log: raftlog.Log, run: Run) -> None:
     from pyiceberg.catalog import load_catalog
 
     catalog = load_catalog("lake", uri=f"sqlite:///{run.folder}/catalog.db", warehouse=str(run.folder))
+    options = {"catalog": catalog, "create": True, "keep_history": f"{pace.EXPIRY_MS}ms"}
     sent = 0
     with log.producer(linger_ms=0) as producer:
         batches = iter(raftlog.stream("rows", group="lake", schema="json", max_rows=1, log=log))
@@ -131,7 +132,7 @@ def load_table(log: raftlog.Log, run: Run) -> None:
             with run.timed():
                 batch = next(batches)
                 commit = "lake", raftlog.offsets_of(batch)
-                raftlog.write_iceberg(batch, "soak.rows", catalog=catalog, create=True, commit=commit)
+                raftlog.write_iceberg(batch, "soak.rows", commit=commit, **options)
     check_numbers(catalog.load_table("soak.rows").scan().to_arrow()["number"].to_pylist(), sent)
 
 

@@ -135,6 +135,7 @@ class _Sampler:
         topic_id = bytes.fromhex(log.describe_topic("volumes").topic_id)
         self._volumes = folder / "archive/default" / volumes_folder(topic_id, 0)
         self._rounds: Counter[str] = Counter()
+        self._workers: set[str] = set()
         self._began = time.monotonic()
 
     @property
@@ -171,4 +172,6 @@ class _Sampler:
     def _count_workers(self) -> int:
         """Return how many Ray workers and drivers have started, each of which leaves one such log."""
         logs = (self._folder / "session_latest/logs").glob("python-core-*")
-        return len({each.name.partition(".")[0] for each in logs})
+        # raftlog deletes the logs of old deployments, so remember the names.
+        self._workers.update(each.name.partition(".")[0] for each in logs)
+        return len(self._workers)
