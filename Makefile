@@ -93,10 +93,10 @@ total-loss: $(READY)  ## Run an exactly-once pipeline on Ray, and destroy every 
 	$(SAY) "total-loss: examples/total_loss.py"
 	@$(BIN)/python examples/total_loss.py $(ARGS)
 
-# The tests on Ray often wait for processes to start, so they share the cores with the static checks.
+# The tests on Ray often wait for processes to start, so they run beside the quick tests, which last longer.
 test: $(READY)  ## Run what must pass before a change is merged: static checks, quick tests, and the main guarantees on Ray
-	@$(MAKE) --jobs=3 --output-sync=target on-ray $(STATIC)
-	@$(MAKE) quick
+	@$(MAKE) static
+	@$(MAKE) --jobs=2 on-ray quick
 
 test-all: $(READY)  ## Run all tests, for hours. A second call continues where the first stopped (KEEP=, ONLY=)
 	@$(ALL_TESTS)
