@@ -177,7 +177,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], Path], int]] = {
 }
 
 
-@pytest.mark.slow_cases("journal")
+@pytest.mark.quick_cases("identity", "manifest")
 @pytest.mark.parametrize("case", DAMAGE)
 def test_damaged_data_directory_is_rejected(folder: Path, case: str) -> None:
     find, position = DAMAGE[case]
@@ -192,6 +192,7 @@ def test_damaged_data_directory_is_rejected(folder: Path, case: str) -> None:
     starts(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 10])
 def test_data_directory_with_a_truncated_identity_file_is_rejected(folder: Path, size: int) -> None:
     path = folder / "broker-0" / "IDENTITY"

@@ -196,7 +196,7 @@ def written_at_last(world: World, encoded: bytes) -> int:
             world.loop.run_for(0.02)
 
 
-@pytest.mark.slow_cases("1")
+@pytest.mark.quick_cases(0, 3)
 @pytest.mark.parametrize("seed", range(6))
 def test_5_membership_changes_during_a_network_partition(seed: int) -> None:
     """nats-io/nats-server#7545: acknowledged messages were lost when the membership changed during a network
@@ -322,6 +322,7 @@ def test_10_state_changed_before_an_append_does_not_corrupt_a_snapshot() -> None
         assert kept[0] == kept[1] == kept[2]
 
 
+@pytest.mark.slow
 def test_19_moving_a_partition_causes_no_duplicates() -> None:
     """AutoMQ/automq#437: the producers' state did not move with a partition, so resent batches were appended
     again.
@@ -356,6 +357,7 @@ def test_19_moving_a_partition_causes_no_duplicates() -> None:
         assert world.fetched(connection, 15) == [b"7", b"8"]
 
 
+@pytest.mark.slow
 def test_20_heartbeats_reset_election_timers() -> None:
     """redpanda-data/redpanda#30817: optimized heartbeats no longer reset the followers' election timers,
     which caused needless elections.

@@ -203,6 +203,7 @@ def test_leaders_stay_if_no_majority_has_free_space(world: World) -> None:
         assert world.fetched(connection)[0] == b"0" + BIG
 
 
+@pytest.mark.quick_cases("0-through the journal", "1048576-straight to the segment")
 @SIZES
 @pytest.mark.parametrize("room", [0, 1 << 20])
 def test_a_broker_that_starts_on_a_full_disk_can_delete_a_topic_to_free_space(room: int, size: int) -> None:

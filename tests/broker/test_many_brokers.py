@@ -157,6 +157,7 @@ def test_unconnected_brokers_learn_liveness_addresses_and_leaders_from_the_hub(m
         assert len(answer.brokers) == 12
 
 
+@pytest.mark.slow
 def test_other_voters_relay_updates_from_brokers_that_the_hub_cannot_reach():
     with World(12, partitions=4, config=KAFKA) as world:
         cluster, hub, old = world.cluster, broker_name(world.metadata_leader()), world.leader(2)
@@ -184,6 +185,7 @@ def test_the_name_of_a_deleted_topic_is_free_when_its_lost_broker_is_removed(mon
         mover.kill_controllers()
 
 
+@pytest.mark.slow
 def test_slow_heartbeats_keep_their_interval_with_an_odd_number_of_rounds(monkeypatch):
     with World(8, partitions=16, config=BrokerConfig(heartbeat_ms=200)) as world:
         world.loop.run_for(5.0)
@@ -223,6 +225,7 @@ def test_metadata_votes_move_to_stable_nodes_in_all_zones_and_off_absent_brokers
             cluster.loop.run_for(1.0)
 
 
+@pytest.mark.slow
 def test_a_broker_that_moved_and_knows_no_current_voter_is_found(monkeypatch):
     with closing(SimCluster(1, 12)) as cluster:
         cluster.start()

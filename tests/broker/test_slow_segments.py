@@ -56,6 +56,7 @@ def write_all(world: World, count: int) -> tuple[int, int]:
     return busy, most
 
 
+@pytest.mark.quick_cases("slow0")
 @pytest.mark.parametrize("slow", [[0], [0, 1, 2]])
 def test_producers_wait_for_the_leaders_disk(monkeypatch: pytest.MonkeyPatch, slow: list[int]) -> None:
     """The test runs with one slow broker and with a cluster of slow brokers. In the cluster, the brokers must

@@ -54,7 +54,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
             yield dict(os.environ)
 
 
-@pytest.mark.quick_cases("topics list-True", "status --json-False")
+@pytest.mark.quick_cases("topics list-True")
 @pytest.mark.parametrize(
     ("command", "draws"),
     [

@@ -229,6 +229,7 @@ def test_stalled_producer_warns_once() -> None:
     )
 
 
+@pytest.mark.quick_cases("3-flags0-False")
 @pytest.mark.parametrize(
     ("partitions", "flags", "warns"), [(3, [], False), (5, [], True), (5, ["--by-key"], False)]
 )

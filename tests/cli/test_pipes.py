@@ -86,6 +86,7 @@ def topic_with(run: Callable[..., Any], name: str, lines: int) -> str:
     return name
 
 
+@pytest.mark.slow
 def test_follow_prints_a_record_as_soon_as_it_is_there(
     cluster: LocalCluster, run: Callable[..., Any]
 ) -> None:
@@ -153,6 +154,7 @@ def test_member_prints_and_commits_its_records_before_another_member_takes_over(
     assert seen == [5]
 
 
+@pytest.mark.slow
 def test_from_end_prints_only_new_records(cluster: LocalCluster, run: Callable[..., Any]) -> None:
     topic = topic_with(run, "tailed", 3)
     with command(
@@ -217,6 +219,7 @@ def test_table_output_exits_quietly_when_the_pipe_is_closed(
         assert end(process) == (0, b"")
 
 
+@pytest.mark.slow
 def test_idle_follow_notices_that_the_pipe_is_closed(cluster: LocalCluster, run: Callable[..., Any]) -> None:
     topic = topic_with(run, "silent", 1)
     with command(cluster, "consume", topic, "--follow") as process:

@@ -143,6 +143,7 @@ def test_missing_data_gives_a_one_line_error(tmp_path: Path) -> None:
         assert result.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_unreadable_batch_is_reported(tmp_path: Path) -> None:
     """The first release could write batches with one record more than their header says. Their checksums are
     valid, but every reader stops at them.

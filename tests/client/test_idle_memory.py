@@ -45,6 +45,7 @@ async def growth(wait: Callable[[], Awaitable[Any]]) -> float:
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_polling_an_idle_topic_does_not_leak(world: SimWorld) -> None:
     world.cluster.create(TOPIC)
 

@@ -160,6 +160,7 @@ def write_to(world: AnnsWorld, *records: tuple[str, bytes]) -> None:
     world.run(write())
 
 
+@pytest.mark.quick_cases("None")
 @pytest.mark.parametrize("group", [None, GROUP])
 def test_consumer_continues_with_the_topic_it_may_still_read(world: AnnsWorld, group: str | None) -> None:
     read = [acl(READ, Resource.TOPIC, topic) for topic in (TOPIC, OTHER)]

@@ -50,7 +50,7 @@ async def replace(world: TransactionWorld, count: int) -> None:
     await world.loop.run_as("other", other())
 
 
-@pytest.mark.quick_cases("commit-0.0", "transaction-15.0")
+@pytest.mark.quick_cases("commit-0.0")
 @pytest.mark.parametrize("after_s", [0.0, pytest.param(1.0, marks=pytest.mark.slow), 15.0])
 @pytest.mark.parametrize("how", ["commit", "transaction"])
 def test_offsets_of_a_deleted_topic_do_not_apply_to_the_recreated_one(how: str, after_s: float) -> None:
@@ -74,7 +74,7 @@ def test_offsets_of_a_deleted_topic_do_not_apply_to_the_recreated_one(how: str, 
         world.run(work())
 
 
-@pytest.mark.quick_cases("runs-commit", "has left-transaction")
+@pytest.mark.quick_cases("runs-commit")
 @pytest.mark.parametrize("how", ["commit", "transaction"])
 @pytest.mark.parametrize("successor", ["runs", "has left"])
 def test_member_of_a_deleted_group_cannot_commit_to_the_recreated_one(how: str, successor: str) -> None:

@@ -35,6 +35,7 @@ async def write_all(producer: aio.Producer, value: bytes) -> list[int]:
     return [(await each).partition for each in sent]
 
 
+@pytest.mark.quick_cases("all-the program itself", "0-another one")
 @pytest.mark.parametrize("who", ["the program itself", "another one"])
 @pytest.mark.parametrize("acks", ["all", 0])
 def test_a_producer_writes_to_the_new_topic(who: str, acks: object) -> None:
@@ -133,6 +134,7 @@ def test_a_transaction_that_has_written_to_a_deleted_topic_fails() -> None:
         assert world.read(OTHER) == []
 
 
+@pytest.mark.slow_cases("g")
 @pytest.mark.parametrize("group", [None, "g"])
 def test_consumer_abandons_a_leader_that_missed_the_deletion(group: str | None) -> None:
     """The leader is partitioned from the other brokers, but not from the consumer. It would keep responding

@@ -74,6 +74,7 @@ def test_huge_timestamp_seeks_to_the_end(world: SimWorld) -> None:
     consume(world, work)
 
 
+@pytest.mark.quick_cases("-1", "-3")
 @pytest.mark.parametrize("to", BEFORE_1970)
 def test_a_group_is_reset_to_a_time_before_1970(to: int | datetime) -> None:
     with TransactionWorld() as world:

@@ -79,7 +79,7 @@ async def pages(
             await log.close()
 
 
-@pytest.mark.quick_cases("1000-False-False", "70-True-True")
+@pytest.mark.quick_cases("70-True-True")
 @pytest.mark.parametrize("newest", [False, True])
 @pytest.mark.parametrize(("count", "many"), [(9, False), (1000, False), (70, True)])
 def test_pages_contain_each_record_once_in_time_order(

@@ -242,6 +242,7 @@ def test_a_new_broker_that_is_slow_to_start_is_not_replaced(
     world.wait(lambda: world.mover.forgotten() == [added])
 
 
+@pytest.mark.slow
 def test_a_broker_that_returns_just_after_the_timeout_is_not_replaced(
     controlled_cluster: Callable[..., ControlledCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -281,6 +282,7 @@ def test_a_broker_that_returns_just_after_the_timeout_is_not_replaced(
     assert world.holders == before
 
 
+@pytest.mark.quick_cases("0.0", "0.2", "0.8")
 @pytest.mark.parametrize("after", [0.0, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.3])
 def test_a_controller_may_die_at_any_step(
     controlled_cluster: Callable[..., ControlledCluster], after: float

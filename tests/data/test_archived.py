@@ -185,6 +185,7 @@ class Counting:
         return await self._bucket.read(name, start, size)
 
 
+@pytest.mark.quick_cases("8388608-1048576")
 @pytest.mark.parametrize(("first_bytes", "margin_bytes"), [(8 << 20, 1 << 20), (30_000, 9000), (3000, 0)])
 def test_first_records_are_fetched_together_with_the_index(
     archive: str, first_bytes: int, margin_bytes: int, monkeypatch: pytest.MonkeyPatch
@@ -332,6 +333,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 def test_brokers_are_asked_only_for_records_that_are_not_archived(
     running: LocalCluster, asked: list[int]
 ) -> None:

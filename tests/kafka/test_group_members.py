@@ -269,7 +269,12 @@ def name_of(value: Any) -> str:
     return str(getattr(value, "__name__", value))
 
 
-@pytest.mark.slow_cases("Kip848Member-range")
+@pytest.mark.quick_cases(
+    "ConfluentMember-range",
+    "Kip848Member-uniform",
+    "KafkaPythonMember-RangePartitionAssignor",
+    "AiokafkaMember-RangePartitionAssignor",
+)
 @pytest.mark.parametrize(("member", "assignor"), MEMBERS, ids=name_of)
 def test_two_members_share_the_partitions_until_one_leaves(
     cluster: LocalCluster, member: type[Member], assignor: Any
@@ -301,7 +306,7 @@ def test_a_static_member_restarts_without_a_rebalance(cluster: LocalCluster) -> 
     group.close()
 
 
-@pytest.mark.slow_cases("KafkaPythonMember-RangePartitionAssignor")
+@pytest.mark.slow_cases("ConfluentMember-cooperative-sticky", "KafkaPythonMember-RangePartitionAssignor")
 @pytest.mark.parametrize(
     ("member", "assignor"), [MEMBERS[0], MEMBERS[2], MEMBERS[3], MEMBERS[5], MEMBERS[9]], ids=name_of
 )
@@ -321,12 +326,7 @@ def test_a_group_survives_its_coordinator(cluster: LocalCluster, member: type[Me
     group.close()
 
 
-@pytest.mark.slow_cases(
-    "ConfluentMember-cooperative-sticky",
-    "ConfluentMember-range",
-    "KafkaPythonMember-CooperativeStickyAssignor",
-    "KafkaPythonMember-RangePartitionAssignor",
-)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("member", "assignor"), [MEMBERS[0], MEMBERS[2], MEMBERS[5], MEMBERS[8], MEMBERS[9]], ids=name_of
 )

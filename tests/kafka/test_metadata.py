@@ -60,6 +60,7 @@ def native_leaders(cluster: LocalCluster, topic: str) -> dict[int, int | None]:
     return {each.index: each.leader for each in cluster.log.describe_topic(topic).partitions}
 
 
+@pytest.mark.quick_cases("leaders_by_confluent")
 @pytest.mark.parametrize("ask", CLIENTS)
 def test_a_client_learns_all_leaders_from_any_broker(cluster: LocalCluster, ask: Any) -> None:
     first, second, third = cluster.kafka_servers.split(",")

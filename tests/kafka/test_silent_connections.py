@@ -21,6 +21,7 @@ class Watched(SimClient):
         self.is_lost = True
 
 
+@pytest.mark.quick_cases("nothing")
 @pytest.mark.parametrize(
     ("sent", "closes"),
     [(b"", True), (encode("api_versions", 0)[:5], True), (encode("api_versions", 0), False)],

@@ -109,6 +109,7 @@ def test_a_closed_client_releases_its_budget_only_when_its_requests_are_answered
     assert server.in_flight_bytes == 0
 
 
+@pytest.mark.quick_cases(0)
 def test_a_client_that_does_not_read_its_answers_is_not_read_either(world: RpcWorld) -> None:
     server = world.serve(limits=Limits(write_buffer_bytes=100 * KIB))
     connection = world.dial()

@@ -72,6 +72,7 @@ def without_a_leader_ms(voters: int, fault: Fault, seed: int) -> int:
     return group.run(60_000, lambda: bool(group.leader(rest)))
 
 
+@pytest.mark.quick_cases("killed_twice-5", "restarted-4", "split-3", "one_short-3")
 @pytest.mark.parametrize("voters", [3, 4, 5])
 @pytest.mark.parametrize("fault", [killed_twice, restarted, split, one_short])
 def test_a_unanimous_election_takes_no_longer_with_more_voters(voters: int, fault: Fault) -> None:

@@ -19,9 +19,10 @@ from raftlog.raft.quorum import VoteResult, is_voter, quorum_index, vote_result,
 from raftlog.raft.types import ENTRY_BYTES, ConfState, Entry, HardState, Snapshot
 from raftlog.record.frame import FrameKind
 from tests.raft.raft_cluster import MemoryDisk, chain
+from tests.random_inputs import examples
 
 REPEATABLE = settings(
-    max_examples=150,
+    max_examples=examples(150),
     stateful_step_count=40,
     deadline=None,
     derandomize=True,

@@ -98,6 +98,7 @@ def test_returning_to_a_default_topic_needs_the_permission_for_it(world, setting
     assert stored(world).values() == replace(DEFAULTS, retries=1).values()
 
 
+@pytest.mark.quick_cases("settings0")
 @pytest.mark.parametrize("settings", [{}, {"dead_letters": PAYROLL}, {"dead_letters": PAYROLL, "retries": 7}])
 def test_a_worker_that_keeps_the_stored_topic_needs_no_permission_for_it(world, settings):
     take(world, "admin", dead_letters=PAYROLL)

@@ -157,6 +157,7 @@ def test_lost_workers_transaction_is_aborted_only_if_its_user_may_abort_it(world
 # -- queues --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick_cases("False-0", "True-500")
 @pytest.mark.parametrize("limit_ms", [0, 500])
 @pytest.mark.parametrize("by_key", [False, True])
 def test_cost_of_a_workers_task_ranges_is_bounded_by_the_request_size(world, monkeypatch, limit_ms, by_key):

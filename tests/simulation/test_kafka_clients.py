@@ -74,7 +74,7 @@ def test_groups_process_everything(assigned: tuple[int, ...], mixed: tuple[int, 
     assert bool(counts["Kafka members joined groups of the other protocol"]) == bool(mixed)
 
 
-@pytest.mark.slow_cases("Java 4.1")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", range(len(KINDS)), ids=[kind.name for kind in KINDS])
 def test_topics_change_while_they_are_used(kind: int) -> None:
     kafka = KafkaProfile(kind, values=10, idempotent=1.0, changes=20)
@@ -88,13 +88,7 @@ def test_topics_change_while_they_are_used(kind: int) -> None:
     assert len(changed) == 3, "expected changes to partitions, records and settings"
 
 
-@pytest.mark.slow_cases(
-    "Java 4.1-one epoch",
-    "KafkaJS 2.2-an epoch each",
-    "KafkaJS 2.2-one epoch",
-    "librdkafka 2.14-an epoch each",
-    "librdkafka 2.14-one epoch",
-)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_classic", [True, False], ids=["one epoch", "an epoch each"])
 @pytest.mark.parametrize("kind", range(len(KINDS)), ids=[kind.name for kind in KINDS])
 def test_transactions_copy_everything_once(kind: int, is_classic: bool) -> None:

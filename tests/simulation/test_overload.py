@@ -62,6 +62,7 @@ def test_each_group_of_a_large_topic_is_elected_once(cluster: SimCluster) -> Non
     assert Counter(terms(cluster).values()) == {1: PARTITIONS}
 
 
+@pytest.mark.slow
 def test_after_a_restart_of_all_each_group_is_elected_once(cluster: SimCluster) -> None:
     for broker_id in list(cluster.brokers):
         cluster.kill_broker(broker_id)
@@ -95,6 +96,7 @@ def test_stalled_broker_is_replaced_as_leader_at_most_once(cluster: SimCluster, 
     assert max(terms(cluster).values()) <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quiet_after_ms", [0, 500])
 def test_on_a_starved_machine_all_brokers_keep_their_groups(quiet_after_ms: int) -> None:
     """Each broker gets only some milliseconds of CPU time at once, with pauses of a second or more."""

@@ -15,6 +15,7 @@ from simulator.workloads.pipeline_profile import PipelineProfile
 from simulator.workloads.workload import Workload
 
 
+@pytest.mark.quick_cases(5)
 @pytest.mark.parametrize("seed", [5, 11])
 def test_failed_disks_do_not_terminate_clients(seed: int) -> None:
     """Seed 3 of the first swarm found that a broker responded with StorageFailed after a failed sync.
@@ -43,6 +44,7 @@ def test_single_slow_worker_reaches_the_end() -> None:
     assert run_once(Profile(3, fault_count=0, values=5, pipeline=pipeline)).verdict is Verdict.GOOD
 
 
+@pytest.mark.slow
 def test_a_lost_broker_that_had_replicas_of_a_deleted_topic_is_removed() -> None:
     profile = Profile(3, weights={"wipe": 1.0}, fault_count=1, values=5, partitions=1, work_seconds=0.001)
     result = run_once(profile)
@@ -100,6 +102,7 @@ def test_restoring_the_preferred_leader_is_not_a_spurious_election() -> None:
     assert run_once(replace(draw(8_000_158), queue=None)).verdict is Verdict.GOOD
 
 
+@pytest.mark.slow
 def test_a_broker_that_the_metadata_forgot_is_replaced() -> None:
     """A removed broker exits when it learns of its removal, even after all faults are healed, and a new
     broker must join in its place."""
@@ -108,6 +111,7 @@ def test_a_broker_that_the_metadata_forgot_is_replaced() -> None:
     assert result.faults["joined"] == result.faults["forgotten"] == 1
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_broker_that_lost_its_file_system_detects_possible_data_loss(seed: int) -> None:
     """A broker once failed to notice that it had lost unsynced writes. Its boot id was unchanged, and its

@@ -20,6 +20,7 @@ from simulator.workloads.pipeline_profile import PipelineProfile
 PROFILE = Profile(3, fault_count=4, values=60, is_restricted=True, weights={"kill": 1.0, "isolate": 1.0})
 
 
+@pytest.mark.slow
 def test_every_request_is_tried_and_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     tried: set[type[Any]] = set()
     make = restricted_client._make

@@ -42,7 +42,7 @@ def run(profile: Profile) -> tuple[History, int]:
         workload.close()
 
 
-@pytest.mark.quick_cases(1, 9, 15, 35)
+@pytest.mark.quick_cases(1, 15)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_guarantees_hold(seed: int) -> None:
     result = run_once(draw(seed))

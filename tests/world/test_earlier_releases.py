@@ -14,6 +14,7 @@ from earlier_code import ROOT, code_of
 from tests.world.timetable import RELEASES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_broker_program_can_be_imported_with_an_earlier_release(release, tmp_path):
     code = code_of(release, tmp_path)

@@ -147,6 +147,7 @@ def test_a_lost_bucket_is_replaced_by_a_new_one_filled_from_the_disks(config: di
     assert following.read("orders") == ALL
 
 
+@pytest.mark.slow
 def test_a_broker_that_was_down_switches_to_the_moved_archive() -> None:
     site = stopped(3)
     copy(site, "b")

@@ -382,7 +382,7 @@ def lose_tail(host: Cutting, number: int, *, kept: int = 0) -> str:
     return name
 
 
-@pytest.mark.slow_cases("100")
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [0, 100])
 def test_a_tail_lost_while_the_cluster_is_idle_is_rewritten(
     kept: int, monkeypatch: pytest.MonkeyPatch

@@ -34,6 +34,7 @@ def test_partitions_are_saved_concurrently() -> None:
     host.close()
 
 
+@pytest.mark.quick_cases("0.0-delete", "0.02-compact", "0.03-delete")
 @pytest.mark.usefixtures("close_clusters")
 @pytest.mark.parametrize("policy", ["delete", "compact"])
 @pytest.mark.parametrize("delay_s", [0.0, 0.02, 0.03])

@@ -167,6 +167,7 @@ def test_the_leader_of_the_metadata_is_removed(host: Moving) -> None:
     host.produce(5)
 
 
+@pytest.mark.slow_cases("False-1", "True-0", "True-2", "True-3")
 @pytest.mark.parametrize("moment", range(4))
 @pytest.mark.parametrize("leads", [False, True])
 def test_one_of_two_brokers_is_removed(leads: bool, moment: int) -> None:

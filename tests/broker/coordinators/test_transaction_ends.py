@@ -201,6 +201,7 @@ def test_a_transaction_begins_only_after_the_previous_one_has_ended(monkeypatch:
                 world.answer(world.ask_leader(place, early))
 
 
+@pytest.mark.slow
 def test_transactions_of_many_producers_end_together() -> None:
     with CoordinatedWorld(partitions=2) as world:
         who = {f"id-{number}": world.init(f"id-{number}") for number in range(20)}

@@ -76,7 +76,7 @@ durable or applied, and with no, some or all markers written.
 """
 
 
-@pytest.mark.quick_cases("kill-2.0", "power-4.0")
+@pytest.mark.quick_cases("kill-2.0")
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 @pytest.mark.parametrize("how", ["kill", "power"])
 def test_a_transaction_survives_a_coordinator_crash_around_its_end(delay_ms: float, how: str) -> None:
@@ -440,6 +440,7 @@ def test_nothing_above_the_first_open_transaction_is_read() -> None:
         assert world.read() == [b"plain", b"a"]
 
 
+@pytest.mark.quick_cases("kill")
 @pytest.mark.parametrize("how", ["kill", "all lose power"])
 def test_the_last_stable_offset_survives_elections_and_replay(how: str) -> None:
     with CoordinatedWorld(topic_config={"segment_bytes": 1 << 16}) as world:

@@ -102,7 +102,7 @@ def test_a_damaged_sole_replica_can_still_be_read_and_written(is_running: bool) 
     host.close()
 
 
-@pytest.mark.quick_cases("file-first", "header-middle", "end-last", "all but the header-middle")
+@pytest.mark.quick_cases("file-first", "header-middle", "end-last")
 @pytest.mark.parametrize("which", [0, 2, -1], ids=["first", "middle", "last"])
 @pytest.mark.parametrize("what", ["file", "header", "end", "all but the header"])
 def test_a_lost_segment_does_not_affect_the_other_segments(which: int, what: str) -> None:

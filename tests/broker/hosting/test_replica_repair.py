@@ -136,6 +136,7 @@ async def _transfer(host: Host, broker_id: int) -> None:
     leader.host.mark(leader)
 
 
+@pytest.mark.slow
 def test_two_damaged_replicas_repair_each_other_while_the_third_is_down() -> None:
     host = filled(2)
     first, second, third = host.cluster.brokers
@@ -425,6 +426,7 @@ def test_a_failed_snapshot_request_is_retried(monkeypatch: pytest.MonkeyPatch) -
     host.close()
 
 
+@pytest.mark.slow
 def test_a_crash_during_a_repair_only_delays_it() -> None:
     host = filled(14)
     victim = host.followers()[0]

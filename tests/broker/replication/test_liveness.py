@@ -154,6 +154,7 @@ def test_a_killed_leader_is_replaced_at_once(world: World) -> None:
     rest(world)
 
 
+@pytest.mark.quick_cases("power")
 @pytest.mark.parametrize("how", ["power", "isolated", "paused"])
 def test_a_silently_failed_leader_is_replaced_within_two_election_timeouts(world: World, how: str) -> None:
     world.loop.run_for(10.0)

@@ -17,6 +17,7 @@ def run_without_invariants(seed: int, **topic: str) -> Host:
     return host
 
 
+@pytest.mark.quick_cases("while running")
 @pytest.mark.parametrize("copied", ["while running", "while stopped"])
 def test_an_old_copy_forms_no_majority_with_a_replica_that_is_behind(copied: str) -> None:
     host = run_without_invariants(1)

@@ -136,7 +136,7 @@ MOMENTS: dict[str, Callable[[Replica[Any]], bool]] = {
 }
 
 
-@pytest.mark.quick_cases("some chunks are here-False", "the log is being replaced-True")
+@pytest.mark.quick_cases("some chunks are here-False")
 @pytest.mark.parametrize("power", [False, True])
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_a_follower_that_dies_during_a_snapshot_transfer_recovers(

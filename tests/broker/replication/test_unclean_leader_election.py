@@ -17,6 +17,7 @@ from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import TOPIC, Host
 
 
+@pytest.mark.slow_cases("it is shorter")
 @pytest.mark.parametrize("fresh", [1, 30], ids=["its log is longer", "it is shorter"])
 def test_a_replica_that_kept_more_entries_than_the_new_leader_is_replaced(fresh: int) -> None:
     """Regression test: the replica assumed that its committed entries matched the new leader's, and

@@ -70,7 +70,7 @@ def at_rest(world: CoordinatedWorld) -> None:
     rest(world, 8)
 
 
-@pytest.mark.quick_cases("wrong_for_a_moment", "at_rest")
+@pytest.mark.quick_cases("wrong_for_a_moment")
 @pytest.mark.parametrize(
     "happens", [wrong_for_a_moment, behind_since_the_start, set_right_while_nothing_ran, at_rest]
 )

@@ -90,7 +90,7 @@ def rename(host: Host, count: int) -> None:
     host.produce(count, size=4001)
 
 
-@pytest.mark.quick_cases("the log is shorter-earliest", "the log has grown again-latest")
+@pytest.mark.quick_cases("the log is shorter-earliest")
 @pytest.mark.parametrize("reset", ["earliest", "latest"])
 @pytest.mark.parametrize("fresh", [1, 20], ids=["the log is shorter", "the log has grown again"])
 def test_a_consumer_resumes_at_the_point_of_divergence(
@@ -108,6 +108,7 @@ def test_a_consumer_resumes_at_the_point_of_divergence(
     host.close()
 
 
+@pytest.mark.quick_cases("the log is shorter")
 @pytest.mark.parametrize("fresh", [1, 20], ids=["the log is shorter", "the log has grown again"])
 def test_with_reset_policy_none_log_truncated_is_raised_until_a_seek(fresh: int) -> None:
     host, reader = shortened("none")

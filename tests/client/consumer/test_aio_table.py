@@ -121,6 +121,7 @@ def test_a_topic_that_is_created_again_has_none_of_the_old_rows() -> None:
         with_table(world, work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["catch_up", "lag"])
 def test_table_catches_up_with_a_recreated_topic(first: str) -> None:
     """The table learns of the topic's deletion while it is looking up the end offsets."""
@@ -226,6 +227,7 @@ def test_invalid_lookups_and_catch_up_targets_raise(world: SimWorld) -> None:
     with_table(world, work)
 
 
+@pytest.mark.slow
 def test_a_key_that_is_compacted_while_the_table_loads_is_in_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test: compaction replaced the key's record with one beyond the end offset that the table had
     looked up, so the table loaded neither record.

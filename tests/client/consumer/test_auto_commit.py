@@ -203,6 +203,7 @@ def committed_before_processing(world: GroupWorld, settings: dict[str, Any]) -> 
     return world.run(run(), node="one"), committed(world)
 
 
+@pytest.mark.quick_cases("True")
 @pytest.mark.parametrize("value", [True, "true"])
 def test_kafkas_dotted_name_commits_after_processing(world: GroupWorld, value: object) -> None:
     assert committed_before_processing(world, {"enable.auto.commit": value}) == (0, 10)

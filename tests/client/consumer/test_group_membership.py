@@ -403,7 +403,7 @@ def test_a_zombies_commit_is_refused_and_it_joins_again() -> None:
 # -- auto commit ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_cases("0", "1", "3")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_at_most_once_members_that_come_and_go_read_everything_exactly_once(seed: int) -> None:
     with GroupWorld(8, seed=seed) as world:

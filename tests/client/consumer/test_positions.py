@@ -132,7 +132,7 @@ def test_seek_while_a_fetch_is_being_built_does_not_read_from_the_beginning(
         assert world.run(work(), node="one") == []
 
 
-@pytest.mark.quick_cases("False-at-least-once", "True-exactly-once")
+@pytest.mark.quick_cases("True-exactly-once")
 @pytest.mark.parametrize("semantics", ["at-least-once", "exactly-once"])
 @pytest.mark.parametrize("dies", [False, True])
 def test_group_that_starts_at_latest_skips_no_record(semantics: str, dies: bool) -> None:
@@ -162,6 +162,7 @@ def test_group_that_starts_at_latest_skips_no_record(semantics: str, dies: bool)
         assert sorted(int(bytes(record.value)[1:-1]) for record in world.records(OTHER)) == [*range(12)]
 
 
+@pytest.mark.quick_cases("0.0", "0.005")
 @pytest.mark.parametrize("delay", [0.0, 0.002, 0.005, 0.01])
 def test_initial_offset_commit_does_not_overwrite_the_users_commit(delay: float) -> None:
     with GroupWorld(partitions=1) as world:

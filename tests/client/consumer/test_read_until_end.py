@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+import pytest
+
 from raftlog.errors import StaleMember
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld
 
@@ -38,6 +40,7 @@ def test_late_member_reads_its_reassigned_partitions_to_the_end() -> None:
         assert (one + two, bool(two)) == ([*range(300)], True)
 
 
+@pytest.mark.slow
 def test_expelled_member_reads_its_next_assignment_to_the_end() -> None:
     with GroupWorld(2) as world:
         world.produce(0, 100)

@@ -100,6 +100,7 @@ def test_large_outputs_or_large_state_end_a_transaction(
     assert sizes[:5] == [5, 20, 5, 5, 40]
 
 
+@pytest.mark.quick_cases("fails-plain", "is slow-state")
 @with_and_without_state
 @pytest.mark.parametrize("trouble", ["fails", "is slow"])
 def test_transactions_shrink_after_trouble_with_a_commit(
@@ -119,6 +120,7 @@ def test_transactions_shrink_after_trouble_with_a_commit(
     assert world.values() == NUMBERS
 
 
+@pytest.mark.quick_cases("hang")
 @pytest.mark.parametrize("trouble", ["hang", "outage", "outage with state"])
 def test_finished_batches_do_not_wait_for_a_later_one(
     world: StateWorld, sizes: list[int], trouble: str

@@ -84,6 +84,7 @@ def test_late_records_after_an_idle_upstream_partition_mention_idle(stages, capl
     assert "EventTime(idle=...)" in message
 
 
+@pytest.mark.quick_cases("1s-8", "2s-9")
 @pytest.mark.parametrize("level", [8, 9])
 @pytest.mark.parametrize("size", ["1s", "2s"])
 def test_a_window_that_cannot_be_written_affects_no_other(monkeypatch, level, size):
@@ -253,6 +254,7 @@ def test_both_stages_name_the_partition_that_they_wait_for(stages, caplog):
     assert "time of in[1] has" in second
 
 
+@pytest.mark.quick_cases("first0-partitions0-middle[0]")
 @pytest.mark.parametrize(
     ("first", "partitions", "holder"),
     [(ON_TIME, (0, 1), "middle[0]"), (FORWARD, (0,), "in[1]"), (FORWARD, (0, 1), None)],
@@ -379,6 +381,7 @@ def test_the_last_progress_is_found_behind_aborted_records(world):
 # -- what the state belongs to -------------------------------------------------------------------------------
 
 
+@pytest.mark.quick_cases("tumbling(size=2000ms)", "hopping(size=1000ms, step=500ms)")
 @pytest.mark.parametrize(
     "other",
     [
@@ -439,6 +442,7 @@ def test_state_without_timers_may_change_its_clock(world):
     assert world.values() == ["a1", "a2", "a3"]
 
 
+@pytest.mark.quick_cases("serdes0-8", "serdes1-9")
 @pytest.mark.parametrize("level", [8, 9])
 @pytest.mark.parametrize("serdes", [(serde.json, serde.string), (serde.string, serde.json)])
 def test_open_windows_cannot_change_their_serde(monkeypatch, level, serdes):
@@ -516,6 +520,7 @@ def test_a_window_does_not_adopt_the_old_state_of_a_function(world):
         world.process(COUNT, event_time=ON_TIME)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(ON_TIME, None), (None, ON_TIME)])
 def test_the_timers_of_old_state_cannot_change_their_clock(world, before, after):
     world.add("a")

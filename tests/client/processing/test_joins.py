@@ -236,6 +236,7 @@ def test_buffers_survive_a_restart_and_belong_to_their_sides(world: StateWorld, 
     assert world.values() == ["1+x", "2+none"]
 
 
+@pytest.mark.slow_cases("as_of")
 @each_kind
 def test_no_output_is_late_in_the_next_stage(world: StateWorld, make: Any) -> None:
     world.ask(lambda log: log.create_topic("counts", 1))
@@ -259,6 +260,7 @@ def test_only_the_record_for_which_the_function_fails_is_a_dead_letter(world: St
     assert (world.values(), world.values("in.dead")) == (["-6", "-12", "12", "6"], ["2"])
 
 
+@pytest.mark.slow_cases("as_of")
 @each_kind
 def test_the_worker_waits_while_the_function_is_broken(world: StateWorld, make: Any) -> None:
     """Calls that only buffer a record succeed. They must not count as evidence that the function works, or

@@ -58,6 +58,7 @@ def world():
         yield world
 
 
+@pytest.mark.quick_cases("settings0", "settings2")
 @pytest.mark.parametrize(
     "settings", [{}, {"semantics": "at-least-once"}, {"semantics": "at-most-once"}, {"order": "key"}]
 )

@@ -15,6 +15,7 @@ def broken(record):
     return record.valeu
 
 
+@pytest.mark.quick_cases("settings0-1-partition", "settings1-3-none")
 @pytest.mark.parametrize("order", ["partition", "none"])
 @pytest.mark.parametrize(("settings", "times"), [({}, 1), ({"retries": 2}, 3)])
 def test_at_most_once_calls_once_unless_retries_are_asked_for(order, settings, times):
@@ -30,6 +31,7 @@ def test_at_most_once_calls_once_unless_retries_are_asked_for(order, settings, t
     assert list(calls.values()) == [times] * 3
 
 
+@pytest.mark.slow_cases("none")
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_on_error_raise_stops_at_the_record_and_a_fixed_function_resumes_there(order):
     with ProcessWorld() as world:

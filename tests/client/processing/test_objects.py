@@ -36,6 +36,7 @@ def double(record, state=None):
     return Order(amount=2 * record.value.amount)
 
 
+@pytest.mark.quick_cases("settings0", "settings2")
 @pytest.mark.parametrize("settings", [{}, {"order": "none"}, {"batch_size": 2}, {"state": State()}])
 def test_a_function_takes_and_returns_objects(world, settings):
     world.write([(b"k", b"not JSON", 0), (b"k", b'{"amount":3}', 0), (b"k", b'{"amount":4}', 0)])

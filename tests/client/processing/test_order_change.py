@@ -43,6 +43,7 @@ def test_the_group_continues_where_it_was(world, old, new):
     assert numbers(world) == list(range(24))
 
 
+@pytest.mark.quick_cases("False-partition-none", "True-key-partition")
 @DIRECTIONS
 @pytest.mark.parametrize("repeats", [False, True])
 def test_changing_the_order_back_requires_choosing_a_position(world, old, new, repeats):

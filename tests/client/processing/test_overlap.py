@@ -43,6 +43,7 @@ class Watched:
         return most
 
 
+@pytest.mark.quick_cases("exactly-once")
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_one_further_batch_is_processed_during_a_commit(semantics: str) -> None:
     watched = Watched()
@@ -56,6 +57,7 @@ def test_one_further_batch_is_processed_during_a_commit(semantics: str) -> None:
     assert watched.events[: watched.events.index("committed")].count("call") == 5
 
 
+@pytest.mark.quick_cases("at-most-once")
 @pytest.mark.parametrize("kind", ["at-most-once", "slow calls", "state"])
 def test_calls_wait_for_the_commit_where_overlap_would_do_harm(kind: str) -> None:
     watched = Watched(0.06 if kind == "slow calls" else 0.0)

@@ -110,6 +110,7 @@ class ProcessWorld(TransactionWorld):
         raise AssertionError(f"only {len(set(self.read(OTHER)))} of {count} values reached the output topic")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
 def test_every_record_is_written_once_without_failures(semantics: str) -> None:
     with ProcessWorld() as world:
@@ -236,6 +237,7 @@ def test_a_function_that_raises_is_called_again() -> None:
         assert sorted(world.read(OTHER)) == expected(30)
 
 
+@pytest.mark.quick_cases("exactly-once")
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
 def test_a_record_that_always_fails_becomes_a_dead_letter(semantics: str) -> None:
     def fails(record: Record) -> Any:
@@ -300,6 +302,7 @@ BAD_OUTPUTS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_an_output_of_wrong_types_is_a_dead_letter_too(semantics: str) -> None:
     """Otherwise, every worker would crash on this record, and the group could never get past it."""
@@ -317,6 +320,7 @@ def test_an_output_of_wrong_types_is_a_dead_letter_too(semantics: str) -> None:
         assert sorted(map(int, dead)) == [*range(len(bad))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["\udcff", "x" * 20_000_000], ids=["not UTF-8", "long"])
 def test_an_unencodable_or_huge_error_message_still_makes_a_dead_letter(
     text: str, caplog: pytest.LogCaptureFixture
@@ -353,6 +357,9 @@ def dying_at(world: ProcessWorld, node: str, step: str, batch: int) -> Any:
 STEPS = ("polled", "transformed", "sent", "committed")
 
 
+@pytest.mark.quick_cases(
+    "exactly-once-sent", "exactly-once-committed", "at-least-once-sent", "at-most-once-transformed"
+)
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
 def test_losses_and_duplicates_are_exactly_what_the_mode_allows(semantics: str, step: str) -> None:
@@ -515,6 +522,7 @@ def test_the_loop_reaches_its_end_although_the_first_end_offset_lookup_fails(
         assert failed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", ["error", "record"])
 def test_a_large_record_or_error_fits_in_a_dead_letter(large: str) -> None:
     """Otherwise, every worker would crash on this record, and the group could never get past it."""
@@ -540,6 +548,7 @@ def never(record: Record) -> Any:
     raise ValueError("never")
 
 
+@pytest.mark.quick_cases("exactly-once")
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_a_dead_letter_keeps_any_timestamp_of_its_record(semantics: str) -> None:
     """Other clients may write timestamps in microseconds, timestamps before 1970, or no timestamp."""
@@ -640,6 +649,7 @@ def test_unusual_exceptions_make_dead_letters(error: BaseException) -> None:
 # -- mistakes in the user's program --------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases("none")
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_an_invalid_result_stops_the_loop_without_losing_records(order: str) -> None:
     with ProcessWorld() as world:

@@ -112,6 +112,7 @@ def pretend(monkeypatch, world):
     return pretend
 
 
+@pytest.mark.slow
 @ORDERS
 def test_a_waiting_or_stuck_processor_is_shown_but_does_not_affect_readiness(world, pretend, order):
     world.start(order=order)
@@ -139,6 +140,7 @@ def test_a_waiting_or_stuck_processor_is_shown_but_does_not_affect_readiness(wor
     assert world.kinds() == []
 
 
+@pytest.mark.quick_cases("partition")
 @ORDERS
 def test_a_real_outage_and_a_hung_call_are_reported(world, order):
     trouble = ["down"]
@@ -165,6 +167,7 @@ def test_a_real_outage_and_a_hung_call_are_reported(world, order):
     assert world.group().processor.record.startswith("orders[0]")
 
 
+@pytest.mark.quick_cases("partition")
 @ORDERS
 def test_a_killed_driver_is_reported_once_records_wait(world, order):
     world.produce(0, 4)
@@ -191,6 +194,7 @@ def test_a_killed_driver_is_reported_once_records_wait(world, order):
         world.group()
 
 
+@pytest.mark.slow
 def test_a_new_coordinator_knows_that_the_driver_was_killed():
     with World(3) as world:
         world.start()
@@ -286,6 +290,7 @@ def test_only_a_commit_that_moves_the_offset_is_progress(world):
     assert stalls == pytest.approx([30, 30, 30, 60], abs=1)
 
 
+@pytest.mark.quick_cases("None-partition", "failures-none")
 @pytest.mark.parametrize("order", ["partition", "none"])
 @pytest.mark.parametrize("custom", [None, "failures"])
 def test_dead_letters_are_counted_by_group_even_after_a_restart(world, order, custom):

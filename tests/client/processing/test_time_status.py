@@ -23,6 +23,7 @@ def send(world, *times):
     world.run(write(world.admin, TOPIC, [(b"k", b"", each) for each in times], partition=0))
 
 
+@pytest.mark.quick_cases("1-9-kinds0")
 @pytest.mark.parametrize(("on_time", "late", "kinds"), [(1, 9, []), (200, 20, []), (100, 20, ["late"])])
 def test_watermarks_and_late_records_are_shown(world, capsys, on_time, late, kinds):
     send(world, *[5000] * on_time, *[0] * late)

@@ -147,6 +147,7 @@ def test_endless_iterables_do_not_exhaust_memory(world: RealWorld) -> None:
             producer.send(TOPIC, bytes(1 << 20))
 
 
+@pytest.mark.quick_cases("gevent")
 @pytest.mark.parametrize("by", ["gevent", "eventlet"])
 def test_monkey_patched_green_threads_are_rejected_immediately(world: RealWorld, by: str) -> None:
     program = f"""

@@ -372,7 +372,7 @@ DELAYS_MS = (0, 2, 4, 6, 8, 11, 15, 20, 30)
 """Delays after the start of the first transaction, chosen to hit each of its steps and the time after it."""
 
 
-@pytest.mark.quick_cases("4", "11")
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 def test_a_successor_continues_after_the_client_dies_at_any_step(delay_ms: int) -> None:
     with TransactionWorld(seed=delay_ms + 1) as world:
@@ -427,6 +427,7 @@ def test_coordinator_crash_at_any_step_is_invisible_to_the_producer(delay_ms: in
 # -- outcomes in doubt ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick_cases("answer lost")
 @pytest.mark.parametrize("heard", [True, False], ids=["answer lost", "request lost"])
 def test_commit_without_a_response_is_in_doubt_until_it_is_retried(heard: bool) -> None:
     """Pulsar issue 19744 (mistake 15): a completed transaction must be remembered, so that a retry of its

@@ -106,6 +106,7 @@ def test_dead_letters_revived_by_an_earlier_release_are_not_retried_again():
         assert values(world.read(TOPIC)) == [b"a", b"b", b"c", b"d"]
 
 
+@pytest.mark.slow
 def test_concurrent_retries_revive_each_dead_letter_once_while_a_broker_dies(monkeypatch):
     monkeypatch.setattr(browsing, "PAGE_RECORDS", 3)
     letters = [b"%02d" % each for each in range(20)]
@@ -128,6 +129,7 @@ def test_concurrent_retries_revive_each_dead_letter_once_while_a_broker_dies(mon
         assert sorted(values(world.read(TOPIC))) == letters
 
 
+@pytest.mark.slow_cases("staged-True", "written-False", "committed-True")
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("moment", ["staged", "written", "committed"])
 def test_an_interrupted_retry_is_completed_by_the_next(is_killed, moment):

@@ -120,6 +120,7 @@ def test_a_cancellation_outlasts_the_arrival_of_another_group(world):
     assert world.use(use) == [b"y"]
 
 
+@pytest.mark.quick_cases("nothing")
 @pytest.mark.parametrize("before", ["nothing", "a cancellation", "a caller of release 1.0"])
 def test_an_unused_default_queue_does_not_hide_the_results_of_another_group(world, before):
     async def use(log):
@@ -134,6 +135,7 @@ def test_an_unused_default_queue_does_not_hide_the_results_of_another_group(worl
         assert world.use(use) == b"made"
 
 
+@pytest.mark.slow_cases("audit")
 @pytest.mark.parametrize("first", ["caller", "audit"])
 def test_an_established_default_group_gets_a_queue_in_added_partitions(world, first):
     async def use(log):

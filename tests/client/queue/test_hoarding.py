@@ -146,6 +146,7 @@ def start_pool(world, size, seconds):
     return done
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("size", [4, 100])
 def test_pool_holds_only_its_running_tasks_and_a_small_backlog(world, size):
     fill(world, 2_000)
@@ -158,12 +159,14 @@ def test_pool_holds_only_its_running_tasks_and_a_small_backlog(world, size):
     assert len(done) == 3 * size, "no slot of the pool should have been idle"
 
 
+@pytest.mark.slow
 def test_a_pool_with_short_tasks_is_not_slowed_down(world):
     fill(world, 2_000)
     done = start_pool(world, 8, 0.002)
     world.until(lambda: len(done) == 2_000, 1.0)
 
 
+@pytest.mark.quick_cases(5000)
 @pytest.mark.parametrize("enters", [0, 1, 5_000])
 def test_a_program_can_take_thousands_of_tasks_before_settling_them(world, enters):
     fill(world, 3_000)
@@ -199,6 +202,7 @@ def test_a_program_can_collect_tasks_while_another_task_runs_elsewhere(world):
     world.until(lambda: len(got) == 300, 10)
 
 
+@pytest.mark.slow
 def test_short_tasks_are_done_once_while_leaders_change(world):
     fill(world, 900)
     done = []

@@ -20,6 +20,7 @@ def world() -> Iterator[QueueWorld]:
         yield world
 
 
+@pytest.mark.quick_cases("away0")
 @pytest.mark.parametrize("away", [[0, 1], [0, 1, 2]])
 def test_a_worker_that_begins_during_an_outage_waits_for_its_end(world: QueueWorld, away: list[int]) -> None:
     done: list[bytes] = []

@@ -97,6 +97,7 @@ def test_before_the_upgrade_results_are_written_in_transactions(monkeypatch, tra
         assert (len(transactions), bool(outbox(world))) == (1, False)
 
 
+@pytest.mark.quick_cases("kill")
 @pytest.mark.parametrize("fault", ["hand over", "kill", "restart all"])
 def test_each_result_is_in_the_topic_once_whatever_happens_to_leaders(world, fault):
     ids = on_queue(world, lambda queue: queue.put_many([b"%d" % each for each in range(200)]))

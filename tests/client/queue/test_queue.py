@@ -513,6 +513,7 @@ def test_tasks_of_a_key_are_done_in_their_order(world: QueueWorld) -> None:
         assert [int(each) for each in values] == list(range(int(key[1:]), 120, 5))
 
 
+@pytest.mark.slow
 def test_work_continues_when_leaders_change(world: QueueWorld) -> None:
     done: list[bytes] = []
     for name in ("ann", "bob"):
@@ -700,7 +701,7 @@ def test_a_task_whose_result_may_not_be_written_is_tried_again(
     assert attempts == [1, 2, 3][: len(attempts)]
 
 
-@pytest.mark.slow_cases("in transactions")
+@pytest.mark.slow
 @pytest.mark.parametrize("small_bytes", [0, 10_000], ids=["in transactions", "with their ends"])
 def test_results_that_cannot_be_written_now_do_not_pile_up(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch, small_bytes: int
@@ -739,6 +740,7 @@ def test_results_that_cannot_be_written_now_do_not_pile_up(
     assert len(begun) == 500
 
 
+@pytest.mark.slow
 def test_deleted_topics_of_results_and_dead_letters_are_created_again(world: QueueWorld) -> None:
     async def serve() -> None:
         async with world.log("ann") as log, log.queue(TOPIC, retries=0) as queue:
@@ -777,6 +779,7 @@ def test_take_without_a_timeout_returns_the_available_tasks(world: QueueWorld) -
     assert world.run(take(), "ann") == [b"a"]
 
 
+@pytest.mark.quick_cases("5-5")
 @pytest.mark.parametrize(("replication", "wanted"), [(5, 5), (1, 3), ("auto", 3)])
 def test_results_and_dead_letters_have_as_many_replicas_as_their_queue(
     replication: int | str, wanted: int

@@ -34,7 +34,7 @@ def process(world: QueueWorld, name: str, fn: Any, *, until: Any = None, **setti
     return world.start(name, work())
 
 
-@pytest.mark.slow_cases("exactly-once")
+@pytest.mark.quick_cases("at-least-once")
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
 def test_more_workers_than_partitions_share_the_records(world: QueueWorld, semantics: str) -> None:
     world.put(*(b"%d" % each for each in range(60)))

@@ -76,6 +76,7 @@ def test_sequential_lookups_of_tasks_without_results_need_few_seeks(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 def test_results_larger_than_the_cache_need_few_seeks(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch, order: int
@@ -92,6 +93,7 @@ def test_results_larger_than_the_cache_need_few_seeks(
     assert len(sought) <= 2 * len(results._CLOCK_SKEW_MARGINS_MS)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("minutes", [1, 60])
 def test_a_clock_that_was_ahead_hides_no_result(world: QueueWorld, minutes: int) -> None:
     """The task ids come from a client whose clock was ahead, so their times are later than the results'."""

@@ -293,6 +293,7 @@ def test_each_group_gets_its_own_outcome(world, size):
     assert "compact" not in world.image.topics[RESULTS].config.get("cleanup_policy", "")
 
 
+@pytest.mark.quick_cases("reset")
 @pytest.mark.parametrize("how", ["reset", "delete"])
 def test_an_outcome_is_forgotten_when_its_queue_is_reset_or_deleted(world, how):
     async def use(log):

@@ -151,6 +151,7 @@ def most_within(begun, seconds):
     return max(sum(first <= each < first + seconds for each in times) for first in times)
 
 
+@pytest.mark.slow_cases("in all")
 @pytest.mark.parametrize("keys", [1, 50], ids=["in one partition", "in all"])
 def test_rate_limit_is_shared_by_all_partitions_and_workers(wide, keys):
     put_many(wide, [b"x"] * 100, keys=[b"%d" % (each % keys) for each in range(100)])
@@ -182,6 +183,7 @@ def test_higher_rate_limit_does_not_wait_for_the_permit_of_a_lower_one(world):
     world.until(lambda: len(fast) == 2, 3.0)
 
 
+@pytest.mark.quick_cases("none")
 @pytest.mark.parametrize("order", ["none", "key", "priority"])
 def test_each_key_has_its_own_rate_limit(world, order):
     put_many(world, [b"a"] * 6 + [b"b"] * 2 + [b"none"] * 5, keys=[b"a"] * 6 + [b"b"] * 2 + [None] * 5)

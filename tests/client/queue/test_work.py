@@ -30,6 +30,7 @@ async def attempts_of(queue, count: int) -> dict[bytes, int]:
     return found
 
 
+@pytest.mark.quick_cases("work")
 @pytest.mark.parametrize("form", ["work", "with"])
 def test_retry_later_postpones_a_task_without_counting_an_attempt(world: QueueWorld, form: str) -> None:
     times = []
@@ -91,6 +92,7 @@ def test_work_handles_results_failures_and_concurrency(world: QueueWorld) -> Non
     assert most == 3
 
 
+@pytest.mark.quick_cases("SIGTERM")
 @pytest.mark.parametrize("how", ["stop", "SIGTERM", "SIGINT"])
 def test_stopping_finishes_what_it_can_and_costs_no_attempt(world: QueueWorld, how: str) -> None:
     begun, cancelled = [], []

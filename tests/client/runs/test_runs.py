@@ -299,6 +299,7 @@ def arguments(**changes: Any) -> dict[str, Any]:
     return plain | {"connection": object(), "cycle": cycle, "rows": iter([1])} | changes
 
 
+@pytest.mark.quick_cases("changes0", "changes2")
 @pytest.mark.parametrize(
     "changes", [{"job": Job(date(2026, 1, 2))}, {"path": Path("b")}, {"limits": {"a": 1}}, {"more": 1}]
 )

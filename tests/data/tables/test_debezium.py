@@ -29,6 +29,7 @@ def one_block_each(batch: LocalDataset) -> LocalDataset:
     return LocalDataset(lambda: blocks, batch.context)
 
 
+@pytest.mark.quick_cases("None-iceberg", "one_block_each-delta")
 @kinds("iceberg", "delta")
 @pytest.mark.parametrize("through", [None, one_block_each])
 def test_placeholder_keeps_the_previous_value(feed: Feed, through: Any) -> None:
@@ -56,6 +57,7 @@ def test_placeholder_keeps_the_previous_value(feed: Feed, through: Any) -> None:
     assert feed.lake.rows("id", "words") == [("a", ["a"]), ("b'", ["new"]), ("d", None)]
 
 
+@pytest.mark.quick_cases("events0-delta")
 @kinds("delta")
 @pytest.mark.parametrize(
     "events",
@@ -149,6 +151,7 @@ def test_placeholder_in_unwrapped_events_keeps_only_its_own_column(feed: Feed) -
     assert feed.lake.rows("id", "body", "body__text") == [(1, "big", "new")]
 
 
+@pytest.mark.slow
 @kinds("delta")
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_source_table_may_have_more_columns_than_a_map_has_names(feed: Feed, is_wrapped: bool) -> None:

@@ -277,6 +277,7 @@ def die_after(commit: Commit) -> None:
     raise Killed
 
 
+@pytest.mark.quick_cases(0, 2)
 @pytest.mark.parametrize("seed", range(5))
 def test_each_row_is_written_once(uri: str, hooks: list[Any], seed: int) -> None:
     """The pipeline is restarted whenever it dies. Meanwhile another pipeline writes, checkpoints are created,

@@ -86,6 +86,7 @@ def test_commit_without_rows_advances_the_offsets(catalog: HookedCatalog) -> Non
     assert numbers(catalog) == [*range(5)]
 
 
+@pytest.mark.quick_cases("lose_answer")
 @pytest.mark.parametrize("fault", [lose_answer, lose_request, repeat_request])
 def test_catalog_faults_cause_no_loss_or_duplicates(catalog: HookedCatalog, fault: Any) -> None:
     write(catalog, 0, 10)
@@ -319,6 +320,7 @@ def die_after(commit: Commit) -> Any:
     raise Killed
 
 
+@pytest.mark.slow
 def test_concurrent_programs_write_each_row_once_per_group(tmp_path: Path) -> None:
     """Four programs write concurrently, two for each of two groups."""
     make_catalog(tmp_path)
@@ -334,6 +336,7 @@ def test_concurrent_programs_write_each_row_once_per_group(tmp_path: Path) -> No
     assert numbers(make_catalog(tmp_path)) == sorted([*range(40)] * 2)
 
 
+@pytest.mark.quick_cases(0, 2, 5)
 @pytest.mark.parametrize("seed", range(8))
 def test_each_row_is_written_once(tmp_path: Path, seed: int) -> None:
     """The pipeline is restarted whenever it dies. Meanwhile another pipeline writes, snapshots expire, and

@@ -39,6 +39,7 @@ def stored(feed: Feed) -> list[Any]:
     return without_nulls(feed.lake.table().sort_by("id").to_pylist(maps_as_pydicts="strict"))
 
 
+@pytest.mark.quick_cases("None-iceberg", "transformed-delta", "materialize-parquet")
 @kinds("iceberg", "delta", "parquet")
 @pytest.mark.parametrize("through", [None, transformed, LocalDataset.materialize])
 def test_values_of_another_type_go_to_sibling_columns(
@@ -108,6 +109,7 @@ def test_empty_values_do_not_determine_a_type(feed: Feed) -> None:
     assert stored(feed) == [{"id": 1, "c": {"n": 1}}, {"id": 2, "a": {"n": 1}, "b": "text"}]
 
 
+@pytest.mark.slow
 @kinds("delta")
 @pytest.mark.parametrize("through", [None, transformed])
 def test_struct_keeps_its_names_beyond_the_limit_for_maps(feed: Feed, through: Any) -> None:
@@ -141,6 +143,7 @@ def test_name_that_the_table_cannot_have_gets_an_alias(feed: Feed, first: Any, n
     assert stored(feed)[1:] == [{"id": 2, alias: 2, "in": [{alias: 2}]}, {"id": 3, alias: 3}]
 
 
+@pytest.mark.slow_cases("id-iceberg")
 @kinds("iceberg")
 @pytest.mark.parametrize("key", [None, "id"])
 def test_existing_names_that_differ_in_case_are_written_until_one_is_renamed(
@@ -200,6 +203,7 @@ def test_new_field_in_a_map_does_not_block_upserts(feed: Feed, through: Any) -> 
     assert json.loads(row["stock__text"]) == {"w1": {"state": "empty", "since": "May"}}
 
 
+@pytest.mark.quick_cases("json-iceberg")
 @kinds("iceberg")
 @pytest.mark.parametrize("schema", ["json", pa.schema({"id": pa.string(), "n": pa.int64()})])
 def test_strings_fit_a_uuid_column(feed: Feed, schema: Any) -> None:

@@ -411,7 +411,7 @@ def test_frames_that_do_not_continue_the_log_are_rejected() -> None:
 # -- a crash -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_cases("it rots at several places")
+@pytest.mark.quick_cases("a segment in the middle is missing")
 @pytest.mark.parametrize(
     "name", ["a segment in the middle is missing", "it rots at several places", "it is cut short"]
 )
