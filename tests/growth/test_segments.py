@@ -15,6 +15,7 @@ from tests.growth.counting import Work, assert_all_flat, counted
 SETTINGS = {
     "retention": {"retention_ms": "3650d", "retention_bytes": 1 << 50},
     "compaction": {"cleanup_policy": "compact", "min_compaction_lag_ms": "3650d"},
+    "archive": {"retention_ms": "3650d", "local.retention.ms": -1},
     "queue": {"retention_ms": "3650d"},
 }
 
@@ -41,6 +42,16 @@ def add_segments(cluster: AgingCluster, count: int) -> None:
     cluster.run_in_broker(add())
 
 
+def age(cluster: AgingCluster, count: int) -> None:
+    """Add segments. An archive receives them all as one volume, because volumes have tests of their own."""
+    store, replica = cluster.cluster.store, cluster.replica("t")
+    store.is_away = True
+    add_segments(cluster, count)
+    store.is_away = False
+    if cluster.broker.archive is not None:
+        cluster.loop.run_until(lambda: replica.log.volumes.end_offset == replica.committed_offset, 600.0)
+
+
 def measure(cluster: AgingCluster) -> dict[str, Work]:
     replica, log = cluster.replica("t"), cluster.replica("t").log
     found = {"timers": cluster.count_idle()}
@@ -56,14 +67,15 @@ def measure(cluster: AgingCluster) -> dict[str, Work]:
 
 @pytest.mark.quick_cases("retention-200")
 @pytest.mark.parametrize(
-    ("kind", "count"), [("retention", 200), ("compaction", 2000), ("queue", 2000), ("retention", 20_000)]
+    ("kind", "count"),
+    [("retention", 200), ("compaction", 2000), ("queue", 2000), ("archive", 2000), ("retention", 20_000)],
 )
 def test_the_work_does_not_grow_with_the_number_of_segments(kind: str, count: int) -> None:
-    with aging_cluster() as cluster:
+    with aging_cluster(archive="sim://bucket/a" if kind == "archive" else None) as cluster:
         cluster.run(create_topic(cluster, kind))
-        add_segments(cluster, 20)
+        age(cluster, 20)
         young = measure(cluster)
-        add_segments(cluster, count - 20)
+        age(cluster, count - 20)
         aged = measure(cluster)
         segments = cluster.replica("t").log.segments
         assert len(segments) >= count

@@ -45,6 +45,9 @@ class Tasks:
                 await put(b"bad")
             last = await put(b"good", id=f"id-{number}" if kind == "custom ids" else None)
         await self.queue.result(last)
+        if kind == "dead letters":  # from now on, the count has to leave out those that were removed
+            (oldest,) = await self.cluster.log.dead_letters("q", limit=1)
+            await self.cluster.log.remove_dead_letters("q", [oldest.id])
 
     def measure(self) -> dict[str, Work]:
         self.cluster.loop.run_for(1.0)
@@ -58,8 +61,8 @@ class Tasks:
 KINDS = ("results", "delayed", "dead letters", "custom ids")
 
 
-@pytest.mark.quick_cases("dead letters-60")
-@pytest.mark.parametrize(("kind", "how_many"), [("dead letters", 60), *((kind, 1000) for kind in KINDS)])
+@pytest.mark.quick_cases("dead letters-100")
+@pytest.mark.parametrize(("kind", "how_many"), [("dead letters", 100), *((kind, 1000) for kind in KINDS)])
 def test_the_work_does_not_grow_with_the_number_of_earlier_tasks(kind: str, how_many: int, caplog) -> None:
     caplog.set_level(logging.CRITICAL, "raftlog")
     with aging_cluster() as cluster:
