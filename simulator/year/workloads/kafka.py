@@ -1,4 +1,4 @@
-"""The simulator's Kafka clients: both kinds of producers, and a member of a group."""
+"""The simulator's Kafka clients: both kinds of producers, a group, and a share group."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from random import Random
 from typing import Final
 
 from raftlog import aio
+from raftlog.client.admin.health import Problem
 from raftlog.record.frame import Buffer
 from simulator.checks.history import Place
 from simulator.checks.observed_state import Violation
@@ -19,12 +20,14 @@ from simulator.kafka.consumer_member import ConsumerMember
 from simulator.kafka.group import GroupMember, Refused
 from simulator.kafka.invariants import KafkaInvariants
 from simulator.kafka.producer import KafkaProducer, SendFailed, Settings
+from simulator.kafka.share_member import ACCEPT, JAVA, ShareMember
 from simulator.kafka.transactions import TransactionalProducer, TransactionFailed
 from simulator.year.site import Site
 from simulator.year.workloads.workload import Workload
 
 _TOPIC: Final = "kafka"
 _MEMBER: Final = "kafka-member"
+_SHARER: Final = "kafka-sharer"
 
 
 class _ProtocolInvariants(KafkaInvariants):
@@ -58,6 +61,9 @@ class Kafka(Workload):
         # As in Kafka, a group that is away for a week loses its offsets.
         site.add_program(_MEMBER, self._consume, may_be_away=False)
         site.run(self.writer, self._open_producers())
+        self._unshared: set[bytes] = set()
+        self._sharer = ShareMember(site.run(_SHARER, self._connect(_SHARER, JAVA)), _SHARER, _TOPIC)
+        site.run(_SHARER, self._join_share_group())
 
     async def _connect(self, process: str, kind: Kind) -> KafkaClient:
         cluster = self.site.cluster
@@ -77,6 +83,7 @@ class Kafka(Workload):
         for value in (plain, transactional):
             self._written.expect(value)
             self._read.expect(value)
+            self._unshared.add(value)
         try:
             await self._idempotent.send(0, plain)
         except SendFailed as error:
@@ -114,6 +121,29 @@ class Kafka(Workload):
                             self._read.arrive(record.value)
                         await member.commit({0: records[-1].offset + 1})
                         self._has_uncommitted = False
+
+    async def _join_share_group(self) -> None:
+        """Poll for a while, because a share group starts at the end of the topic when it first fetches."""
+        for _ in range(5):
+            await self._sharer.poll()
+
+    def visit(self) -> None:
+        """Let the share group's member catch up. It polls only now, so its session has always expired."""
+        if self._unshared and not self.site.is_disturbed:
+            self.site.run(_SHARER, self._share())
+
+    async def _share(self) -> None:
+        # The poll after the last record delivers the acknowledgements.
+        while (records := await self._sharer.poll()) or self._unshared:
+            for record in records:
+                if record.value not in self._unshared:
+                    raise Violation(f"wrong result: the share group received {record}")
+                self._unshared.remove(record.value)
+                self._sharer.end(record, ACCEPT)
+                self.site.counts["results of the share group"] += 1
+
+    def explains(self, problem: Problem) -> bool:
+        return problem.kind in ("queue", "stalled") and _SHARER in problem.what and bool(self._unshared)
 
     def unfinished(self) -> Iterator[str]:
         if self._has_uncommitted:

@@ -11,7 +11,7 @@ from raftlog import Task, aio
 from raftlog.config import DAY_MS
 from raftlog.errors import UnknownTask
 from simulator.checks.observed_state import Violation
-from simulator.year.health import find_problems
+from simulator.year.dead_letters import remove_dead_letters
 from simulator.year.site import OPERATOR, RETENTION
 from simulator.year.workloads.workload import Workload
 
@@ -85,7 +85,7 @@ class Queues(Workload):
             if value not in bad:
                 self.site.run(self.writer, self._check_result(value, task_id))
         if bad:
-            self._remove_dead_letters(bad)
+            remove_dead_letters(self.site, _TOPIC, bad)
 
     async def _check_result(self, value: bytes, task_id: str) -> None:
         try:
@@ -94,19 +94,3 @@ class Queues(Workload):
             raise Violation(f"wrong result: task {value!r} has just ended, but {error}") from error
         if result != _result_of(value):
             raise Violation(f"wrong result: task {value!r} has the result {result!r}")
-
-    def _remove_dead_letters(self, values: list[bytes]) -> None:
-        """Act as an operator who learns of dead letters from ``health``."""
-        site, log = self.site, self.site.connect(OPERATOR)
-
-        def obstacles() -> Iterator[str]:
-            found = [each.value or b"" for each in site.run(OPERATOR, log.dead_letters(_TOPIC))]
-            if sorted(found) != sorted(values):
-                yield f"the queue's dead letters are {found}, expected {values}"
-            elif all(each.kind != "dead" for each in find_problems(site)):
-                yield "health does not report the queue's dead letters"
-
-        site.wait(obstacles, "dead letters")
-        letters = site.run(OPERATOR, log.dead_letters(_TOPIC))
-        site.run(OPERATOR, log.remove_dead_letters(_TOPIC, [each.id for each in letters]))
-        site.counts["dead letters removed"] += len(letters)
