@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from raftlog.client.processing.dead_letters import dead_letter_headers
-from raftlog.client.processing.failure_policy import LONE_AT_END_S, LONE_RECORDS_MAX
+from raftlog.client.processing.evidence import LONE_RECORDS_MAX
+from raftlog.client.processing.failure_policy import LONE_AT_END_S
 from raftlog.client.processing.work import Output
 from raftlog.record.types import Record
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 from raftlog.client.processing.batch_call import Reordered
 from raftlog.client.processing.call_queue import CallQueue
 from raftlog.client.processing.dead_letters import format_error
+from raftlog.client.processing.evidence import Code, Failure, Success
 from raftlog.client.processing.failure_policy import (
     OUTAGE_AT_END_S,
     FailurePolicy,
@@ -24,6 +25,7 @@ from raftlog.client.processing.output_check import (
     Inconclusive,
     InvalidReturnValue,
     OutputCheck,
+    ReturnedError,
     UncheckedOutputs,
 )
 from raftlog.client.processing.retry_later import RetryLater
@@ -39,7 +41,27 @@ ABANDONED_THREADS_MAX: Final = 256
 ``threads`` if that is more.
 """
 _FEW_FAILED_SHARE: Final = 0.05
-"""If a batch has only one failed result, or at most this share, its other results are witnesses enough."""
+"""If a batch has only one failed result, or at most this share, its other results are witnesses enough. That
+does not hold for a network failure, which may be the start of an outage.
+"""
+_RAN_WITH_VALUE: Final[tuple[Code, ...]] = "function", "deserializer"
+
+
+def _success_of(items: list[Item[Any]], results: list[Any]) -> Success:
+    """Return what the successful calls of a function without state have shown."""
+    has_value = items[0].record.value is not None or any(item.record.value is not None for item in items)
+    has_outputs = results[0] != [] or results.count([]) < len(results)
+    ran = _RAN_WITH_VALUE if has_value else ("function",)
+    return Success(ran, ("function",) if has_outputs else (), len(items))
+
+
+def _failure_of(item: Item[Any], error: BaseException) -> tuple[BaseException, Failure]:
+    """Return the error to report for a failed call, and what the failure policy needs to know about it."""
+    code: Code = "timer" if item.kind == "timer" else "function"
+    if not isinstance(error, FailedResult):
+        return error, Failure.of(error, code)
+    code = code if isinstance(error, ReturnedError) else "output"
+    return error.error, Failure.of(error.error, code, is_retried=False)
 
 
 class CallOutcomes:
@@ -67,6 +89,8 @@ class CallOutcomes:
         self._queue = queue
         self._stats = stats
         self._abandoned_threads = abandoned_threads
+        self.success_of = _success_of
+        """Returns what some successful calls have shown. A source with state replaces this function."""
         self.trials: list[Item[Any]] = []
         """The trials for the records that are failing now."""
         self._overtakers: list[Item[Any]] = []
@@ -98,7 +122,7 @@ class CallOutcomes:
         elif isinstance(error, RetryLater):
             self._postpone(items, error)
         elif not self._may_repeat:
-            self._note_failure(items[0], error, ticket)
+            self._note_failure(items[0], *_failure_of(items[0], error), ticket)
             for item in items[1:]:
                 self._report.make_dead_letter(item, error, attempts=1)
         else:
@@ -159,20 +183,26 @@ class CallOutcomes:
         are_few = len(failed) <= max(1, _FEW_FAILED_SHARE * len(items))
         postponed, signal = [], None
         for item, raised in failed:
-            cause = raised.error if isinstance(raised, FailedResult) else raised
+            cause, failure = _failure_of(item, raised)
             if item.is_discarded:
                 continue
             if isinstance(cause, RetryLater):
                 postponed.append(item)
                 signal = cause if signal is None or cause.delay > signal.delay else signal
-            elif good and (are_few or self._policy.is_counting) and isinstance(raised, FailedResult):
+            elif good and not failure.is_retried and self._is_decided(failure, good, accepted, are_few):
                 self._report.make_dead_letter(item, cause, item.attempts + 1)
             else:
-                self._note_failure(item, cause, ticket, is_retried=cause is raised)
+                self._note_failure(item, cause, failure, ticket)
         if signal is not None:
             self._postpone(postponed, signal)
         for _, raised in failed:
             release_frames(raised)
+
+    def _is_decided(self, failure: Failure, good: list[Item[Any]], results: list[Any], are_few: bool) -> bool:
+        """Return whether the good results of a batch are enough to judge one of its failed results."""
+        if not self._policy.rules.waits_out_outages:
+            return True
+        return are_few and not failure.is_network and self.success_of(good, results).is_witness_for(failure)
 
     def accept(
         self, items: list[Item[Any]], results: list[Any], ticket: Ticket, *, has_overtaken: bool = False
@@ -195,13 +225,13 @@ class CallOutcomes:
             elif self._overtakers:
                 self._overtakers = []
         recovered = [item for item in items if item in policy.suspects] if policy.suspects else []
-        self.note_success(items, ticket, recovered)
+        self.note_success(items, self.success_of(items, results), ticket, recovered)
 
     def note_success(
-        self, items: list[Item[Any]], ticket: Ticket, recovered: Sequence[Item[Any]] = ()
+        self, items: list[Item[Any]], success: Success, ticket: Ticket, recovered: Sequence[Item[Any]] = ()
     ) -> None:
         """Tell the failure policy that the function has worked."""
-        ruling = self._policy.succeeded(items, ticket, asyncio.get_running_loop().time())
+        ruling = self._policy.succeeded(items, success, ticket, asyncio.get_running_loop().time())
         if ruling is not None:
             again = [item for item in ruling.cleared if not item.is_trial]
             if recovered and self._overtakers:
@@ -231,15 +261,13 @@ class CallOutcomes:
                 again.append(item)
         return again
 
-    def _note_failure(
-        self, item: Item[Any], error: BaseException, ticket: Ticket, *, is_retried: bool = True
-    ) -> None:
+    def _note_failure(self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket) -> None:
         now = asyncio.get_running_loop().time()
         self._check_threads(item.record)
         item.attempts += 1
         item.reason = reason_of(error)
         self._report.note_error(item.reason, now)
-        self._carry_out(self._policy.failed(item, error, ticket, now, is_retried=is_retried))
+        self._carry_out(self._policy.failed(item, error, failure, ticket, now))
         release_frames(error)
 
     def _carry_out(self, ruling: Ruling) -> None:

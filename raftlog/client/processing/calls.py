@@ -34,6 +34,7 @@ from raftlog.client.processing.output_check import (
 from raftlog.client.processing.rate_limit import RateLimit
 from raftlog.client.processing.runner import Convert, Raised
 from raftlog.client.processing.running_calls import RunningCalls, wait_for_calls
+from raftlog.client.processing.state.window_operators import Window
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.record.types import Record
 
@@ -53,7 +54,9 @@ class Calls:
         self.check: Final = check
         self.converter: Final = Converter(work, check)
         self.report: Final = FailureReport(work)
-        self.policy: Final = FailurePolicy(Rules.of(work), random)
+        self.policy: Final = FailurePolicy(
+            Rules.of(work, has_windows=isinstance(caller.function, Window)), random
+        )
         self.running: Final = RunningCalls(config, self._on_changed, self._stop_with)
         self.rate: Final = None if config.rate_limit is None else RateLimit(config.rate_limit)
         self.changed: Final = asyncio.Event()

@@ -1,13 +1,13 @@
 """Decides what a failed call means, and which call to make next. This module does no I/O and reads no clock.
 
 An exception does not tell whether the record is bad or the function is down. Only the success of another
-record does, which is called a *witness*. A record that has failed is a *suspect*, and it is judged to be bad
-after this sequence::
+record in the same code does, which is called a *witness*, and ``evidence`` says which successes qualify. A
+record that has failed is a *suspect*, and it is judged to be bad after this sequence::
 
     the suspect fails -> a witness succeeds -> the suspect fails again -> another witness succeeds
 
 The first witness shows that the function has worked since the first failure, and the second shows that it did
-not go down again. If several records fail with no success between them, the worker *probes*: it makes one
+not go down again. If several records fail with no witness between them, the worker *probes*: it makes one
 call at a time, in rounds with a growing backoff, and each round retries the oldest suspect and then tries
 some later records.
 
@@ -25,6 +25,7 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from raftlog.client.cluster.retry import BACKOFF, Backoff
+from raftlog.client.processing.evidence import LONE_RECORDS_MAX, NETWORK_WAIT_S, Failure, History, Success
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.runner import retry_signal
 from raftlog.client.processing.work import Work
@@ -37,12 +38,12 @@ LONE_S: Final = 8.0
 """A few suspects are judged without a witness when no other record has arrived for this long."""
 LONE_AT_END_S: Final = 5.0
 """The same for a call with ``until``, where no other record can arrive."""
-LONE_RECORDS_MAX: Final = 5
-"""More records than this that fail with no witness are an outage."""
 OUTAGE_AT_END_S: Final = 60.0
 """A call with ``until`` waits out an outage for this long, and then counts retries."""
 PROBES_MAX: Final = 32
-"""The largest number of later records that one round of probing tries."""
+"""The largest number of later records that one round of probing tries, not counting the calls that put no
+load on a failing service: those that succeed, and those that fail at once and not because of the network.
+"""
 _QUICK_RETRIES: Final = 3
 _QUICK_BACKOFF: Final = Backoff(0.015, 1.3)
 _CHEAP_CALL_S: Final = 0.02
@@ -57,6 +58,8 @@ _LINGER_S: Final = 0.25
 """How long a round of probing waits for the source to supply another record."""
 _STALE_S: Final = 0.5
 """After a backoff of this length, a success says nothing about the failures before it."""
+_STALE_STREAK: Final = 32
+"""The same holds after this many records have failed in a row, as they do under a strict rate limit."""
 _PATIENCE_FACTOR: Final = 4
 _PATIENCE_MAX_S: Final = 4.0
 _PATIENCE_LASTS_S: Final = 30.0
@@ -100,9 +103,11 @@ class Rules:
     is_ordered: bool = True
     """Whether calls follow the order of the records, so that later ones are tried only as witnesses."""
     has_end: bool = False
+    has_sink: bool = True
+    has_windows: bool = False
 
     @classmethod
-    def of(cls, work: Work) -> Rules:
+    def of(cls, work: Work, *, has_windows: bool) -> Rules:
         """Return the rules for these arguments of ``log.process``."""
         config = work.config
         return cls(
@@ -113,6 +118,8 @@ class Rules:
             config.threads,
             is_ordered=config.threads == 1 and config.order == "partition",
             has_end=work.until_end,
+            has_sink=work.sink is not None,
+            has_windows=has_windows,
         )
 
 
@@ -130,6 +137,7 @@ class Suspect:
 
     item: Item[Any]
     error: BaseException
+    failure: Failure
     opened: Ticket
     """The moment of the first failure."""
     successes: int
@@ -149,6 +157,10 @@ class Suspect:
     """The ticket number of the failure after that, which only lacks the second witness."""
     had_witness: bool = False
     """Whether there has ever been a witness, even if it has become stale."""
+    is_in_streak: bool = False
+    """Whether no call that could be its witness has succeeded since the first failure."""
+    failing_since: float | None = None
+    """The time of the first failure since such a call last succeeded."""
 
     @property
     def needs_witness(self) -> bool:
@@ -187,13 +199,14 @@ class FailurePolicy:
         self.rules: Final = rules
         self.suspects: Final[dict[Item[Any], Suspect]] = {}
         self.failing_since: float | None = None
-        """The time of the first failure since the last success."""
+        """The time of the first failure that no witness has followed."""
         self.wake_at = math.inf
         """When to ask again, after :meth:`next_call` has named no call."""
         self.paused_until = -math.inf
         """The time before which the function has asked not to be called."""
-        self.has_given_up = False
-        """Whether a call with ``until`` has waited in vain, and counts retries until the next success."""
+        self.history: Final = History(has_sink=rules.has_sink, has_windows=rules.has_windows)
+        self._given_up_on: Failure | None = None
+        """The failure that a call with ``until`` has waited out in vain, until there is a witness for it."""
         self._paused_at = 0.0
         self._random = random
         self._tickets = 0
@@ -202,18 +215,25 @@ class FailurePolicy:
         """The number of calls that may overlap at present."""
         self._bad_in_a_row = 0
         self._streak = 0
-        """The number of records that have become suspects since the last success."""
+        """The number of records that have become suspects since their last possible witness."""
         self._has_probed = False
         self._newest_suspect_at = 0.0
         self._has_new = False
+        self._out_of_records_at = math.inf
+        """Since when the source has had no further record to try."""
         self._patience = 0.0, 0.0
         """For how long a suspect must keep failing after its first witness, and until when that applies."""
         self._round = _Round()
 
     @property
+    def has_given_up(self) -> bool:
+        """Whether a call with ``until`` has waited in vain, and counts retries for now."""
+        return self._given_up_on is not None
+
+    @property
     def is_counting(self) -> bool:
         """Whether a record is bad as soon as it has used up its retries."""
-        return self.has_given_up or not self.rules.waits_out_outages
+        return self._given_up_on is not None or not self.rules.waits_out_outages
 
     @property
     def needs_witness(self) -> bool:
@@ -227,7 +247,14 @@ class FailurePolicy:
         """Whether the next step towards the verdict on any suspect is the success of another record."""
         if self.is_counting:
             return False
-        return any(each.witnessed is None or each.confirmed is not None for each in self.suspects.values())
+        return any(
+            (each.witnessed is None or each.confirmed is not None) and not each.item.was_judged
+            for each in self.suspects.values()
+        )
+
+    def has_tried_all(self, now: float) -> bool:
+        """Return whether the search for a witness has run out of records, so that they may all be bad."""
+        return now >= self._out_of_records_at + _LINGER_S and not self.is_counting
 
     def waiting_since(self, now: float) -> float | None:
         """Return since when failures have kept the worker from making progress, or None if they do not."""
@@ -255,8 +282,8 @@ class FailurePolicy:
             self._end_streak()
 
     def _end_streak(self) -> None:
-        self._streak, self.failing_since = 0, None
-        if self._round.number:
+        self._streak, self.failing_since, self._out_of_records_at = 0, None, math.inf
+        if self._round.backoff_s is not None:
             self._round = _Round()
 
     # -- choosing calls --------------------------------------------------------------------------------------
@@ -276,6 +303,10 @@ class FailurePolicy:
             return Next.NOTHING
         if not self.suspects:
             return Next.NEW if has_new else Next.NOTHING
+        if not (has_new or running):
+            self._out_of_records_at = min(self._out_of_records_at, now)
+        elif has_new and not self.has_tried_all(now):
+            self._out_of_records_at = math.inf
         choice = self._next_probe(now, running) if self._is_probing else self._next_retry(now, running)
         if isinstance(choice, Next):
             return choice
@@ -304,27 +335,37 @@ class FailurePolicy:
             return Next.NOTHING
         self._has_probed = True
         current = self._round
-        idle = [each for each in self.suspects.values() if not each.is_running]
-        idle_since = current.idle_since = now if current.idle_since is None else current.idle_since
-        if current.probes_left and now < idle_since + _LINGER_S:
-            stalest = min(idle, key=lambda each: each.tried, default=None)
-            if self._has_new:
-                return current.spend(Next.NEW)
-            # The oldest suspect may be a bad record, and would then never show that the outage is over.
-            if not current.has_tried_new and stalest is not None and stalest.tried < current.began:
-                return current.spend(stalest)
         if current.backoff_s is None:
             current.backoff_s = self._backoff_s(_QUICK_RETRIES + 1 + current.number)
-        begins_at = min(idle_since + current.backoff_s, self._next_deadline(idle_since))
+        if current.idle_since is None:
+            current.idle_since = now
+            if current.is_charged:
+                current.backs_off_since = now
+        # Calls that cost no probe do not postpone the next round, or a busy topic could postpone it for ever.
+        begins_at = current.backs_off_since + current.backoff_s
+        begins_at = min(begins_at, self._next_deadline(current.backs_off_since))
+        may_probe = current.probes_left and now < min(current.idle_since + _LINGER_S, begins_at)
+        if may_probe and self._has_new:
+            return current.spend(Next.NEW)
+        idle = [each for each in self.suspects.values() if not each.is_running]
+        # The oldest suspect may be a bad record, and would then never show that the outage is over.
+        if may_probe and not current.has_tried_new:
+            stalest = min(idle, key=lambda each: each.tried, default=None)
+            if stalest is not None and stalest.tried < current.began:
+                return current.spend(stalest)
         if now < begins_at:
             self.wake_at = begins_at
             return Next.NOTHING
         if current.backoff_s >= _STALE_S:
-            for suspect in idle:
-                suspect.witnessed = suspect.confirmed = None
+            self._forget_witnesses()
         number = current.number + 1
         self._round = _Round(number, self._tickets + 1, min(2 ** min(number, 16), PROBES_MAX))
         return idle[0] if idle else Next.NEW if self._has_new else Next.NOTHING
+
+    def _forget_witnesses(self) -> None:
+        """Start all verdicts afresh, because the latest success was too isolated to show that all is well."""
+        for suspect in self.suspects.values():
+            suspect.witnessed = suspect.confirmed = None
 
     def _backoff_s(self, failures: int) -> float:
         if (first_s := self.rules.retry_delay) is not None:
@@ -339,12 +380,10 @@ class FailurePolicy:
             return _QUICK_BACKOFF.delay(failures, self._random)
         return _SLOW_BACKOFF.delay(failures - _QUICK_RETRIES, self._random)
 
-    def _lone_at(self) -> float:
-        """Return when the suspects are judged without a further witness."""
-        doubtful = sum(not each.had_witness for each in self.suspects.values())
-        if self._has_new or doubtful > LONE_RECORDS_MAX:
-            return math.inf
-        return self._newest_suspect_at + (LONE_AT_END_S if self.rules.has_end else LONE_S)
+    def _lone_at(self, *, is_network: bool) -> float:
+        """Return when a few suspects are judged without a further witness."""
+        wait_s = NETWORK_WAIT_S if is_network else LONE_AT_END_S if self.rules.has_end else LONE_S
+        return self._newest_suspect_at + wait_s
 
     def _gives_up_at(self) -> float:
         if self.failing_since is None or not self.rules.has_end:
@@ -355,35 +394,49 @@ class FailurePolicy:
         """Return the next time from which a failure means something else. No backoff extends beyond it."""
         if self.rules.retry_delay is not None:
             return math.inf
-        return min(
-            (each for each in (self._lone_at(), self._gives_up_at()) if each > after), default=math.inf
-        )
+        deadlines = self._lone_at(is_network=False), self._lone_at(is_network=True), self._gives_up_at()
+        return min((each for each in deadlines if each > after), default=math.inf)
 
     # -- outcomes --------------------------------------------------------------------------------------------
 
-    def succeeded(self, items: Sequence[Item[Any]], ticket: Ticket, now: float) -> Ruling | None:
-        """Note that the function has worked for these records. Return None if nothing follows from that."""
-        self._successes += 1
-        self._bad_in_a_row, self.has_given_up = 0, False
+    def succeeded(
+        self, items: Sequence[Item[Any]], success: Success, ticket: Ticket, now: float
+    ) -> Ruling | None:
+        """Note that the calls for these records have worked. Return None if nothing follows from that."""
+        success = self.history.weigh(success, now, is_failing=bool(self.suspects or self._given_up_on))
+        if self._given_up_on is None or success.is_witness_for(self._given_up_on):
+            self._successes, self._bad_in_a_row, self._given_up_on = self._successes + 1, 0, None
         self._limit = min(self._limit + 1, self.rules.threads)
-        self._end_streak()
         if not self.suspects:
+            self._end_streak()
             self._has_probed = False
             return None
         ruling = Ruling()
         if recovered := [self.suspects.pop(item) for item in items if item in self.suspects]:
             self._note_recovery(recovered[0], now, ruling)
-        for suspect in () if self.is_counting else list(self.suspects.values()):
-            if suspect.witnessed is None:
-                if ticket.number > suspect.opened.number:
-                    suspect.witnessed, suspect.had_witness = self.ticket(now), True
-                    if suspect.tries >= suspect.quick_tries and self.rules.retry_delay is None:
-                        suspect.due_at = now
-            elif (
-                suspect.confirmed is not None and ticket.number > suspect.confirmed and not suspect.is_running
-            ):
-                ruling.bad.append(self.suspects.pop(suspect.item))
+        for suspect in list(self.suspects.values()):
+            if not self.rules.waits_out_outages or success.is_witness_for(suspect.failure):
+                suspect.is_in_streak, suspect.failing_since = False, None
+                if not self.is_counting and self._note_witness(suspect, ticket, now):
+                    ruling.bad.append(self.suspects.pop(suspect.item))
+        if times := [each.failing_since for each in self.suspects.values() if each.failing_since is not None]:
+            self._streak = sum(each.is_in_streak for each in self.suspects.values())
+            self.failing_since = min(times)
+            self._round.refund()
+        else:
+            self._end_streak()
         return ruling
+
+    def _note_witness(self, suspect: Suspect, ticket: Ticket, now: float) -> bool:
+        """Note a success that is a witness for this suspect, and return whether it completes the verdict."""
+        if suspect.witnessed is not None:
+            is_second = suspect.confirmed is not None and ticket.number > suspect.confirmed
+            return is_second and not suspect.is_running
+        if ticket.number > suspect.opened.number:
+            suspect.witnessed, suspect.had_witness = self.ticket(now), True
+            if suspect.tries >= suspect.quick_tries and self.rules.retry_delay is None:
+                suspect.due_at = now
+        return False
 
     def _note_recovery(self, recovered: Suspect, now: float, ruling: Ruling) -> None:
         """Become more careful, because a record that had failed has turned out to be good."""
@@ -403,50 +456,88 @@ class FailurePolicy:
         return patience_s if now < until else 0.0
 
     def failed(
-        self, item: Item[Any], error: BaseException, ticket: Ticket, now: float, *, is_retried: bool = True
+        self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
     ) -> Ruling:
-        """Note that a record has failed by itself.
-
-        Args:
-            is_retried: False for a returned exception or a rejected output. Those use no retries, and the
-                function is called again only to tell them from an outage.
-        """
-        suspect = self.suspects.get(item) or self._open(item, error, now - ticket.time, now, is_retried)
-        suspect.error, suspect.is_running, suspect.tried = error, False, ticket.number
+        """Note that a record has failed by itself."""
+        is_cheap = now - ticket.time < _CHEAP_CALL_S
+        suspect = self.suspects.get(item) or self._open(item, error, failure, is_cheap, now)
+        suspect.error, suspect.failure = error, failure
+        suspect.is_running, suspect.tried = False, ticket.number
         suspect.tries += 1
+        # A burst of bad records is passed at full speed, unless a recent recovery suggests a rate limit.
+        if is_cheap and not failure.is_network and now >= self._patience[1]:
+            self._round.refund()
+        if self._needs_no_witness(item, failure):
+            if failure.is_proven or item.attempts >= suspect.needed_tries:
+                self.forget([item])
+                return Ruling([suspect])
+            suspect.due_at = now + self._backoff_s(suspect.tries)
+            return Ruling()
+        if suspect.failing_since is None:
+            suspect.failing_since = now
         if self.failing_since is None:
             self.failing_since = now
         if not self.is_counting and now >= self._gives_up_at():
-            self.has_given_up = True
+            self._given_up_on = failure
             for each in self.suspects.values():
                 each.due_at = now
             return Ruling()  # the verdicts must begin with the oldest suspect, which is due now
         suspect.due_at = now + self._backoff_s(suspect.tries)
         if self.is_counting:
-            return self._count(suspect) if suspect.tries > self.rules.retries or not is_retried else Ruling()
+            is_used_up = suspect.tries > self.rules.retries or not failure.is_retried
+            return self._count(suspect) if is_used_up else Ruling()
         if suspect.witnessed is not None and suspect.confirmed is None:
             self._confirm(suspect, suspect.witnessed, ticket, now)
         if not self._is_probing:
             suspect.due_at = min(suspect.due_at, self._next_deadline(now))
-        if self._streak > LONE_RECORDS_MAX or now < self._lone_at():
-            return Ruling()
-        bad = [
-            each for each in self.suspects.values() if each.tries >= each.needed_tries and not each.is_running
-        ]
-        self.forget(each.item for each in bad)
-        return Ruling(bad)
+        return Ruling(self._judge_lone(now))
+
+    def _needs_no_witness(self, item: Item[Any], failure: Failure) -> bool:
+        # Retried dead letters arrive together, and would look like an outage if they needed witnesses.
+        return self.rules.waits_out_outages and (failure.is_proven or item.was_judged)
 
     def _open(
-        self, item: Item[Any], error: BaseException, took_s: float, now: float, is_retried: bool
+        self, item: Item[Any], error: BaseException, failure: Failure, is_cheap: bool, now: float
     ) -> Suspect:
-        needed = self.rules.retries + 1 if is_retried else 2
-        is_witness = self._is_probing or (self.rules.is_ordered and bool(self.suspects))
-        is_cheap = is_retried and self.rules.is_ordered and took_s < _CHEAP_CALL_S
-        quick = 1 if is_witness else needed if is_cheap else needed - 1
-        suspect = self.suspects[item] = Suspect(item, error, self.ticket(now), self._successes, quick, needed)
-        self._streak += 1
-        self._newest_suspect_at = now
+        needed = self.rules.retries + 1 if failure.is_retried else 2
+        suspect = Suspect(item, error, failure, self.ticket(now), self._successes, needed, needed)
+        if not self._needs_no_witness(item, failure):
+            if self._is_probing or (self.rules.is_ordered and self.suspects):
+                suspect.quick_tries = 1  # this record was called in search of a witness
+            elif not (failure.is_retried and self.rules.is_ordered and is_cheap):
+                suspect.quick_tries = needed - 1
+            suspect.is_in_streak = True
+            self._streak += 1
+            if self._streak == _STALE_STREAK:
+                self._forget_witnesses()
+            self._newest_suspect_at = now
+            self.history.note_suspect(failure, is_first=not self.suspects)
+        self.suspects[item] = suspect
         return suspect
+
+    def _judge_lone(self, now: float) -> list[Suspect]:
+        """Return and forget the suspects that have waited long enough for a witness, if they are few."""
+        if self._has_new or now < self._lone_at(is_network=False):
+            return []
+        doubtful = sum(not each.had_witness for each in self.suspects.values())
+        if doubtful > LONE_RECORDS_MAX:
+            return []
+        bad = [
+            each
+            for each in self.suspects.values()
+            if each.tries >= each.needed_tries
+            and not each.is_running
+            and (each.had_witness or self._has_waited_for_witness(each.failure, doubtful, now))
+        ]
+        for each in bad:
+            if not each.had_witness:
+                self.history.note_unwitnessed(each.failure.code)
+        self.forget(each.item for each in bad)
+        return bad
+
+    def _has_waited_for_witness(self, failure: Failure, doubtful: int, now: float) -> bool:
+        is_due = now >= self._lone_at(is_network=failure.is_network)
+        return is_due and self.history.are_few(failure.code, doubtful)
 
     def _confirm(self, suspect: Suspect, witnessed: Ticket, ticket: Ticket, now: float) -> None:
         """Accept a failure that follows the first witness, if the suspect has had enough chances."""
@@ -497,11 +588,24 @@ class _Round:
     idle_since: float | None = None
     """Since when the worker could have made another call."""
     backoff_s: float | None = None
-    """The time between the round's last call and the next round."""
+    """The time between the last call that has cost a probe and the next round."""
+    backs_off_since: float = 0.0
+    """When that call ended."""
+    is_charged: bool = True
+    """Whether the latest call has cost a probe."""
+    is_refundable: bool = False
 
     def spend(self, choice: Suspect | Next) -> Suspect | Next:
         """Count a call, and return it."""
         self.probes_left -= 1
         self.has_tried_new |= choice is Next.NEW
-        self.idle_since = None
+        self.idle_since, self.is_charged, self.is_refundable = None, True, choice is Next.NEW
         return choice
+
+    def refund(self) -> None:
+        """Do not count the latest call if it was for a new record, because it has put no load on a service
+        that is failing.
+        """
+        if self.is_refundable:
+            self.probes_left += 1
+            self.is_charged = self.is_refundable = False

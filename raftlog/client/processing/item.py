@@ -14,6 +14,8 @@ RecordT = TypeVar("RecordT", bound=Record)
 
 TIMER_OFFSET: Final = -1
 """The offset of the record that stands for a timer, in an item and in a dead letter."""
+TIMER_HEADER: Final = "dead.timer"
+"""Says in the dead letter of a timer whether it is that of a "function", a "window" or a "join"."""
 
 
 class Item(msgspec.Struct, Generic[RecordT], eq=False, gc=False):
@@ -44,6 +46,10 @@ class Item(msgspec.Struct, Generic[RecordT], eq=False, gc=False):
     """The number of times that the record has failed, not counting whole batches that raised."""
     is_trial: bool = False
     """Whether the call only shows if the function works. Its outputs are never written."""
+    was_judged: bool = False
+    """Whether the record was found to be bad before, as a dead letter that is now retried or in a trial. It
+    needs no witness to be found bad again.
+    """
     needs_permit: bool = False
     """Whether the source must be asked just before the first call if the worker still holds the record."""
     was_reordered: bool = False

@@ -60,6 +60,7 @@ class Join(Operator):
     needs_new_format = True
     is_ordered = True
     has_fixed_timers = True
+    timer_kind = b"join"
 
     def __init__(self, combine: Callable[[Record[Any], Any], Any], how: str) -> None:
         if not callable(combine) or is_async(combine):

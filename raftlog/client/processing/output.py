@@ -9,8 +9,14 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from raftlog.client.processing.item import stored_record
-from raftlog.client.processing.output_check import FailedResult, InvalidReturnValue, OutputCheck
+from raftlog.client.processing.evidence import blame, recheck
+from raftlog.client.processing.item import TIMER_HEADER, stored_record
+from raftlog.client.processing.output_check import (
+    FailedResult,
+    InvalidReturnValue,
+    OutputCheck,
+    ReturnedError,
+)
 from raftlog.client.processing.retry_later import RetryLater
 from raftlog.client.processing.runner import Raised, call_guarded
 from raftlog.client.processing.state.layout import WATERMARK_HEADER
@@ -28,7 +34,7 @@ Function: TypeAlias = Callable[[Record], Outputs]
 CallResult: TypeAlias = bytes | list[Output] | Raised
 """The bytes or outputs that the function returned for one record, or the reason why the record failed."""
 
-_NOT_INHERITED: Final = frozenset({DUE_HEADER, ID_HEADER, WATERMARK_HEADER})
+_NOT_INHERITED: Final = frozenset({DUE_HEADER, ID_HEADER, TIMER_HEADER, WATERMARK_HEADER})
 """These headers are instructions about the input record itself, and would be obeyed again on an output."""
 _BYTES: Final = (bytes, bytearray, memoryview)
 
@@ -78,6 +84,9 @@ class Converter:
         self._group = work.group
         self._check = check
         self._deserializer = config.value_deserializer
+        self._last_readable: bytes | None = None
+        self.rechecks: Final = config.retries if work.waits_out_outages else 0
+        """How often a deserializer or a timestamp function that has raised is retried at once."""
         self._serializer = config.value_serializer
         self._inherits = config.inherit_metadata
         self.keeps_bytes = self._serializer is None and not self._inherits
@@ -96,14 +105,26 @@ class Converter:
             value = self._deserializer(raw)
         except RetryLater:
             raise
-        except Exception as error:  # the deserializer is user code, and may raise anything
-            raise DeserializationError(f"cannot deserialise the value: {error!r}", hint="") from error
+        except Exception as error:  # noqa: BLE001  the deserializer is user code, and may raise anything
+            value = self._deserialize_again(self._deserializer, raw, error)
+        self._last_readable = raw
         if type(record) is Record:
             return msgspec.structs.replace(record, value=value)
         # A task cannot be copied, because the function may set its result, and the worker must settle it.
         msgspec.structs.force_setattr(record, "_raw", raw)
         msgspec.structs.force_setattr(record, "value", value)
         return record
+
+    def _deserialize_again(self, deserializer: Callable[[bytes], Any], raw: bytes, first: Exception) -> Any:
+        """Return the value if a retry of the deserializer succeeds, and raise DeserializationError if not."""
+        outcome, is_proven = recheck(deserializer, raw, first, self._last_readable, self.rechecks)
+        if type(outcome) is not Raised:
+            return outcome
+        if isinstance(outcome.error, RetryLater):
+            raise outcome.error
+        error = DeserializationError(f"cannot deserialise the value: {outcome.error!r}", hint="")
+        blame(error, "deserializer", is_proven=is_proven)
+        raise error from outcome.error
 
     def deserializing(self, function: Callable[[Record], Any]) -> Callable[[Record], Any]:
         """Return a function that calls this one with the deserialized record."""
@@ -128,7 +149,7 @@ class Converter:
             InvalidReturnValue, FailedResult.
         """
         if isinstance(made, BaseException):
-            raise FailedResult(made)
+            raise ReturnedError(made)
         if self._serializer is not None:
             outputs = self._serialized(made, record, self._serializer)
         else:

@@ -32,15 +32,19 @@ class InvalidReturnValue(TypeError):
 
 
 class FailedResult(Exception):
-    """The function has returned, but its result is an exception, or cannot be written."""
+    """The function has returned, but its result cannot be written."""
 
     def __init__(self, error: BaseException) -> None:
         super().__init__()
         self.error: Final = error
 
 
+class ReturnedError(FailedResult):
+    """The function has returned an exception."""
+
+
 class Inconclusive(Exception):
-    """A trial has turned out to need no call of the function, so it is neither a success nor a failure."""
+    """A call with state cannot be made outside its step, so it is neither a success nor a failure."""
 
 
 class UncheckedOutputs(Exception):

@@ -1,4 +1,4 @@
-"""Names and finds retry topics, and decides about retried records that fail again.
+"""Names and finds retry topics, and converts their records.
 
 Retrying a processor's dead letter copies it to the *retry topic* of its group and source topic, into the
 partition with the number of its original partition. The first retry creates that topic. The group reads it as
@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable
 from typing import Final
 from weakref import WeakKeyDictionary
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
-from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.dead_letters import original_record
 from raftlog.record.types import Record
 from raftlog.util.names import name_with_suffix
@@ -67,21 +65,3 @@ def retried_record(stored: Record, source: str) -> Record:
     offset = 0 if original is None else max(original.offset, 0)
     kept = original or stored
     return Record(source, stored.partition, offset, kept.timestamp_ms, kept.key, kept.value, kept.headers)
-
-
-def reject_failing_retries(calls: Calls, retries: int, is_retried: Callable[[Record], bool]) -> None:
-    """Turn retried records that keep failing into dead letters, without waiting for a witness.
-
-    They have been judged to be bad before, and they arrive together. A worker would mistake them for an
-    outage, and would wait until a new record arrives.
-    """
-    policy = calls.policy
-    if not policy.suspects or policy.is_counting:
-        return
-    needs_witness = policy.needs_witness
-    for item, suspect in list(policy.suspects.items()):
-        if is_retried(item.record) and not suspect.is_running and (needs_witness or item.attempts > retries):
-            calls.report.make_dead_letter(item, suspect.error, item.attempts)
-            policy.forget([item])
-            calls.discard([])  # ends the trials that were made for this record
-            calls.changed.set()

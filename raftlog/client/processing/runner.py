@@ -12,7 +12,7 @@ import concurrent.futures
 import heapq
 import inspect
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, Final, TypeAlias, TypeVar
@@ -88,20 +88,26 @@ async def await_guarded(function: Callable[[Any], Any], argument: Any, convert: 
         return Raised(error)
 
 
+def chain_of(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception, its causes and contexts even if they are suppressed, and the members of groups."""
+    left, seen = [error], set()
+    while left:
+        if id(each := left.pop()) not in seen:
+            seen.add(id(each))
+            yield each
+            left += (cause for cause in (each.__cause__, each.__context__) if cause is not None)
+            if isinstance(each, BaseExceptionGroup):
+                left += each.exceptions
+
+
 def release_frames(error: BaseException) -> None:
     """Drop the tracebacks of an exception and of its causes.
 
     A traceback keeps the local variables of the failed call alive. If those are tensors, the retry of a call
     that ran out of memory would run out of memory again.
     """
-    left, seen = [error], set()
-    while left:
-        if id(each := left.pop()) not in seen:
-            seen.add(id(each))
-            each.with_traceback(None)
-            left += (cause for cause in (each.__cause__, each.__context__) if cause is not None)
-            if isinstance(each, BaseExceptionGroup):
-                left += each.exceptions
+    for each in chain_of(error):
+        each.with_traceback(None)
 
 
 def start_thread(name: str, target: Callable[..., object], *args: Any) -> threading.Thread:

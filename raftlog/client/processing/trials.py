@@ -43,6 +43,12 @@ class Trials:
         self._calls.submit_trials(list(new.values()))
         return bool(new)
 
+    def take_verdict(self, identity: Hashable) -> Item[Any] | None:
+        """Remove and return the trial that has shown this call to be bad, if there is one."""
+        if (trial := self.verdicts().pop(identity, None)) is not None:
+            self._bad_until = asyncio.get_running_loop().time() + _VERDICT_LASTS_S
+        return trial
+
     def verdicts(self) -> dict[Hashable, Item[Any]]:
         """Return the trials that have shown their records to be bad. The caller removes those that it uses,
         so that a run of bad records needs only one search for witnesses.

@@ -20,7 +20,7 @@ from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.dead_letters import dead_letter, dead_letter_topic_for
 from raftlog.client.processing.item import Item
-from raftlog.client.processing.retries import reject_failing_retries, retried_record
+from raftlog.client.processing.retries import retried_record
 from raftlog.client.processing.source import POLL_S, RejectedOutput, Source
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
@@ -155,7 +155,6 @@ class RetryingSource:
         """Take the source's records, unless it is the turn of some retries."""
         calls, is_paused = self._calls, False
         if self._held:
-            reject_failing_retries(calls, self._config.retries, self._is_retried)
             if self._submitted_at is None and self._is_drained and not is_stopping:
                 await self._submit()
             # The source's failing records need witnesses, and a hung call must not stop all partitions.
@@ -165,9 +164,6 @@ class RetryingSource:
         await self._source.take(is_stopping=is_stopping or is_paused)
         if (self._topics.by_source or self._queues) and not (self._held or is_stopping):
             await self._receive()
-
-    def _is_retried(self, record: Record) -> bool:
-        return any(item.record is record for item in self._held)
 
     async def _receive(self) -> None:
         topics = self._topics.by_source
@@ -189,7 +185,8 @@ class RetryingSource:
                 records = [retried_record(task, source) for task in tasks]
                 if self._config.order != "partition":
                     records = list(map(detached_task, records))
-                self._held = dict(zip(map(Item, records), tasks, strict=True))
+                items = [Item(record, was_judged=True) for record in records]
+                self._held = dict(zip(items, tasks, strict=True))
                 self._calls.changed.set()
                 self._queue, self._submitted_at, self._is_drained = queue, None, False
                 return

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, aclosing
-from functools import partial
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.item import Item
-from raftlog.client.processing.retries import reject_failing_retries, retried_record
+from raftlog.client.processing.retries import retried_record
 from raftlog.client.processing.source import RejectedOutput
 from raftlog.client.processing.state.source import StateSource
 from raftlog.client.processing.work import Work
@@ -99,7 +98,6 @@ class RetryingStateSource(StateSource):
 
     def __init__(self, cluster: ClusterClient, work: Work, calls: Calls) -> None:
         retries = self._retries = StateRetries(cluster, work)
-        self._reject_failing = partial(reject_failing_retries, calls, work.config.retries, retries.is_retried)
         self._order = OrderGuard(cluster, work)
         super().__init__(cluster, work, calls, retries.read)
 
@@ -108,11 +106,6 @@ class RetryingStateSource(StateSource):
         await self._order.take_over()
         await self._retries.topics.open(stack)
         await super().open(stack)
-
-    async def take(self, *, is_stopping: bool) -> None:
-        """Take records, after deciding about retried ones that have failed again."""
-        self._reject_failing()
-        await super().take(is_stopping=is_stopping)
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
         """Send the state's changes, unless workers with another order have started."""

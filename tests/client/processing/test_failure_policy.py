@@ -9,11 +9,12 @@ from random import Random
 
 import pytest
 
+from raftlog.client.processing.evidence import Failure, Success
 from raftlog.client.processing.failure_policy import FailurePolicy, Next, Rules
 from raftlog.client.processing.item import Item
 
 
-def run(count, threads, call_s, fails, seed=0):
+def run(count, threads, call_s, fails, seed=0, *, is_network=False):
     """Process a backlog, and return the records that the policy judged to be bad and the elapsed time.
 
     Args:
@@ -31,9 +32,9 @@ def run(count, threads, call_s, fails, seed=0):
         elif running and running[0][0] <= policy.wake_at:
             now, _, item, ticket, has_failed = heapq.heappop(running)
             if has_failed:
-                ruling = policy.failed(item, OSError(), ticket, now)
+                ruling = policy.failed(item, OSError(), Failure(is_network=is_network), ticket, now)
             else:
-                ruling = policy.succeeded([item], ticket, now)
+                ruling = policy.succeeded([item], Success(), ticket, now)
             if ruling is not None:
                 bad.update(each.item.record for each in ruling.bad)
                 waiting.extendleft(reversed(ruling.cleared))

@@ -9,7 +9,10 @@ from typing import Any, Final
 
 import msgspec
 
+from raftlog.client.processing.evidence import blame, recheck
+from raftlog.client.processing.item import TIMER_HEADER
 from raftlog.client.processing.output import Converter
+from raftlog.client.processing.runner import Raised, retry_signal
 from raftlog.client.processing.state.function import KeyedFunction, PlainFunction
 from raftlog.client.processing.state.layout import MAIN, address_of, split_address, value_of
 from raftlog.client.processing.state.operator import LATE, Effect, Operator, Scope, Update
@@ -58,6 +61,8 @@ class StateCall:
         self.time_max = FOREVER - 1
         """The highest valid event time."""
         self._bytes_max = 0
+        self._last_timed: Record | None = None
+        """The latest record for which the timestamp function has worked."""
         self._has_slots = isinstance(function, Operator)
         self.operator: Operator
         if isinstance(function, Operator):
@@ -79,7 +84,26 @@ class StateCall:
     def time_of(self, record: Record) -> int:
         """Return a record's event time. This may run user code."""
         extract = None if self._event_time is None else self._event_time.timestamp
-        return record.timestamp_ms if extract is None else index(extract(self._deserialized(record)))
+        if extract is None:
+            return record.timestamp_ms
+        given = self._deserialized(record)
+        try:
+            at = index(extract(given))
+        except Exception as error:  # noqa: BLE001  the timestamp function is user code, and may raise anything
+            at = self._extract_again(extract, record, error)
+        self._last_timed = record
+        return at
+
+    def _extract_again(self, extract: Callable[[Record], int], record: Record, first: Exception) -> int:
+        """Return the time if a retry of the timestamp function succeeds, and raise its error if not."""
+        retries = 0 if retry_signal(first) else self._converter.rechecks
+        outcome, is_proven = recheck(
+            lambda each: index(extract(self._deserialized(each))), record, first, self._last_timed, retries
+        )
+        if type(outcome) is not Raised:
+            return index(outcome)
+        blame(outcome.error, "timestamp", is_proven=is_proven)
+        raise outcome.error
 
     def time_error(self, at: int) -> InvalidRecord | None:
         """Return the reason why no record can have this time, or None if the time is valid."""
@@ -150,10 +174,12 @@ class StateCall:
         return part.timer_record(at, key, slot)
 
     def with_value(self, part: PartitionState, timer: TimerRecord) -> TimerRecord:
-        """Return a timer's record with the value that its dead letter would need."""
+        """Return a timer's record with the value and the header that its dead letter would need."""
         value = value_of(part.store.entries.get(address_of(timer.key or b"", timer.slot)))
         value = None if value is None else self.operator.dead_letter_value(timer.slot, value)
-        return msgspec.structs.replace(timer, value=value)
+        return msgspec.structs.replace(
+            timer, value=value, headers=((TIMER_HEADER, self.operator.timer_kind),)
+        )
 
     def after_failed_timer(self, part: PartitionState, timer: TimerRecord) -> dict[bytes, bytes | None]:
         """Return the changes that dispose of a timer which has become a dead letter."""

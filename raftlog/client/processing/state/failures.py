@@ -1,28 +1,44 @@
 """Finds out what becomes of a call with state that has failed, while its step is paused.
 
-The failed call is retried, and later records and timers serve as witnesses, all on the state as it is. Only
-the failed call's own success is applied afterwards. The outputs and the state changes of witnesses are
-discarded, because they have not seen the effects of the records before them.
+The failed call is retried on the state as it is, and only its own success is applied afterwards. Later
+records and timers serve as witnesses in a ``rehearsal``, whose outputs and state changes are discarded.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 from raftlog.client.processing.calls import Calls
+from raftlog.client.processing.evidence import Code, Success
 from raftlog.client.processing.item import TIMER_OFFSET, Item
 from raftlog.client.processing.output_check import Inconclusive
 from raftlog.client.processing.state.call import StateCall
-from raftlog.client.processing.state.layout import is_watermark
 from raftlog.client.processing.state.operator import Effect
 from raftlog.client.processing.state.partition import PartitionState
+from raftlog.client.processing.state.rehearsal import Rehearsal
 from raftlog.client.processing.state.values import NeedsNewFormat
 from raftlog.client.processing.state.verdicts import Verdicts, call_id
 from raftlog.client.processing.trials import Trials
-from raftlog.config import FAILURES_MAX
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER
+
+
+def _success_of(items: list[Item[Any]], effects: list[Any]) -> Success:
+    """Return what the successful retries and trials of calls with state have shown."""
+    ran: set[Code] = set()
+    with_outputs: set[Code] = set()
+    for item, effect in zip(items, effects, strict=True):
+        code: Code = "timer" if item.kind == "timer" else "function"
+        if code == "function":
+            ran.add("timestamp")
+        if effect.ran_user_code:
+            ran.add(code)
+        # A join deserializes the records that it only buffers, but nothing deserializes a late record.
+        if code == "function" and item.record.value is not None and effect.changes is not None:
+            ran.add("deserializer")
+        if effect or effect.value is not None:
+            with_outputs.add(code)
+    return Success(tuple(ran), tuple(with_outputs), len(items))
 
 
 class StateFailures:
@@ -42,11 +58,16 @@ class StateFailures:
         self._parts = parts
         self._trials = Trials(calls)
         self._failed: Item[Record] | None = None
+        self._rehearsal: Rehearsal | None = None
         calls.replacement = self._try, call.checked
+        calls.outcomes.success_of = _success_of
 
     def begin(self, item: Item[Record]) -> None:
         """Note that a step has paused at this call, which is then passed to the failure policy."""
         self._failed = item
+        # The trial may have seen other state, so its verdict only counts now that the call has failed too.
+        if (trial := self._trials.take_verdict(call_id(item.record))) is not None:
+            item.was_judged, item.attempts = True, trial.attempts
 
     def is_open(self) -> bool:
         """Return whether the outcome of the failed call is still unknown. Otherwise the step may continue."""
@@ -55,11 +76,10 @@ class StateFailures:
             return False
         if not (failed.is_done or failed.is_discarded) or self._calls.running:
             return True
-        self._failed, bad_trials = None, self._trials.verdicts()
-        for item in (*bad_trials.values(), *([] if failed.is_discarded else [failed])):
-            if (part := self._parts.get(item.record.partition)) is not None:
-                self.verdicts.add_provisional(part, item)
-        bad_trials.clear()
+        self._failed = self._rehearsal = None
+        self._trials.verdicts()  # ends the trials
+        if not failed.is_discarded and (part := self._parts.get(failed.record.partition)) is not None:
+            self.verdicts.add_provisional(part, failed)
         return False
 
     def give_up(self, partition: int | None = None) -> None:
@@ -73,54 +93,31 @@ class StateFailures:
 
     # -- trials ----------------------------------------------------------------------------------------------
 
-    def lacks_trials(self) -> bool:
-        """Submit trials if the failure policy wants some, and return whether more records must be polled."""
+    def lacks_trials(self, now_ms: int) -> bool:
+        """Submit a trial if the failure policy wants one, and return whether more records must be polled."""
         if self._failed is None or not self._trials.are_wanted:
             return False
-        is_timer = self._failed.kind == "timer"
-        if is_timer and self._trials.submit(self._later_timers(self._failed.record)):
+        if self._rehearsal is None or not self._trials.current:
+            self._rehearsal = Rehearsal(self._call, self._parts, self._failed.record)
+        if self._rehearsal.is_busy:
             return False
-        # Records do not show that on_timer works. They only decide about as few timers as may fail in a row
-        # without suggesting a broken function.
-        if is_timer and sum(item.kind == "timer" for item in self._calls.policy.suspects) >= FAILURES_MAX:
-            return False
-        return not self._trials.submit(self._later_records(self._failed.record))
-
-    def _nearest_first(self, failed: Record) -> list[PartitionState]:
-        return sorted(self._parts.values(), key=lambda part: part.index != failed.partition)
-
-    def _later_timers(self, failed: Record) -> Iterator[tuple[Hashable, Item[Any]]]:
-        is_fixed = self._call.operator.has_fixed_timers
-        for part in self._nearest_first(failed):
-            for at, address in part.store.timers(FOREVER if is_fixed else part.watermark):
-                record = self._call.timer_record(part, at, address)
-                if (identity := call_id(record)) != call_id(failed) and identity not in self._trials.current:
-                    yield identity, Item(self._call.with_value(part, record), kind="timer")
-
-    def _later_records(self, failed: Record) -> Iterator[tuple[Hashable, Item[Any]]]:
-        needs_key = self._config.state is not None
-        for part in self._nearest_first(failed):
-            for record in (each for source in part.inputs for each in source.waiting):
-                if (
-                    record is not failed
-                    and not is_watermark(record)
-                    and not (needs_key and record.key is None)
-                ):
-                    yield call_id(record), Item(record)
+        if (trial := self._rehearsal.next_trial(now_ms)) is not None:
+            self._trials.submit(iter([(call_id(trial.record), trial)]))
+        return trial is None
 
     def _try(self, record: Record) -> Effect:
         """Make a call without applying its effect. This runs on the function's thread."""
-        part, call, at = self._parts.get(record.partition), self._call, record.timestamp_ms
-        if part is None:
+        call, at = self._call, record.timestamp_ms
+        scene = None if self._rehearsal is None else self._rehearsal.scene_of(record)
+        if (part := self._parts.get(record.partition) if scene is None else scene.part) is None:
             raise Inconclusive
         if record.offset != TIMER_OFFSET and self._config.event_time is not None:
             at = call.time_of(record)
             if call.time_error(at) is not None:
                 raise Inconclusive
+            if scene is not None:
+                scene.event_time = at
         try:
-            effect = call.call(part, record, at)
+            return call.call(part, record, at)
         except NeedsNewFormat:  # the step stops the worker when it makes this call
             raise Inconclusive from None
-        if not effect.ran_user_code:
-            raise Inconclusive
-        return effect

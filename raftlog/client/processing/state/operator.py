@@ -136,6 +136,8 @@ class Operator(ABC):
     """Whether the forwarded watermark must wait for timers."""
     has_fixed_timers = False
     """Whether a timer does the same at any watermark, so that one which is not yet due can be a witness."""
+    timer_kind = b"function"
+    """What the dead letters of this operator's timers have in their header ``dead.timer``."""
     has_window_serde: bool | None = None
     """For a window, whether it has a serde of the user's, which changes the encoding of its entries."""
     converts_main_entries = False

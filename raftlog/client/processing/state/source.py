@@ -112,7 +112,9 @@ class StateSource:
             return
         if not is_stopping and self._failures.is_open():
             owned.load_assigned()
-            reads_ahead = self._failures.lacks_trials() and self._has_room_for_trials()
+            now_ms = self._cluster.runtime.wall_ms()
+            self._call.update_limits(now_ms, self._topic.record_bytes_max)
+            reads_ahead = self._failures.lacks_trials(now_ms) and self._has_room_for_trials()
             await (owned.poll(reads_ahead=True) if reads_ahead else owned.follow_group())
             return
         if is_stopping or calls.running or self._step is not None:
@@ -185,7 +187,7 @@ class StateSource:
         if calls.rate is not None:
             calls.rate.spend(step.successes + (failure is not None), ticket.time)
         if step.successes:
-            calls.outcomes.note_success([], ticket)
+            calls.outcomes.note_success([], step.success(calls.policy.history.with_outputs), ticket)
         if failure is not None and (part := self._parts.get(step.current.record.partition)) in step.items:
             assert part is not None, "a step has only partitions"
             self._failures.begin(item := step.failed_item(part))

@@ -8,13 +8,16 @@ A step pauses at a call that fails, and ``failures`` finds out what becomes of t
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from functools import partial
+from itertools import chain
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
 
 from raftlog.client.processing.call_watch import CallWatch
+from raftlog.client.processing.evidence import Code, Success
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.runner import Convert, Raised, unconverted
 from raftlog.client.processing.state.call import StateCall
@@ -35,6 +38,9 @@ from raftlog.errors import InvalidRecord
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER
 from raftlog.util.names import name_with_suffix
+
+_OUTPUTS: Final = attrgetter("outputs")
+_VALUE: Final = attrgetter("value")
 
 
 class _Paused(Exception):
@@ -68,6 +74,8 @@ class Step:
         """The failure at which the latest run has paused."""
         self.successes = 0
         """The number of calls that have succeeded in the latest run."""
+        self._timer_successes = 0
+        self._timers_had_outputs = False
         self._state_call = call
         self._operator = call.operator
         self._verdicts = verdicts
@@ -101,11 +109,32 @@ class Step:
             NeedsUpgrade: a call has stored a value that the old format cannot hold.
         """
         self._watch, self._permits, self.failure, self.successes = watch, permits, None, 0
+        self._timer_successes = 0
         try:
             while self._left and self._run_partition(self._left[0]):
                 self._left.popleft()
         except _Paused:
             pass
+
+    def success(self, known_outputs: Container[Code]) -> Success:
+        """Return what the successful calls of the latest run have shown.
+
+        Args:
+            known_outputs: the code that is known to have outputs, so that none need to be searched for.
+        """
+        ran: list[Code] = ["timer"] if self._timer_successes else []
+        with_outputs: list[Code] = ["timer"] if self._timers_had_outputs else []
+        if self.successes > self._timer_successes:
+            ran += "function", "timestamp", "deserializer"
+            if "function" in known_outputs or self._records_had_outputs():
+                with_outputs.append("function")
+        return Success(tuple(ran), tuple(with_outputs), self.successes)
+
+    def _records_had_outputs(self) -> bool:
+        items = list(chain.from_iterable(self.items.values()))
+        return any(map(_VALUE, items)) or any(
+            item.kind == "record" and not item.is_dead for item in filter(_OUTPUTS, items)
+        )
 
     def _run_partition(self, part: PartitionState) -> bool:
         """Process a partition's timers and records, and return whether none are left."""
@@ -252,8 +281,12 @@ class Step:
         if self._converts and self._convert(part, timer.key or b""):
             return None
         item: Item[Record] = Item(timer, kind="timer")
+        successes = self.successes
         self._call(part, item, at)
-        if item.is_dead:
+        if self.successes > successes:
+            self._timer_successes += 1
+            self._timers_had_outputs |= bool(item.outputs)
+        elif item.is_dead:
             self._apply(part, timer.key or b"", self._state_call.after_failed_timer(part, timer))
         return item
 
@@ -326,6 +359,9 @@ class Step:
 
     def failed_item(self, part: PartitionState) -> Item[Record]:
         """Return the item at which the step has paused, ready to become a dead letter."""
-        if type(record := self.current.record) is TimerRecord:
+        record = self.current.record
+        if any(each.retried and each.waiting[0] is record for each in part.inputs):
+            self.current.was_judged = True
+        elif type(record) is TimerRecord:
             self.current.record = self._state_call.with_value(part, record)
         return self.current

@@ -20,7 +20,7 @@ def call_id(record: Record) -> CallId:
 
 
 class Verdicts:
-    """The outcomes of retries and trials, and the calls whose outputs the producer has rejected.
+    """The outcomes of retried calls, and the calls whose outputs the producer has rejected.
 
     An outcome is *provisional* until its step uses it, and is forgotten if its key changes before then. A
     dead letter that a step has used is *final*, so that it is not judged again after a rollback.

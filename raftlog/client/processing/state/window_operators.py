@@ -117,6 +117,8 @@ class _WindowOperator(Window, Operator):
     """Keeps windows in blocks, each of which has a timer for its first window."""
 
     converts_main_entries = True
+    has_fixed_timers = True
+    timer_kind = b"window"
     _block_ms = 1
     """The windows in a block are those whose ends fall into one multiple of this span."""
 
@@ -146,6 +148,7 @@ class _WindowOperator(Window, Operator):
         first, rest = self._split(self._codec.decode(slot, scope.get(slot)))
         if first and first[0][1] > scope.watermark:  # see repaired()
             first, rest = [], first + rest
+        scope.ran_user_code = bool(first)
         self._store(scope, slot, rest)
         return [self._output(scope.key, start, end, self._codec.load(each)) for start, end, each in first]
 
