@@ -30,6 +30,7 @@ class Trouble:
     begins_at_record: int = 30
     """The outage begins when the function is first called for a record with at least this number."""
     kind: Literal["raises", "returns an exception", "rejected output"] = "raises"
+    """The exception that is raised looks like a network failure, and the one that is returned does not."""
     hangs: bool = False
     """Whether some calls hang. Stateful functions never hang, because that would block the simulation's event
     loop.
@@ -63,12 +64,15 @@ class FailingService:
             self._down_until = now + trouble.outage_s
         if trouble is None or now >= (self._down_until or -math.inf):
             return None
-        self._note_failure(self._failed_at.setdefault(node, {}), numbers, now)
+        # After a network failure, even a lone record waits for longer than any outage here lasts. A record
+        # that has hung before may already have had a witness, however.
+        if trouble.kind != "raises" or trouble.hangs:
+            self._note_failure(self._failed_at.setdefault(node, {}), numbers, now)
         self._counts["calls of log.process in an outage"] += 1
         if trouble.kind == "raises":
             raise ConnectionError("the service is down")
         if trouble.kind == "returns an exception":
-            return ConnectionError("the service is down")
+            return RuntimeError("the service is down")
         return Output(b"", partition=99)
 
     def _note_failure(self, failed: dict[int, tuple[float, float]], numbers: list[int], now: float) -> None:
