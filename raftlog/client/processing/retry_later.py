@@ -7,6 +7,8 @@ from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from typing import Any
 
+from raftlog.util.units import parse_span
+
 
 class RetryLater(Exception):
     """Raise this in the function of ``log.process`` or ``queue.work`` to say that a failure is not the fault
@@ -14,8 +16,9 @@ class RetryLater(Exception):
     attempt is not counted. ``log.process`` makes no other call in that worker until then.
 
     Args:
-        delay: seconds, a timedelta, or the value of the HTTP header ``Retry-After``. A delay that is missing
-            or cannot be parsed means one second, and the longest is a day.
+        delay: seconds, a timedelta, a string such as ``"5m"``, or the value of the HTTP header
+            ``Retry-After``. A delay that is missing or cannot be parsed means one second, and the longest is
+            a day.
         reason: a description for the log and the status.
     """
 
@@ -31,6 +34,8 @@ class RetryLater(Exception):
 
 def _seconds_until(delay: Any) -> float:
     """Return the delay of a RetryLater. An error here would count as a failure of the record."""
+    if isinstance(delay, str) and (span_ms := parse_span(delay)) is not None:
+        delay = span_ms / 1000
     try:
         seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
     except (TypeError, ValueError):

@@ -280,6 +280,14 @@ def test_explicit_settings_count_failures_as_before(mode, kind):
         assert pipeline.loop.time() - began < 15
 
 
+@pytest.mark.parametrize(
+    ("delay", "seconds"),
+    [("5m", 300), ("30s", 30), ("1h30m", 5400), ("120", 120), ("9d", 86_400), ("soon", 1)],
+)
+def test_retry_later_understands_durations(delay, seconds):
+    assert RetryLater(delay).delay == seconds
+
+
 @cases()
 def test_retry_later_pauses_the_worker_and_is_never_counted(mode, kind):
     with Pipeline(mode, kind) as pipeline:
