@@ -13,9 +13,10 @@ import msgspec
 
 from raftlog.client.processing.arguments import check_signature
 from raftlog.client.processing.caller import is_async
+from raftlog.client.processing.evidence import blame
 from raftlog.client.processing.state.layout import time_slot
 from raftlog.client.processing.state.operator import LATE, Effect, Operator, Scope
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, RecordTooLarge
 from raftlog.record.types import Record
 
 if TYPE_CHECKING:
@@ -48,6 +49,15 @@ def _position(side: bytes, at: int) -> bytes:
 
 def _time_of(slot: bytes) -> int:
     return int.from_bytes(slot[1:9])
+
+
+def _buffer(scope: Scope, slot: bytes, row: _Row, timer: int | None) -> None:
+    """Store a record that has arrived."""
+    try:
+        scope.put(slot, _encode(row), timer)
+    except RecordTooLarge as error:  # no user code is involved, so no call of combine could be a witness
+        blame(error, "function", is_proven=True)
+        raise
 
 
 def _row_in(scope: Scope, slot: bytes) -> _Row:
@@ -141,7 +151,7 @@ class IntervalJoin(Join):
                 row.is_owed = False
                 scope.put(slot, _encode(row), scope.timer(slot))
         row = _Row(record.offset, record.value, record.headers, is_owed)
-        scope.put(_position(side, at) + time_slot(record.offset), _encode(row), at + ahead)
+        _buffer(scope, _position(side, at) + time_slot(record.offset), row, at + ahead)
         return outputs
 
     def on_timer(self, scope: Scope, slot: bytes, at: int) -> Effect | None:
@@ -177,9 +187,9 @@ class AsOfJoin(Join):
         scope.deserialized(record)  # an unreadable version must not replace a good one
         row = _Row(record.offset, record.value, record.headers)
         if is_left:
-            scope.put(_position(LEFT, at) + time_slot(record.offset), _encode(row), at)
+            _buffer(scope, _position(LEFT, at) + time_slot(record.offset), row, at)
         elif at >= scope.watermark:
-            scope.put(_position(RIGHT, at), _encode(row), at)
+            _buffer(scope, _position(RIGHT, at), row, at)
         elif not any(scope.slots(_position(RIGHT, at + 1), _position(RIGHT, scope.watermark))):
             # As in Flink, a late version still counts for the left records that have not been joined yet.
             # Otherwise the key would keep an outdated value until it changes again.
@@ -217,4 +227,4 @@ class AsOfJoin(Join):
         """Store a version that the watermark has passed, and free the earlier ones."""
         for earlier in scope.slots(RIGHT, slot):
             scope.delete(earlier)
-        scope.put(slot, _encode(row), _time_of(slot) + TOMBSTONE_MS if row.value is None else None)
+        _buffer(scope, slot, row, _time_of(slot) + TOMBSTONE_MS if row.value is None else None)

@@ -30,9 +30,10 @@ from raftlog.client.processing.dead_letters import (
     dead_letter_headers,
     dead_letter_topic_for,
     exists,
+    original_record,
     revived,
 )
-from raftlog.client.processing.retries import retry_topic_for
+from raftlog.client.processing.retries import retry_of, retry_topic_for
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.producer.delivery import Delivery
@@ -381,10 +382,9 @@ class DeadLetterAdmin:
         if group is None:
             task = revived(whole)
             return replace(task, topic=self._topic, partition=partition_for_retry(task.key, task.headers))
-        place = _original_location(dead_letter_headers(letter))
-        assert place is not None, "only a dead letter that names its origin is routed to a group"
-        topic = retry_topic_for(group, self._topic)
-        return Output(whole.value, whole.key, topic, whole.headers, place[0], whole.timestamp_ms)
+        original = original_record(letter)
+        assert original is not None, "only a dead letter that names its origin is routed to a group"
+        return retry_of(whole, retry_topic_for(group, self._topic), original.partition)
 
     async def _with_payload(self, letter: Record) -> Record:
         """Return a dead letter with its key, value and headers. If those were too large to copy, read them

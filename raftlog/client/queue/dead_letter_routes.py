@@ -7,6 +7,7 @@ topic, and they choose a group only if that group has a position in the source, 
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Final
 
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
@@ -21,12 +22,24 @@ from raftlog.client.processing.dead_letters import (
     original_record,
     replication_factor_like,
 )
-from raftlog.client.processing.item import TIMER_OFFSET
-from raftlog.client.processing.retries import find_retry_topic, retry_topic_for
+from raftlog.client.processing.retries import find_retry_topic, retry_topic_for, timer_kind_of
 from raftlog.client.queue.browsing import QueuePartition, current_topic
 from raftlog.errors import ConfigError, InvalidTopic, PermissionDenied, UnknownTask, UnknownTopic
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.types import Record
+
+_ADVICE_FOR_TIMERS: Final = {
+    "function": "The key has kept its state, so this dead letter is not the only copy: fix on_timer, and "
+    "write a record for the key that makes the function set the timer again",
+    "join": "The join has dropped the left record, so this dead letter is the only copy of its value once "
+    "retention has deleted the original: fix combine, and write the record again with a current timestamp",
+}
+_ADVICE_FOR_OLD_TIMERS: Final = (
+    "The dead letter does not say what the timer belonged to, because release 1.2 or older wrote it. If it "
+    "was a window or a join, the dead letter is the only copy of the result or of the left record, so keep "
+    "it. If it was your own on_timer, the key has kept its state: write a record for the key that makes the "
+    "function set the timer again"
+)
 
 
 class DeadLetterRoutes:
@@ -52,12 +65,13 @@ class DeadLetterRoutes:
             UnknownTask: the dead letter cannot be retried. The message says why.
         """
         why, original = dead_letter_headers(letter), original_record(letter)
-        if original is not None and original.offset == TIMER_OFFSET:
+        if (kind := timer_kind_of(letter)) not in (None, "window"):
             raise UnknownTask(
-                f"cannot retry the timer of key {letter.key!r:.100}, because its dead letter holds the key's "
-                "state and not an input record. The key has kept that state: fix on_timer, write a record "
-                "for the key that makes the function set the timer again, and remove this dead letter"
+                f"cannot retry the timer of key {letter.key!r:.100}, because its dead letter holds state and "
+                f"not an input record. {_ADVICE_FOR_TIMERS.get(kind or '', _ADVICE_FOR_OLD_TIMERS)}"
             )
+        if kind == "window" and (original is None or original.topic != self._topic or not why.get("group")):
+            raise UnknownTask(f"cannot retry the window, because it was not made of topic {self._topic!r}")
         if original is None or original.topic != self._topic or not (group := why.get("group")):
             return None
         is_of_processor = await self._is_of_processor(letter, self._topic)
@@ -66,7 +80,7 @@ class DeadLetterRoutes:
             raise UnknownTask(
                 f"cannot retry the record, because group {group!r} has no position in topic {self._topic!r}: "
                 "it was deleted, or its offsets have expired. Start the group's workers again, and then "
-                "remove the dead letter if they have processed its record, or retry it if not"
+                "retry the dead letter unless they have processed its record"
             )
         if not is_of_processor:
             return None

@@ -14,7 +14,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.item import Item
-from raftlog.client.processing.retries import retried_record
+from raftlog.client.processing.retries import retried_record, retried_window
 from raftlog.client.processing.source import RejectedOutput
 from raftlog.client.processing.state.source import StateSource
 from raftlog.client.processing.work import Work
@@ -63,7 +63,10 @@ class StateRetries:
         partition = QueuePartition(self._cluster, view, self._group)
         async with aclosing(partition.pages()) as pages:
             async for page in pages:
-                records = [(retried_record(each, place.topic), each.offset) for each, _ in page.unfinished]
+                records = [
+                    (retried_window(each, place.topic) or retried_record(each, place.topic), each.offset)
+                    for each, _ in page.unfinished
+                ]
                 supplied = {id(record): (record, view, offset) for record, offset in records}
                 ahead = [record for record, _ in records if record.offset >= position]
                 dropped = [supplied.pop(id(each))[2] for each in await still_in_source(self._cluster, ahead)]

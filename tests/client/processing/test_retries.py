@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftlog import EventTime, State
+from raftlog import EventTime, State, joins, serde, windows
 from raftlog.client.processing import dead_letters, failure_report
 from raftlog.client.processing.arguments import describe_work
 from raftlog.client.processing.meter import measure_backlog
@@ -199,6 +199,7 @@ def test_a_timer_is_not_retried(world):
     world.process(set_timer, state=State(lambda key, state: 1 // 0), **settings)
     (outcome,) = retry(world)
     assert "set the timer again" in outcome.refusal
+    assert "not the only copy" in outcome.refusal
     assert numbers(world, "in") == [1, 2, 3]
     # Follow the error's advice, and set the timer again.
     world.write([(b"k", b"4", 9000)])
@@ -206,6 +207,51 @@ def test_a_timer_is_not_retried(world):
     assert "k" in world.values()
     world.ask(lambda log: log.remove_dead_letters("in", [outcome.letter]))
     assert listed(world) == []
+
+
+@pytest.mark.parametrize("codec", [serde.json, serde.Serde(lambda n: b"%d" % n, int)], ids=["json", "custom"])
+def test_a_retried_window_is_written_once(world, codec):
+    def run(key_of):
+        window = windows.hopping("2s", "1s", lambda n, _: n + 1, 0, serde=codec, key=key_of)
+        return world.process(window, "drain", event_time=EventTime(0), inherit_metadata=True)
+
+    def fails_once_a_second(key, start, end):
+        return broken(key) if start == 1000 else key
+
+    assert run(fails_once_a_second).dead_letters == 1
+    retry(world)
+    assert run(fails_once_a_second).dead_letters == 1
+    assert [each.refusal for each in retry(world)] == [None]
+    # A worker of release 1.2 rejects a record without a key, and so cannot add it to an open window.
+    assert [each.key for each in world.records(RETRIES)] == [None, None]
+    for _ in range(2):
+        assert run(None).records_in == 0
+    assert world.windows() == [(b"k", 0, 2000, 1), (b"k", 2000, 4000, 1), (b"k", 1000, 3000, 2)]
+    assert [(each.timestamp_ms, each.headers) for each in world.records()][-1] == (2999, ())
+    assert listed(world) == []
+
+
+def test_the_timer_of_a_join_is_called_the_only_copy(world):
+    world.ask(lambda log: log.create_topic("right", 1))
+    join = joins.as_of(broken, how="left")
+    world.process(join, "drain", (["in", "right"], "out", "g"), event_time=EventTime(0), retries=0)
+    for outcome in retry(world):
+        assert "is the only copy" in outcome.refusal
+        assert "remove" not in outcome.refusal
+    assert [each.value for each in listed(world)] == [b"1", b"2"]
+
+
+def test_the_timer_of_an_older_release_may_be_the_only_copy(world):
+    origin = {"topic": b"in", "partition": b"0", "offset": b"-1", "group": b"g", "kind": b"processor"}
+
+    async def write_letter(log):
+        await log.create_topic("in.dead", 1)
+        async with log.producer() as producer:
+            headers = [(f"dead.{name}", value) for name, value in origin.items()]
+            await producer.send("in.dead", b"[[0,1000,2]]", b"k", headers)
+
+    world.ask(write_letter)
+    assert "is the only copy of the result or of the left record, so keep it" in retry(world)[0].refusal
 
 
 @pytest.mark.parametrize("mode", ["plain", "state", "no order"])

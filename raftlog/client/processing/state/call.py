@@ -16,7 +16,7 @@ from raftlog.client.processing.runner import Raised, retry_signal
 from raftlog.client.processing.state.function import KeyedFunction, PlainFunction
 from raftlog.client.processing.state.layout import MAIN, address_of, split_address, value_of
 from raftlog.client.processing.state.operator import LATE, Effect, Operator, Scope, Update
-from raftlog.client.processing.state.partition import PartitionState, TimerRecord
+from raftlog.client.processing.state.partition import RETRIED_SLOT, PartitionState, TimerRecord
 from raftlog.client.processing.state.window_operators import FixedWindows
 from raftlog.client.processing.work import Output, Work
 from raftlog.errors import InvalidRecord
@@ -116,10 +116,7 @@ class StateCall:
         """Return the effect of a timer, or of a record whose event time is ``at`` or else its timestamp."""
         scope = Scope(part, record.key or b"", self._bytes_max, self._deserialized, self._outputs_of)
         if type(record) is TimerRecord:
-            effect = self._effect_of(self.operator.on_timer(scope, record.slot, record.timestamp_ms), record)
-            if (address := address_of(scope.key, record.slot)) not in scope.changes:
-                value = scope.get(record.slot)
-                scope.changes[address] = None if value is None else b" " + value
+            effect = self._effect_of(self._on_timer(scope, record), record)
         else:
             if at is not None and at != record.timestamp_ms:
                 record = msgspec.structs.replace(record, timestamp_ms=at)
@@ -135,6 +132,15 @@ class StateCall:
             effect = self._effect_of(made, record)
         effect.changes, effect.ran_user_code = scope.changes, scope.ran_user_code
         return effect
+
+    def _on_timer(self, scope: Scope, timer: TimerRecord) -> Any:
+        if timer.slot == RETRIED_SLOT:
+            return self.operator.on_retried_window(scope, timer.value or b"")
+        made = self.operator.on_timer(scope, timer.slot, timer.timestamp_ms)
+        if (address := address_of(scope.key, timer.slot)) not in scope.changes:
+            value = scope.get(timer.slot)
+            scope.changes[address] = None if value is None else b" " + value
+        return made
 
     def updater(self, part: PartitionState) -> Update | None:
         """Return the operator's shortcut for simple records, or None if it has none."""

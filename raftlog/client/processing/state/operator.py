@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, TypeAlias
 from raftlog.client.processing.state.layout import address_of, timer_of, value_of
 from raftlog.client.processing.state.partition import PartitionState
 from raftlog.client.processing.work import Output, Work
-from raftlog.errors import RecordTooLarge
+from raftlog.errors import InvalidRecord, RecordTooLarge
 from raftlog.record.types import Record
 from raftlog.stateful import KeyState, State
 
@@ -185,6 +185,10 @@ class Operator(ABC):
     def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
         """Remove what a timer has failed to process for good. This must not run user code."""
         scope.delete(slot)
+
+    def on_retried_window(self, scope: Scope, value: bytes) -> Any:
+        """Return the results of the windows in a dead letter's value."""
+        raise InvalidRecord(f"only a window can write a retried window, but the group runs {self.identity}")
 
     def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
         """Return the part of an entry's value that the dead letter of its timer should hold."""

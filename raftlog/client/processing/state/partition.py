@@ -15,6 +15,9 @@ from raftlog.client.processing.work import Work
 from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import FOREVER, NEVER
 
+RETRIED_SLOT: Final = b"retried"
+"""The slot of a timer that has no entry, because its value is a window from a retried dead letter."""
+
 
 class OperatorTraits(Protocol):
     """The parts of an :class:`~.operator.Operator` that a partition needs."""

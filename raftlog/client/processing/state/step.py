@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Container, Iterable
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from operator import attrgetter
@@ -18,7 +19,7 @@ import msgspec
 
 from raftlog.client.processing.call_watch import CallWatch
 from raftlog.client.processing.evidence import Code, Success
-from raftlog.client.processing.item import Item
+from raftlog.client.processing.item import TIMER_HEADER, Item
 from raftlog.client.processing.runner import Convert, Raised, unconverted
 from raftlog.client.processing.state.call import StateCall
 from raftlog.client.processing.state.inputs import Input
@@ -166,8 +167,12 @@ class Step:
         """Process an input's first record. Return None if it stays there, as when timers are due first."""
         record = source.waiting[0]
         item = Item(record)
-        if record.headers and is_watermark(record):
-            self._accept_watermarks(part, source, item)
+        if record.headers and (is_watermark(record) or type(record) is TimerRecord):
+            if type(record) is TimerRecord:  # a retried window
+                item.kind = "timer"
+                self._call_timer(part, item)
+            else:
+                self._accept_watermarks(part, source, item)
         elif record.key is None and self._has_state:
             self._reject(item, InvalidRecord("a record needs a key to have state"))
         elif part.watermark == FOREVER and not source.retried:
@@ -281,14 +286,21 @@ class Step:
         if self._converts and self._convert(part, timer.key or b""):
             return None
         item: Item[Record] = Item(timer, kind="timer")
+        self._call_timer(part, item)
+        if item.is_dead:
+            if (letter := item.outputs[0]).value is None and letter.headers[0][0] != TIMER_HEADER:
+                # The producer has rejected the timer's output, at a time when its entry was already gone.
+                whole = self._state_call.with_value(part, timer)
+                item.outputs = [replace(letter, value=whole.value, headers=(*whole.headers, *letter.headers))]
+            self._apply(part, timer.key or b"", self._state_call.after_failed_timer(part, timer))
+        return item
+
+    def _call_timer(self, part: PartitionState, item: Item[Record]) -> None:
         successes = self.successes
-        self._call(part, item, at)
+        self._call(part, item, item.record.timestamp_ms)
         if self.successes > successes:
             self._timer_successes += 1
             self._timers_had_outputs |= bool(item.outputs)
-        elif item.is_dead:
-            self._apply(part, timer.key or b"", self._state_call.after_failed_timer(part, timer))
-        return item
 
     # -- calls -----------------------------------------------------------------------------------------------
 
