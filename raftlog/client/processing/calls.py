@@ -220,7 +220,7 @@ class Calls:
         left, begun = deque(items), deque[Item[Any]]()
         function, convert = self.replacement or (
             self.converter.deserializing(self.caller.function),
-            self.converter.result_of,
+            self.converter.convert,
         )
         if len(items) > 1:
             watch.collect = partial(self._collect, begun, watch.results, ticket)

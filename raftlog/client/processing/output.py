@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -17,12 +18,14 @@ from raftlog.client.processing.output_check import (
     OutputCheck,
     ReturnedError,
 )
+from raftlog.client.processing.private_copies import FreshValues, fixed_bytes
 from raftlog.client.processing.retry_later import RetryLater
 from raftlog.client.processing.runner import Raised, call_guarded
 from raftlog.client.processing.state.layout import WATERMARK_HEADER
 from raftlog.client.processing.work import Output, Work
-from raftlog.client.producer.headers import check_headers
-from raftlog.errors import DeserializationError, InvalidRecord, SerializationError
+from raftlog.client.producer.headers import above_all_limits, check_headers, read_headers
+from raftlog.errors import DeserializationError, InvalidRecord, RecordTooLarge, SerializationError
+from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.rows import as_bytes
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER
 from raftlog.record.types import Record
@@ -37,25 +40,31 @@ CallResult: TypeAlias = bytes | list[Output] | Raised
 _NOT_INHERITED: Final = frozenset({DUE_HEADER, ID_HEADER, TIMER_HEADER, WATERMARK_HEADER})
 """These headers are instructions about the input record itself, and would be obeyed again on an output."""
 _BYTES: Final = (bytes, bytearray, memoryview)
+_FIXED: Final = frozenset({bytes, type(None)})
+_NO_HEADERS: Final = ()
 
 
 def outputs_of(made: Any, record: Record) -> list[Output]:
     """Convert the function's return value to a list of outputs. Plain bytes inherit the input record's key.
 
+    Each output is copied before the next is requested, because the function may reuse its buffers.
+
     Raises:
         InvalidReturnValue: the value has an unsupported type.
+        FailedResult: an output has invalid headers.
     """
     if made is None:
         return []
     if isinstance(made, Output):
-        return [made]
+        is_fixed = type(made.value) in _FIXED and type(made.key) in _FIXED and made.headers is _NO_HEADERS
+        return [made if is_fixed else _copy_of(made, made.value)]
     if isinstance(made, _BYTES):
         return [Output(as_bytes(made, "value"), record.key)]
     if isinstance(made, list | tuple | Iterator):
         return [output for each in made for output in outputs_of(each, record)]
     if isinstance(made, Iterable) and not isinstance(made, str | Mapping):
         try:
-            return outputs_of(list(made), record)
+            return outputs_of(iter(made), record)
         except InvalidReturnValue:  # name the array or the pydantic object, and not one of its elements
             pass
     _reject_coroutine(made)
@@ -63,6 +72,22 @@ def outputs_of(made: Any, record: Record) -> list[Output]:
         f"a value of type {type(made).__name__}, but must return None, bytes, an Output or an iterable of "
         "these: encode the value, or pass a value_serializer such as raftlog.serde.json"
     )
+
+
+def _copy_of(output: Output, value: Any) -> Output:
+    """Return an output with this value that shares no mutable object with the user's code."""
+    headers: Any = output.headers
+    if headers is not _NO_HEADERS:
+        try:
+            if isinstance(headers, Iterator):
+                headers = read_headers(headers, BATCH_BYTES_LIMIT, above_all_limits)
+            headers = tuple(check_headers(headers or ()))
+        except (InvalidRecord, RecordTooLarge) as error:
+            raise FailedResult(error) from None
+    key = output.key
+    if type(value) is not bytes or type(key) not in _FIXED:
+        value, key = fixed_bytes(value), fixed_bytes(key)
+    return Output(value, key, output.topic, headers, output.partition, output.timestamp_ms)
 
 
 def _reject_coroutine(made: object) -> None:
@@ -83,7 +108,12 @@ class Converter:
         config = work.config
         self._group = work.group
         self._check = check
-        self._deserializer = config.value_deserializer
+        self._deserializer: Callable[[bytes], Any] | None = config.value_deserializer
+        holds_several = config.batch_size or config.threads > 1 or (config.is_stateful and work.source[1:])
+        if self._deserializer is not None and holds_several:
+            self._deserializer = FreshValues(self._deserializer, partial(setattr, self, "_deserializer"))
+        self.convert: Final = self.result_of if config.order == "partition" else self._result_of_task
+        """Converts and checks the function's return value for one record or task."""
         self._last_readable: bytes | None = None
         self.rechecks: Final = config.retries if work.waits_out_outages else 0
         """How often a deserializer or a timestamp function that has raised is retried at once."""
@@ -142,6 +172,14 @@ class Converter:
             return made
         return self._check.checked(self.outputs_of(made, record))
 
+    def _result_of_task(self, made: Any, task: Any) -> bytes | list[Output]:
+        """Do the same as :meth:`result_of`, and copy the task's result, which is only written later."""
+        try:
+            return self.result_of(made, task)
+        finally:  # a generator sets the result only while its outputs are collected
+            if task.result is not None:
+                task.result = fixed_bytes(task.result)
+
     def outputs_of(self, made: Any, record: Record) -> list[Output]:
         """Convert the function's return value for one record to outputs, without checking them.
 
@@ -183,10 +221,13 @@ class Converter:
                 raise
             except Exception as error:  # the serializer is user code, and may raise anything
                 problem = f"cannot serialise a value of type {type(given.value).__name__}: {error!r}"
-                raise FailedResult(SerializationError(problem, hint="")) from error
-            outputs.append(
-                Output(value, given.key, given.topic, given.headers, given.partition, given.timestamp_ms)
-            )
+                failed = SerializationError(problem, hint="")
+                failed.__cause__ = error  # the failure policy looks for network errors among the causes
+                raise FailedResult(failed) from error
+            if given is each or type(value) is not bytes:
+                outputs.append(_copy_of(given, value))
+            else:
+                outputs.append(Output(value, record.key))
         return outputs
 
     def results_of(self, made: Any, records: Sequence[Record]) -> list[CallResult]:
@@ -201,21 +242,20 @@ class Converter:
         if not isinstance(made, Iterable) or isinstance(made, (str, Mapping, *_BYTES)):
             _reject_coroutine(made)
             raise InvalidReturnValue(f"a value of type {type(made).__name__}, {expected}")
-        results = list(made)
-        if len(results) != len(records):
-            raise InvalidReturnValue(f"{len(results)} results, {expected}")
-        return [call_guarded(self._result_of_pair, pair) for pair in zip(results, records, strict=True)]
+        # A generator may reuse its buffers, so each result is converted before the next is requested.
+        left = iter(made)
+        results = [call_guarded(self._result_of_pair, pair) for pair in zip(records, left, strict=False)]
+        if (count := len(results) + sum(1 for _ in left)) != len(records):
+            raise InvalidReturnValue(f"{count} results, {expected}")
+        return results
 
-    def _result_of_pair(self, pair: tuple[Any, Record]) -> bytes | list[Output]:
-        return self.result_of(*pair)
+    def _result_of_pair(self, pair: tuple[Record, Any]) -> bytes | list[Output]:
+        return self.convert(pair[1], pair[0])
 
 
 def _inheriting(output: Output, record: Record) -> Output:
     """Give an output the timestamp and the headers of its input, except where it has its own."""
-    try:
-        own = check_headers(output.headers or ())
-    except InvalidRecord as error:
-        raise FailedResult(error) from error
+    own = output.headers
     replaced = _NOT_INHERITED.union(name for name, _ in own)
     headers = (*(each for each in record.headers if each[0] not in replaced), *own)
     at = record.timestamp_ms if output.timestamp_ms is None else output.timestamp_ms

@@ -16,7 +16,7 @@ from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.core import ProducerCore
-from raftlog.client.producer.headers import check_headers, size_of
+from raftlog.client.producer.headers import size_of
 from raftlog.client.producer.routes import Route
 from raftlog.errors import PermissionDenied, RaftlogError, UnknownTopic
 from raftlog.record.codec import check_timestamp
@@ -111,9 +111,8 @@ class OutputCheck:
             if route is None:
                 raise UncheckedOutputs(outputs, topic)
             try:
-                # Checking would use up an iterator of headers, so those are left to the producer.
-                if each.headers and not hasattr(each.headers, "__next__"):
-                    size += size_of(check_headers(each.headers))
+                if each.headers:  # these were validated when they were copied
+                    size += size_of(list(each.headers))
                 if each.timestamp_ms is not None:
                     check_timestamp(each.timestamp_ms)
                 if each.partition is not None:

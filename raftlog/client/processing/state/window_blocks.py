@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from raftlog import serde as serdes
+from raftlog.client.processing.private_copies import fixed_bytes
 from raftlog.client.processing.state import values
 from raftlog.client.processing.state.layout import NEW_FORMAT
 
@@ -46,7 +47,9 @@ class BlockCodec:
 
     def dump(self, aggregate: Any) -> Any:
         """Return the stored aggregate for an aggregate."""
-        return aggregate if self.is_default or aggregate is None else self._serde.serialize(aggregate)
+        if self.is_default or aggregate is None:
+            return aggregate
+        return fixed_bytes(self._serde.serialize(aggregate))
 
     def encode_list(self, items: list[Any], version: int = NEW_FORMAT) -> bytes:
         """Encode rows or stored aggregates."""

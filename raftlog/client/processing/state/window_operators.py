@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from bisect import insort
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import groupby
 from math import gcd
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 import msgspec
 
 from raftlog import serde as serdes
+from raftlog.client.processing.private_copies import IMMUTABLE, copy_of, fingerprint, fixed_bytes
 from raftlog.client.processing.state import values
 from raftlog.client.processing.state.layout import MAIN, NEW_FORMAT, SLOT_PREFIX, address_of, time_slot
 from raftlog.client.processing.state.operator import LATE, Operator, Scope, Update, entry_too_large
@@ -57,7 +58,9 @@ class Window(ABC):
         self._key = key
         self._early = early
         try:
-            self._initial = None if initial is None else values.serde_for(serde).serialize(initial)
+            self._initial = (
+                None if initial is None else fixed_bytes(values.serde_for(serde).serialize(initial))
+            )
         except (TypeError, ValueError) as error:
             raise ConfigError(f"the window's serde cannot serialize initial={initial!r}: {error}") from error
         self._is_json = serde == serdes.json
@@ -106,7 +109,8 @@ class Window(ABC):
                 raise
             result["value"] = serdes.json.deserialize(self._serde.serialize(aggregate))
             value = serdes.json.serialize(result)
-        return Output(value, key if self._key is None else self._key(key, start, end), timestamp_ms=end - 1)
+        new_key = key if self._key is None else fixed_bytes(self._key(key, start, end))
+        return Output(value, new_key, timestamp_ms=end - 1)
 
 
 def _unchanged(aggregate: Any) -> Any:
@@ -159,12 +163,17 @@ class _WindowOperator(Window, Operator):
         return rows[:count], rows[count:]
 
     def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
-        """Drop the window that cannot be written."""
+        """Drop the window that cannot be written. Its dead letter has the only copy."""
         self._store(scope, slot, self._split(self._codec.decode(slot, scope.get(slot)))[1])
 
     def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
         """Return the failed window as a list of [start, end, aggregate]."""
         return self._codec.encode_list(self._split(self._codec.decode(slot, value))[0])
+
+    def on_retried_window(self, scope: Scope, value: bytes) -> list[Output]:
+        """Return the results of the windows in a dead letter's value."""
+        rows = self._codec.decode_list(value)
+        return [self._output(scope.key, start, end, self._codec.load(each)) for start, end, each in rows]
 
     def adopts(self, value: bytes) -> bool:
         """Return whether a value is a list of windows."""
@@ -183,6 +192,10 @@ class _WindowOperator(Window, Operator):
     def repaired(self, entry: bytes) -> bytes:
         """Give a timer back to windows that release 1.1 has left without one, after a failed output."""
         return b"0" + entry
+
+
+class _ReusedAggregate(Exception):
+    """Adding a record to later windows may have changed the aggregate of the first one."""
 
 
 class _Share(NamedTuple):
@@ -206,6 +219,8 @@ class FixedWindows(_WindowOperator):
 
     _offset_ms = 0
     _zone: str | None = None
+    _needs_copies = False
+    """Whether ``add`` has been seen to change a value that the windows of a record shared."""
 
     def __init__(self, size_ms: int, step_ms: int, offset_ms: int, zone: str | None, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -255,14 +270,23 @@ class FixedWindows(_WindowOperator):
     def __call__(self, record: Record, state: KeyState) -> list[Output] | None:
         """Add a record to its windows, and return the early results, if there are any."""
         rows: Rows = state.value or []
-        changed = self._add_to(rows, self._bounds_at(record.timestamp_ms), record, _unchanged, _unchanged)
+        bounds = self._bounds_at(record.timestamp_ms)
+        add = self._add if len(bounds) == 1 else self._add_copy
+        changed = self._add_to(rows, bounds, add, record, _unchanged, _unchanged)
         state.value, state.timer_ms = rows, rows[0][1] - 1
         return self._early_results(record.key, changed, _unchanged)
+
+    def _add_copy(self, aggregate: Any, record: Record) -> Any:
+        """Call ``add`` with a copy of the record's value, and return a copy of the new aggregate."""
+        if type(record.value) not in IMMUTABLE:
+            record = msgspec.structs.replace(record, value=copy_of(record.value))
+        return copy_of(self._add(aggregate, record))
 
     def _add_to(
         self,
         rows: Rows,
         bounds: _Bounds,
+        add: Add,
         record: Record,
         load: Callable[[Any], Any],
         dump: Callable[[Any], Any],
@@ -271,9 +295,9 @@ class FixedWindows(_WindowOperator):
         known, changed = {(row[0], row[1]): row for row in rows}, []
         for each in bounds:
             if (row := known.get(each)) is None:
-                insort(rows, row := [*each, dump(self._add(self._new_aggregate(), record))], key=by_end)
+                insort(rows, row := [*each, dump(add(self._new_aggregate(), record))], key=by_end)
             else:
-                row[2] = dump(self._add(load(row[2]), record))
+                row[2] = dump(add(load(row[2]), record))
             changed.append(row)
         return changed
 
@@ -282,29 +306,58 @@ class FixedWindows(_WindowOperator):
         plan = self._plans.get(record.timestamp_ms // self._grain_ms) or self._plan(record.timestamp_ms)
         if plan[-1].bounds[-1][1] <= scope.watermark:
             return LATE
-        record, part, add = scope.deserialized(record), scope.part, self._add
+        if self._size_ms <= self._step_ms:
+            return self._add_to_plan(scope, plan, self._add, scope.deserialized(record))
+        if not self._needs_copies:
+            # A copy for each window would cost more than a typical add. The windows therefore share the value
+            # until add is seen to change it, or to reuse an aggregate, and that one record is added again.
+            shared = scope.deserialized(record)
+            before = None if type(shared.value) in IMMUTABLE else fingerprint(shared.value)
+            try:
+                results = self._add_to_plan(scope, plan, self._add, shared)
+            except Exception as error:
+                if type(error) is not _ReusedAggregate and before in (None, fingerprint(shared.value)):
+                    raise
+            else:
+                if before is None or before == fingerprint(shared.value):
+                    return results
+            self._needs_copies = True
+        return self._add_to_plan(scope, plan, partial(self._add_raw, scope), record)
+
+    def _add_raw(self, scope: Scope, aggregate: Any, record: Record) -> Any:
+        """Call ``add`` with a value of its own, and return an aggregate that no later call can change."""
+        aggregate = self._add(aggregate, scope.deserialized(record))
+        if not self._is_json or type(aggregate) in IMMUTABLE:  # the user's serde runs before the next call
+            return aggregate
+        return values.decode(values.encode(aggregate, scope.part.version))
+
+    def _add_to_plan(self, scope: Scope, plan: list[_Share], add: Add, record: Record) -> list[Output] | None:
+        """Add a record to its open windows, and return the early results, if there are any."""
+        part = scope.part
         if part.version < NEW_FORMAT:
-            changed = self._add_to_block(
-                scope, MAIN, [each for share in plan for each in share.bounds], record
-            )
-            return self._early_results(scope.key, changed, self._codec.load)
-        changed = []
+            bounds = [each for share in plan for each in share.bounds]
+            return self._add_to_block(scope, MAIN, bounds, add, record) or None
+        results = []
         for slot, bounds, address_end, entry_start in plan:
             # Usually the block has exactly the record's windows, so all of them are open, and only the
             # aggregates change. This path is most of the cost of a record, so it works on the raw entry.
             entry = part.store.entries.get(address := SLOT_PREFIX + scope.key + address_end)
             if entry is None or self._early or (data := entry.removeprefix(entry_start)) == entry:
-                changed += self._add_to_block(scope, slot, bounds, record)
+                results += self._add_to_block(scope, slot, bounds, add, record)
             elif not self._is_json:
                 codec = self._codec
                 stored = [codec.dump(add(codec.load(each), record)) for each in codec.decode_list(data)]
                 scope.put_entry(address, entry_start + codec.encode_list(stored))
             else:
                 stored = values.decode(data)
-                for position, each in enumerate(stored):
-                    stored[position] = add(each, record)
+                first = stored[0] = add(stored[0], record)
+                before = None if type(first) in IMMUTABLE or len(stored) == 1 else fingerprint(first)
+                for position in range(1, len(stored)):
+                    stored[position] = add(stored[position], record)
+                if before is not None and add is self._add and before != fingerprint(first):
+                    raise _ReusedAggregate
                 scope.put_entry(address, entry_start + values.encode_list(stored))
-        return self._early_results(scope.key, changed, self._codec.load) if changed else None
+        return results or None
 
     def updater(
         self, part: PartitionState, bytes_max: int, deserialized: Callable[[Record], Record] | None
@@ -333,16 +386,23 @@ class FixedWindows(_WindowOperator):
 
         return update
 
-    def _add_to_block(self, scope: Scope, slot: bytes, bounds: _Bounds, record: Record) -> Rows:
-        """Add a record to those of these windows that are open, and return their rows."""
+    def _add_to_block(
+        self, scope: Scope, slot: bytes, bounds: _Bounds, add: Add, record: Record
+    ) -> list[Output]:
+        """Add a record to those of these windows that are open, and return the early results."""
         if bounds[0][1] <= scope.watermark:
             bounds = [each for each in bounds if each[1] > scope.watermark]
         if not bounds:
             return []
         rows = self._codec.decode(slot, scope.get(slot))
-        changed = self._add_to(rows, bounds, record, self._codec.load, self._codec.dump)
+        changed = self._add_to(rows, bounds[:1], add, record, self._codec.load, self._codec.dump)
+        if len(bounds) > 1:
+            before = fingerprint(first := changed[0][2])
+            changed += self._add_to(rows, bounds[1:], add, record, self._codec.load, self._codec.dump)
+            if add is self._add and before != fingerprint(first):
+                raise _ReusedAggregate
         self._store(scope, slot, rows)
-        return changed
+        return self._early_results(scope.key, changed, self._codec.load) or []
 
 
 class SessionWindows(_WindowOperator):

@@ -1,0 +1,68 @@
+"""Keeps the objects that pass between calls of user code from being shared.
+
+User code may change what it receives, and may reuse what it has returned. raftlog therefore copies such an
+object before the next call, or else checks cheaply that no copy was needed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import deepcopy
+from typing import Any, Final
+
+import msgspec
+
+IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def fixed_bytes(given: Any) -> Any:
+    """Copy a bytearray or a memoryview to bytes, and return anything else as it is."""
+    return bytes(given) if isinstance(given, (bytearray, memoryview)) else given
+
+
+def copy_of(value: Any) -> Any:
+    """Return a deep copy, quickly if the value is immutable or a flat dict or list."""
+    if (kind := type(value)) in IMMUTABLE:
+        return value
+    if kind in (dict, list) and IMMUTABLE.issuperset(map(type, value.values() if kind is dict else value)):
+        return value.copy()
+    return deepcopy(value)
+
+
+def fingerprint(value: Any) -> object:
+    """Return something that compares equal to a later fingerprint only if the value has not changed.
+
+    This is several times cheaper than a copy. For a value of an unknown type, no two fingerprints are equal.
+    """
+    try:
+        return _encode(value)
+    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError):
+        return object()
+
+
+class FreshValues:
+    """Stands in for a deserializer until its first value shows whether it refills one object every time.
+
+    Such a deserializer would give all records of a batch, or both sides of a join, the same value.
+
+    Args:
+        replace: receives the function to call from then on, which copies the values if that is necessary.
+    """
+
+    def __init__(
+        self, deserializer: Callable[[bytes], Any], replace: Callable[[Callable[[bytes], Any]], None]
+    ) -> None:
+        self._deserializer = deserializer
+        self._replace = replace
+
+    def __call__(self, raw: bytes) -> Any:
+        """Deserialize a value."""
+        deserializer = self._deserializer
+        if (value := deserializer(raw)) is None:
+            return None
+        if type(value) in IMMUTABLE or deserializer(raw) is not value:
+            self._replace(deserializer)
+            return value
+        self._replace(lambda each: copy_of(deserializer(each)))
+        return copy_of(value)
