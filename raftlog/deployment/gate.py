@@ -34,6 +34,7 @@ from raftlog.deployment.protocol import (
     ProgramReport,
 )
 from raftlog.record.worker_status import TEXT_CHARS_MAX
+from raftlog.telemetry.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")
 
@@ -267,7 +268,7 @@ def describe_error(error: BaseException) -> str:
 
 
 def _wire_text(text: str) -> str:
-    return text[:TEXT_CHARS_MAX].encode(errors="backslashreplace").decode()
+    return redact_secrets(text)[:TEXT_CHARS_MAX].encode(errors="backslashreplace").decode()
 
 
 # -- the gate of this process --------------------------------------------------------------------------------

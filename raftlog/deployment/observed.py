@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftlog.deployment.protocol import LoopReport, ProgramReport
+from raftlog.telemetry.visible import redact_secrets
 
 SILENCE_S: Final = 10.0
 """A process that has not reported for this long is assumed to have ended."""
@@ -126,8 +127,8 @@ class Observations:
 
 
 def storable(text: str) -> str:
-    """Shorten an error for a declaration, and escape characters that UTF-8 cannot encode."""
-    return text[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
+    """Shorten an error for a declaration, redact its URLs, and escape what UTF-8 cannot encode."""
+    return redact_secrets(text)[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
 
 
 def _progress(report: ProgramReport) -> list[tuple[str, bool]]:

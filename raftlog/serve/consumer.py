@@ -17,6 +17,7 @@ from raftlog import Queue, Task
 from raftlog.client.extension import DELAY_MAX_S, WorkThreads
 from raftlog.errors import RaftlogError, SerializationError
 from raftlog.serve.messages import UnknownHandler, UnreadableTask, decode_call, encode
+from raftlog.telemetry.visible import warn_with_traceback
 
 log = logging.getLogger("raftlog.serve")
 
@@ -98,7 +99,7 @@ class Consumer:
             task.retry(min(UNKNOWN_HANDLER_BACKOFF_S * 2**task.failed, DELAY_MAX_S))
 
     def _on_task_failed(self, task: Task, error: BaseException) -> None:
-        log.warning("%r failed: %r", task, error, exc_info=error)
+        warn_with_traceback(log, f"{task!r} failed: {error!r}", error)
         if task.failed >= self._retries:
             task.fail(error)
         else:

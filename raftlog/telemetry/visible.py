@@ -10,8 +10,10 @@ No other module may quote for a shell or display a user-supplied address
 
 from __future__ import annotations
 
+import logging
 import re
 import shlex
+import traceback
 from typing import Final
 from urllib.parse import unquote
 
@@ -27,6 +29,12 @@ _NEXT_ADDRESS: Final = re.compile(r",(?=\s*https?://)")
 _ADDRESS_IN_TEXT: Final = re.compile(rf"{_SCHEME}\S*[^\s'\").,:]")
 _PARAMETERS: Final = re.compile(r"([?#]).+", re.DOTALL)
 _PASSWORD: Final = re.compile(rf"\s*{_SCHEME}[^/?#@]*:.*@", re.DOTALL)
+_WEB_PATH: Final = re.compile(r"((?:https?|wss?)://[^\s/]{1,300}|\burl: (?=/))(/[^\s?#'\")]*)")
+"""Matches the path of a web address. urllib3, and thus requests, prints one without its host after "url:"."""
+_LONG_SEGMENT: Final = re.compile(r"[^/]{16,}")
+_PLAIN_WORDS: Final = re.compile(r"[a-z]{1,20}([-_.][a-z]{1,20})*[.,:]?")
+_BARE_QUERY: Final = re.compile(r"\?[\w.%-]{1,100}=[^\s'\"]*")
+_REDACTED_CHARS_MAX: Final = 20_000
 
 
 def visible(text: str, *, lines: bool = False) -> str:
@@ -90,6 +98,38 @@ def redact_error(error: object, address: str = "") -> str:
         for secret in _split_secrets(each)[1]:
             text = text.replace(secret, "…").replace(unquote(secret), "…")
     return _ADDRESS_IN_TEXT.sub(lambda found: redact_address(found[0]), text)
+
+
+def redact_secrets(text: str) -> str:
+    """Redact the URLs in an error of the user's code, before it is stored, reported or logged.
+
+    Unlike :func:`redact_error`, this also removes a query that follows a bare path, and the long segments of
+    a path that are not plain words, because the URLs of webhooks have their tokens there.
+    """
+    if len(text) > _REDACTED_CHARS_MAX:
+        # Cut at a space, because half of a URL might not be recognized.
+        space = text.rfind(" ", _REDACTED_CHARS_MAX // 2, _REDACTED_CHARS_MAX)
+        text = text[: space if space > 0 else _REDACTED_CHARS_MAX]
+    if "/" not in text:
+        return text
+
+    def shown(segment: re.Match[str]) -> str:
+        return segment[0] if _PLAIN_WORDS.fullmatch(segment[0]) else "…"
+
+    text = _BARE_QUERY.sub("?…", redact_error(text))
+    return _WEB_PATH.sub(lambda found: found[1] + _LONG_SEGMENT.sub(shown, found[2]), text)
+
+
+def warn_with_traceback(logger: logging.Logger, message: str, error: BaseException) -> None:
+    """Log a warning about an error of the user's code. If its traceback has secrets, log it as redacted text,
+    so that no handler receives the exception itself.
+    """
+    parts = traceback.format_exception(error)
+    redacted = list(map(redact_secrets, parts))
+    if redacted == parts:
+        logger.warning("%s", redact_secrets(message), exc_info=error)
+    else:
+        logger.warning("%s\n%s", redact_secrets(message), "".join(redacted).rstrip())
 
 
 def has_password(url: str) -> bool:

@@ -25,6 +25,7 @@ from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER
 from raftlog.record.types import Headers, Record
+from raftlog.telemetry.visible import redact_secrets
 from raftlog.util.names import name_with_suffix
 
 log = logging.getLogger("raftlog.client")
@@ -96,12 +97,12 @@ def plain_dead_letter(record: Record, topic: str, group: str, error: BaseExcepti
 
 
 def format_error(error: BaseException) -> str:
-    """Format an error as its type name and the start of its message, escaping characters that cannot be
-    encoded.
+    """Format an error as its type name and the start of its message, without the secrets in URLs, and
+    escaping characters that cannot be encoded.
     """
     name = type(error).__name__
     try:
-        return f"{name}: {error}"[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
+        return redact_secrets(f"{name}: {error}")[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
     except Exception:  # noqa: BLE001  str() of a user's exception may raise
         return name
 

@@ -15,6 +15,7 @@ from raftlog.client.processing.work import Work
 from raftlog.errors import InvalidRecord, ProcessingFailed
 from raftlog.record.types import Record
 from raftlog.record.worker_status import Activity, RecentCount
+from raftlog.telemetry.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")
 
@@ -43,7 +44,7 @@ def _format_frames(places: tuple[tuple[str, int, str], ...]) -> str:
     """Format frames, given the file, line and function of each. Most failures repeat a few tracebacks."""
     # Unlike format_tb, this does not parse each line to underline the expression, which takes a millisecond.
     frames = traceback.format_list([traceback.FrameSummary(*each) for each in places])
-    return "\n".join(["", *map(str.rstrip, frames)])
+    return redact_secrets("\n".join(["", *map(str.rstrip, frames)]))
 
 
 class FailureReport:

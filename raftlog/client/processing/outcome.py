@@ -14,6 +14,7 @@ from typing import Final, Self
 from raftlog.client.cluster.handle import leaving
 from raftlog.client.processing.work import ProcessStats
 from raftlog.errors import RequestTimeout
+from raftlog.telemetry.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")
 
@@ -103,4 +104,4 @@ def not_ended(timeout: float | None) -> RequestTimeout:
 
 def log_failure(failure: Exception) -> None:
     """Log the error that ended a worker, where it cannot be raised."""
-    log.warning("log.process ended with an error: %r", failure)
+    log.warning("log.process ended with an error: %s", redact_secrets(repr(failure)))

@@ -6,6 +6,7 @@ from typing import Final
 
 from raftlog.client.processing.work import Work
 from raftlog.errors import ProcessingFailed
+from raftlog.telemetry.visible import redact_secrets
 
 REPLACEMENTS_MAX: Final = 10
 """A slot's worker is replaced this many times without a successful record before the pipeline fails."""
@@ -34,8 +35,8 @@ def load_backoff_s(failures: int) -> float:
 
 
 def reason_of(error: Exception) -> str:
-    """Return an error's message, without the traceback that Ray adds."""
-    return str(getattr(error, "message", error))
+    """Return an error's message, without the traceback that Ray adds or the secrets in URLs."""
+    return redact_secrets(str(getattr(error, "message", error)))
 
 
 class Replacements:

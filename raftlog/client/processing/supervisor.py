@@ -23,6 +23,7 @@ from raftlog.client.processing.replacements import WorkerLost as WorkerLost
 from raftlog.client.processing.work import COUNTERS, ProcessStats, Work
 from raftlog.deployment.gate import GatedLoop
 from raftlog.errors import ProcessingFailed, RaftlogError
+from raftlog.telemetry.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")
 
@@ -203,7 +204,11 @@ class Supervisor:
     def _fail(self, error: Exception) -> None:
         """Stop the pipeline. Log the first error, and keep it for :meth:`run` to raise."""
         if self._error is None:
-            log.warning("group %s: log.process stops because of an error: %s", self._work.group, error)
+            log.warning(
+                "group %s: log.process stops because of an error: %s",
+                self._work.group,
+                redact_secrets(str(error)),
+            )
             self._error = error
         self.stop()
 
@@ -291,7 +296,7 @@ class Supervisor:
         if self._work.until_end and not may_continue and outage_s >= LOAD_OUTAGE_S:
             raise ProcessingFailed(
                 f"log.process of group {self._work.group} stopped, because it has had no worker for "
-                f"{outage_s:.0f} s, and new workers fail to load. The last failure: {error}",
+                f"{outage_s:.0f} s, and new workers fail to load. The last failure: {reason_of(error)}",
                 hint="start it again when workers can load: it resumes from the group's committed offsets",
                 topic=None,
                 partition=None,
@@ -373,7 +378,9 @@ class Supervisor:
         try:
             await slot.worker.stop()
         except Exception as error:  # noqa: BLE001  the worker has done no work, so no result depends on it
-            log.warning("group %s: could not close worker %d: %s", self._work.group, slot.number, error)
+            log.warning(
+                "group %s: could not close worker %d: %s", self._work.group, slot.number, reason_of(error)
+            )
 
     async def _follow_reports(self, slot: _Slot) -> None:
         is_asked_to_stop = False

@@ -39,6 +39,7 @@ from raftlog.errors import (
 from raftlog.net.rpc_queues import NO_LIFE
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import DONE
+from raftlog.telemetry.visible import redact_secrets, warn_with_traceback
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span
 
@@ -155,10 +156,12 @@ class Settler:
         config = self._context.config
         delay_s, is_counted = judge_task(error, task.failed, config.retries, config.retry_delay)
         if is_counted:
-            has_traceback = self._is_new_traceback(error) or delay_s is None
-            log.warning("%r failed: %s", task, format_error(error), exc_info=error if has_traceback else None)
+            if self._is_new_traceback(error) or delay_s is None:
+                warn_with_traceback(log, f"{task!r} failed: {format_error(error)}", error)
+            else:
+                log.warning("%r failed: %s", task, format_error(error))
         else:
-            log.info("%r is postponed: %s", task, error)
+            log.info("%r is postponed: %s", task, redact_secrets(str(error)))
         if delay_s is None:
             self.fail(task, error)
         else:
