@@ -1,10 +1,10 @@
 """Implements ``log.process``: a loop that consumes, transforms, produces and commits.
 
 Start with ``process_loop``, which contains the loop itself. A ``source`` hands records to ``calls``, which
-schedules the calls of the user's function as the ``failure_policy`` directs. ``caller`` chooses the thread
-for each call, and ``runner``, which queues use too, runs it. The loop is run by ``sync_processing`` for the
-blocking Log, and by ``aio_processing`` for ``raftlog.aio``. A ``supervisor`` manages several workers, which
-``raftlog.actors.processors`` runs as Ray actors.
+schedules the calls of the user's function as the ``failure_policy`` directs, on the ``evidence`` of other
+calls. ``caller`` chooses the thread for each call, and ``runner``, which queues use too, runs it. The loop is
+run by ``sync_processing`` for the blocking Log, and by ``aio_processing`` for ``raftlog.aio``. A
+``supervisor`` manages several workers, which ``raftlog.actors.processors`` runs as Ray actors.
 
 For keyed state and event time, continue with the package ``state``.
 """
