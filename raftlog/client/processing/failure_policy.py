@@ -18,6 +18,7 @@ always count. docs/contributing/ARCHITECTURE.md gives the reasons for the rules.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -45,7 +46,8 @@ PROBES_MAX: Final = 32
 load on a failing service: those that succeed, and those that fail at once and not because of the network.
 """
 _QUICK_RETRIES: Final = 3
-_QUICK_BACKOFF: Final = Backoff(0.015, 1.3)
+_QUICK_BACKOFF_S: Final = 0.015, 0.02, 0.025
+"""These have no jitter, so that the records of a burst stay together."""
 _CHEAP_CALL_S: Final = 0.02
 """A record whose calls fail faster than this gets all its retries before a later record overtakes it. For
 slower calls, the last retry is saved for after the first witness, so that a bad record costs no extra call.
@@ -167,6 +169,15 @@ class Suspect:
         """Whether further tries of this record alone cannot lead to a verdict."""
         return self.confirmed is not None or (self.witnessed is None and self.tries >= self.quick_tries)
 
+    def is_ready_to_confirm(self, now: float) -> bool:
+        """Return whether the record has a witness, and the retry that may confirm its failure is due."""
+        return (
+            self.witnessed is not None
+            and self.confirmed is None
+            and self.due_at <= now
+            and not self.is_running
+        )
+
 
 @dataclass(slots=True)
 class Ruling:
@@ -224,6 +235,8 @@ class FailurePolicy:
         self._patience = 0.0, 0.0
         """For how long a suspect must keep failing after its first witness, and until when that applies."""
         self._round = _Round()
+        self._due: deque[Suspect] = deque()
+        """Suspects that have a witness and were found to be due, so that a burst needs few searches."""
 
     @property
     def has_given_up(self) -> bool:
@@ -279,6 +292,7 @@ class FailurePolicy:
         for item in list(items):
             self.suspects.pop(item, None)
         if not self.suspects:
+            self._due.clear()
             self._end_streak()
 
     def _end_streak(self) -> None:
@@ -314,11 +328,17 @@ class FailurePolicy:
         return choice.item
 
     def _next_retry(self, now: float, running: int) -> Suspect | Next:
+        while self._due:
+            suspect = self._due.popleft()
+            if self.suspects.get(suspect.item) is suspect and suspect.is_ready_to_confirm(now):
+                return suspect
         rules, undecided = self.rules, 0
         for suspect in self.suspects.values():
             if suspect.is_running:
                 continue
             if suspect.due_at <= now:
+                if suspect.is_ready_to_confirm(now):
+                    self._due.extend(each for each in self.suspects.values() if each.is_ready_to_confirm(now))
                 return suspect
             self.wake_at = min(self.wake_at, suspect.due_at)
             if self.is_counting or not suspect.needs_witness:
@@ -377,7 +397,7 @@ class FailurePolicy:
         if self.is_counting:
             return BACKOFF.delay(failures, self._random)
         if failures <= _QUICK_RETRIES:
-            return _QUICK_BACKOFF.delay(failures, self._random)
+            return _QUICK_BACKOFF_S[failures - 1]
         return _SLOW_BACKOFF.delay(failures - _QUICK_RETRIES, self._random)
 
     def _lone_at(self, *, is_network: bool) -> float:

@@ -79,7 +79,7 @@ def _copy_of(output: Output, value: Any) -> Output:
     headers: Any = output.headers
     if headers is not _NO_HEADERS:
         try:
-            if isinstance(headers, Iterator):
+            if hasattr(headers, "__next__"):  # an iterator may be endless
                 headers = read_headers(headers, BATCH_BYTES_LIMIT, above_all_limits)
             headers = tuple(check_headers(headers or ()))
         except (InvalidRecord, RecordTooLarge) as error:

@@ -350,10 +350,9 @@ class FixedWindows(_WindowOperator):
                 scope.put_entry(address, entry_start + codec.encode_list(stored))
             else:
                 stored = values.decode(data)
-                first = stored[0] = add(stored[0], record)
+                first = add(stored[0], record)
                 before = None if type(first) in IMMUTABLE or len(stored) == 1 else fingerprint(first)
-                for position in range(1, len(stored)):
-                    stored[position] = add(stored[position], record)
+                stored = [first, *[add(each, record) for each in stored[1:]]]
                 if before is not None and add is self._add and before != fingerprint(first):
                     raise _ReusedAggregate
                 scope.put_entry(address, entry_start + values.encode_list(stored))
