@@ -89,7 +89,7 @@ class CallOutcomes:
         self._queue = queue
         self._stats = stats
         self._abandoned_threads = abandoned_threads
-        self.success_of = _success_of
+        self.success_of: Callable[[list[Item[Any]], list[Any]], Success] = _success_of
         """Returns what some successful calls have shown. A source with state replaces this function."""
         self.trials: list[Item[Any]] = []
         """The trials for the records that are failing now."""

@@ -53,8 +53,8 @@ class Failure(NamedTuple):
 
 
 def blame(error: BaseException, code: Code, *, is_proven: bool = False) -> None:
-    """Note in an exception which code has raised it, unless code that it has called is already noted."""
-    vars(error).setdefault(_BLAME, (code, is_proven))
+    """Note in an exception which code has raised it, where the kind of its call does not say that."""
+    vars(error)[_BLAME] = code, is_proven
 
 
 def recheck(

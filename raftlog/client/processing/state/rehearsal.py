@@ -126,7 +126,7 @@ class _Scratch:
         self._changes = _Changes(real.store, is_ordered=call.operator.is_ordered)
         self._part = _copy_of(real, _StoreView(self._changes))
         for source in self._part.inputs:
-            source.waiting = deque()
+            vars(source).update(waiting=deque())
         self._copied = [0] * len(real.inputs)
         """How many of each input's waiting records the rehearsal has received."""
         self._stored_timers = _timers_of(real.store) if has_timers else iter(())

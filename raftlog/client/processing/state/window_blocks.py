@@ -11,12 +11,13 @@ aggregate in them is the output of the window's serde.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import msgspec
 
 from raftlog import serde as serdes
-from raftlog.client.processing.private_copies import fixed_bytes
+from raftlog.client.processing.private_copies import FreshValues, fixed_bytes
 from raftlog.client.processing.state import values
 from raftlog.client.processing.state.layout import NEW_FORMAT
 
@@ -40,10 +41,12 @@ class BlockCodec:
     def __init__(self, serde: serdes.Serde[Any]) -> None:
         self.is_default: Final = serde == serdes.json
         self._serde = serde
+        # Merging sessions needs two aggregates at once.
+        self._deserialize = FreshValues(serde.deserialize, partial(setattr, self, "_deserialize"))
 
     def load(self, stored: Any) -> Any:
         """Return the aggregate for a stored aggregate."""
-        return stored if self.is_default or stored is None else self._serde.deserialize(stored)
+        return stored if self.is_default or stored is None else self._deserialize(stored)
 
     def dump(self, aggregate: Any) -> Any:
         """Return the stored aggregate for an aggregate."""
