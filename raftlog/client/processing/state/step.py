@@ -288,8 +288,9 @@ class Step:
         item: Item[Record] = Item(timer, kind="timer")
         self._call_timer(part, item)
         if item.is_dead:
-            if (letter := item.outputs[0]).value is None and letter.headers[0][0] != TIMER_HEADER:
-                # The producer has rejected the timer's output, at a time when its entry was already gone.
+            if item.outputs and (letter := item.outputs[0]).headers[0][0] != TIMER_HEADER:
+                # The producer has rejected the timer's output when its entry was already gone, so the dead
+                # letter lacks the value.
                 whole = self._state_call.with_value(part, timer)
                 item.outputs = [replace(letter, value=whole.value, headers=(*whole.headers, *letter.headers))]
             self._apply(part, timer.key or b"", self._state_call.after_failed_timer(part, timer))
