@@ -32,7 +32,8 @@ def start_supervisor(
     jobs = RayJobs(bootstrap.name)
     supervisor = Supervisor(aio.Log(bootstrap, lambda _: client), jobs)
     loop = asyncio.get_running_loop()
-    tasks = [loop.create_task(supervisor.run()), loop.create_task(jobs.limit_output())]
+    duties = supervisor.run(), jobs.limit_output(), jobs.memory_guard.run()
+    tasks = [loop.create_task(each) for each in duties]
     if config.metrics_interval_ms:
         metrics, interval_s = RayMetrics(cluster=bootstrap.name), config.metrics_interval_ms / 1000
         tasks.append(loop.create_task(export(metrics, interval_s, lambda _: list(supervisor.samples()))))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 import subprocess
 import sys
 from contextlib import suppress
@@ -66,9 +67,7 @@ class SupervisorLink:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env={name: value for name, value in os.environ.items() if name != VARIABLE},
-                # The relay ends when its input does. Outside the job's process group, it misses the SIGTERM
-                # that stops the job, and can still deliver the last report.
-                start_new_session=True,
+                start_new_session=True,  # A signal to the program's process group must not end the relay.
             )
         assert self._relay.stdin is not None, "the relay was started with pipes"
         assert self._relay.stdout is not None, "the relay was started with pipes"
@@ -97,6 +96,9 @@ def _relay(cluster: str) -> None:
     import ray
 
     ray.init(address="auto", logging_level=logging.ERROR, log_to_driver=False)
+    # Ray sends SIGTERM to all descendants of a job. The relay must still deliver the program's last report,
+    # and ends when its input does.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     link = SupervisorLink(cluster, may_use_own_ray=True)
     with suppress(BrokenPipeError):
         for line in sys.stdin.buffer:

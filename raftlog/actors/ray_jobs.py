@@ -8,15 +8,17 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
 import re
-import shlex
 import tempfile
 import threading
+import time
 import zipfile
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,10 +26,12 @@ from typing import Any, Final, TypeVar
 
 import ray
 
+from raftlog.actors.job_memory import MemoryGuard
 from raftlog.actors.job_output import remove_output, rotate_output
+from raftlog.actors.job_settings import entrypoint_of, runtime_env_of
 from raftlog.actors.ray_internals import ray_private
 from raftlog.deployment.declaration import Package, Program
-from raftlog.deployment.observed import Job
+from raftlog.deployment.observed import NOT_STARTED, Job
 from raftlog.deployment.protocol import VARIABLE, JobIdentity
 from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
 
@@ -36,6 +40,8 @@ T = TypeVar("T")
 logger = logging.getLogger("raftlog.actors")
 
 ROTATION_INTERVAL_S: Final = 10.0
+LIVENESS_INTERVAL_S: Final = 5.0
+"""How often to check that the jobs which Ray lists as running still have their actors."""
 
 _CLUSTER_KEY: Final = "raftlog_cluster"
 _NODES_KEY: Final = "raftlog_nodes"
@@ -44,6 +50,8 @@ _JOB_ID: Final = re.compile(r"raftlog-(.+)-([0-9a-f]+)-v(\d+)-r(\d+)-a(\d+)")
 _NODE_ID_CHARS: Final = 12
 _HEAD_RESOURCE: Final = "node:__internal_head__"
 _HTTP_TIMEOUT_S: Final = 60.0
+_ACTOR_TIMEOUT_S: Final = 5.0
+_LOST: Final = "its node or Ray's process for the job has died"
 _THREADS: Final = 8
 _EXCEPTION_LINE: Final = re.compile(r"(?:[\w.]+\.)?([A-Z]\w*(?:Error|Exception)\b.*)")
 _EXIT_CODE: Final = re.compile(r"Job entrypoint command failed with exit code (-?\d+)")
@@ -68,6 +76,12 @@ class RayJobs:
         self._placing = threading.Lock()
         self._running: Sequence[Job] = ()
         """The jobs that were running at the latest listing."""
+        self._without_actor: set[str] = set()
+        """The ids of the running jobs whose actors were gone at the latest check."""
+        self._check_actors_at = 0.0
+        self._actors: dict[str, Any] = {}
+        self._failing_calls: set[str] = set()
+        self.memory_guard: Final = MemoryGuard(lambda: self._running, self._call_in_job)
 
     async def list(self) -> Sequence[Job]:
         """Return all jobs of this cluster's deployments."""
@@ -109,6 +123,20 @@ class RayJobs:
             async with asyncio.timeout(_HTTP_TIMEOUT_S):
                 await rotate_output(actor, job.id)
 
+    async def _call_in_job(self, job: Job, function: Callable[[object], T]) -> T | None:
+        """Run a function in a job's actor. Return None if the job has ended or the call fails."""
+        try:
+            if (actor := self._actors.get(job.id)) is None:
+                loop = asyncio.get_running_loop()
+                actor = self._actors[job.id] = await loop.run_in_executor(self._threads, _job_actor, job.id)
+            result: T = await asyncio.wait_for(actor.__ray_call__.remote(function), _ACTOR_TIMEOUT_S)
+        except (ValueError, ray.exceptions.RayError, TimeoutError) as error:
+            if isinstance(error, ray.exceptions.RayTaskError) and job.id not in self._failing_calls:
+                self._failing_calls.add(job.id)
+                logger.warning("cannot watch the memory of job %s: %s", job.id, _last_line(str(error)))
+            return None
+        return result
+
     def _delete(self, job: Job) -> None:
         client = self._connected()
         driver_id = client.get_job_info(job.id).job_id
@@ -145,7 +173,7 @@ class RayJobs:
             metadata, parts = details.metadata or {}, _JOB_ID.fullmatch(details.submission_id or "")
             if parts is None or metadata.get(_CLUSTER_KEY) != self._cluster:
                 continue
-            job = _job_of(details, parts)
+            job = self._corrected(_job_of(details, parts))
             jobs.append(job)
             chosen = metadata.get(_NODES_KEY, "").split()
             if job.state == "running" and job.node_id:
@@ -160,16 +188,44 @@ class RayJobs:
             for job in jobs:
                 self._unlisted.pop(job.id, None)
         self._running = [job for job in jobs if job.state == "running"]
+        listed = {job.id for job in jobs}
+        for remembered in (self._actors, self.memory_guard.reasons):
+            for job_id in set(remembered) - listed:
+                remembered.pop(job_id, None)
+        self._failing_calls &= listed
+        self._without_actor &= listed
+        if self._running and time.monotonic() >= self._check_actors_at:
+            self._check_actors()
         return jobs
+
+    def _check_actors(self) -> None:
+        """Find the jobs that Ray lists as running although their actors are gone.
+
+        Only the job manager in the head's dashboard agent records the death of a job's actor. After a restart
+        of the head, that manager does not exist until a job is submitted or stopped.
+        """
+        self._check_actors_at = time.monotonic() + LIVENESS_INTERVAL_S
+        gone = _jobs_without_actor([job.id for job in self._running])
+        if gone:
+            # This creates the manager, which then marks all such jobs as failed, so that they can be deleted.
+            self._connected().stop_job(gone[0])
+        self._without_actor.update(gone)
+
+    def _corrected(self, job: Job) -> Job:
+        """Add what Ray's table does not say about the end of a job."""
+        # An actor records its program's end before it exits, so a job that is listed as running after its
+        # actor was found to be gone will never record one.
+        if job.state == "running" and job.id in self._without_actor:
+            job = replace(job, state="failed", error=_LOST)
+        return job if job.is_live else replace(job, error=self.memory_guard.reasons.get(job.id, job.error))
 
     def _submit(self, job: Job, program: Program, package: Package) -> None:
         client = self._connected()
         identity = JobIdentity(
             self._cluster, job.deployment, job.version, job.replica, job.id, job.uid, job.attempt
         )
-        runtime_env = json.loads(package.runtime_env)
         variables = {"RAFTLOG_CLUSTER": self._cluster, VARIABLE: identity.encode()}
-        runtime_env["env_vars"] = (runtime_env.get("env_vars") or {}) | variables
+        runtime_env = runtime_env_of(package, variables, job.timeout_s)
         selector, chosen = self._place(job, program)
         # Ray deletes its copy of a working directory when no job uses it, so each submission offers it again.
         with tempfile.TemporaryDirectory(prefix="raftlog-code-") as folder:
@@ -179,8 +235,7 @@ class RayJobs:
                 runtime_env["working_dir"] = str(archive)
             try:
                 client.submit_job(
-                    # Ray passes the entrypoint to a shell. After `exec`, even the first word is only a name.
-                    entrypoint=f"exec {shlex.join(program.command)}",
+                    entrypoint=entrypoint_of(program, runtime_env),
                     submission_id=job.id,
                     runtime_env=runtime_env,
                     metadata={_CLUSTER_KEY: self._cluster, _NODES_KEY: " ".join(chosen)},
@@ -254,7 +309,9 @@ def _connect() -> Any:
     class Client(JobSubmissionClient):
         def _do_request(self, *args: Any, **kwargs: Any) -> Any:
             # Ray's client has no timeout, so a dashboard that hangs would block the supervisor for ever.
-            return super()._do_request(*args, **{"timeout": _HTTP_TIMEOUT_S} | kwargs)
+            # The empty proxies take precedence over those in the environment.
+            defaults = {"timeout": _HTTP_TIMEOUT_S, "proxies": dict.fromkeys(("http", "https", "all"), "")}
+            return super()._do_request(*args, **defaults | kwargs)
 
         def list_jobs(self) -> list[Any]:
             found = _read_job_table()
@@ -263,6 +320,10 @@ def _connect() -> Any:
             self.get_version()  # raises if the dashboard is down, in which case no job can be changed
             return found
 
+    # Ray's client prefers these variables to its argument, and they may name another Ray cluster, whose jobs
+    # the supervisor would stop. The process belongs to the supervisor alone.
+    for name in ("RAY_API_SERVER_ADDRESS", "RAY_ADDRESS"):
+        os.environ.pop(name, None)
     return Client(ray.get_runtime_context().gcs_address)
 
 
@@ -320,6 +381,15 @@ def _job_actor(job_id: str) -> Any:
     )
 
 
+def _jobs_without_actor(job_ids: Sequence[str]) -> list[str]:
+    """Return the jobs whose actors have died. Ray frees the name of an actor when it or its node dies."""
+    from ray.dashboard.modules.job.common import JOB_ACTOR_NAME_TEMPLATE
+
+    named: Any = ray.util.list_named_actors(all_namespaces=True)
+    names = {each["name"] for each in named}
+    return [each for each in job_ids if JOB_ACTOR_NAME_TEMPLATE.format(job_id=each) not in names]
+
+
 def _kill_job_actor(job_id: str) -> None:
     """Kill the actor in which Ray runs a job, after which Ray marks the job as failed."""
     with suppress(ValueError):  # there is no such actor
@@ -339,7 +409,13 @@ def _job_of(details: Any, parts: re.Match[str]) -> Job:
         ended_ms=details.end_time,
         node_id=details.driver_node_id,
         node_address=agent and agent.removeprefix("http://").rpartition(":")[0],
+        reserved_bytes=_reserved_bytes(details),
     )
+
+
+def _reserved_bytes(details: Any) -> int:
+    reserved = int(getattr(details, "entrypoint_memory", None) or 0)
+    return reserved if reserved > 1 else 0  # a program without a reservation is submitted with one byte
 
 
 def cause_of(state: str, message: str) -> str:
@@ -362,9 +438,11 @@ def cause_of(state: str, message: str) -> str:
         errors = [line for line in lines if line.startswith("ERROR:")] or lines
         return f"its runtime_env could not be set up: {errors[-1]}"
     if message.startswith("Job supervisor actor died"):
-        return f"its node or Ray's process for the job has died: {lines[-1]}"
+        return f"{_LOST}: {lines[-1]}"
+    if "failed to get job supervisor" in message:
+        return _LOST
     if message.startswith("Job supervisor actor failed to start within"):
-        return "Ray did not start its job in time, probably because no node has the resources for it"
+        return NOT_STARTED
     return lines[-1] if lines else "its Ray job has failed"
 
 

@@ -6,19 +6,22 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from raftlog.deployment.declaration import PREPARE_TIMEOUT_S
 from raftlog.deployment.protocol import LoopReport, ProgramReport
 from raftlog.telemetry.visible import redact_secrets
 
 SILENCE_S: Final = 10.0
 """A process that has not reported for this long is assumed to have ended."""
 ERROR_CHARS_MAX: Final = 1000
+NOT_STARTED: Final = "Ray did not start its job in time, probably because no node has the resources for it"
+"""The error of a job that was pending for 15 minutes, which is a limit of Ray's."""
 _PROCESSES_MAX: Final = 1000
 """How many processes are remembered for each job."""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One Ray job of a deployment. Ray supplies the fields up to ``node_address``."""
+    """One Ray job of a deployment. Ray supplies the fields up to ``reserved_bytes``."""
 
     id: str
     deployment: str
@@ -34,6 +37,10 @@ class Job:
     ended_ms: int | None = None
     node_id: str | None = None
     node_address: str | None = None
+    reserved_bytes: int = 0
+
+    timeout_s: float = PREPARE_TIMEOUT_S
+    """For a job that is being submitted, how long it may take to start."""
 
     state_s: float = 0.0
     """For how many seconds this supervisor has seen the job in its current state."""

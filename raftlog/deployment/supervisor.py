@@ -54,7 +54,8 @@ _SWEEP_INTERVAL_S: Final = 3600.0
 at least this age are deleted, because a deploy stores its package before it declares the version.
 """
 _SHUTDOWN_S: Final = decide.STOP_S + 15.0
-_KILL_S: Final = 10.0
+_KILL_S: Final = decide.STOP_S + 10.0
+"""Ray sends SIGKILL ``STOP_S`` after SIGTERM."""
 
 
 class Supervisor:

@@ -1,8 +1,13 @@
 """What the supervisor sends to Ray's Jobs API, and how it reads Ray's messages."""
 
+import http.server
 import io
+import json
+import os
 import subprocess
 import sys
+import threading
+import venv
 import zipfile
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +17,9 @@ import pytest
 
 from raftlog.actors import ray_jobs
 from raftlog.actors.deployment_client import SupervisorClient
+from raftlog.actors.job_settings import entrypoint_of, runtime_env_of
 from raftlog.actors.ray_jobs import RayJobs, cause_of
+from raftlog.actors.runtime_envs import resolve_runtime_env
 from raftlog.deployment.declaration import Package, Program
 from raftlog.deployment.folders import zip_folder
 from raftlog.deployment.observed import Job
@@ -29,6 +36,10 @@ def ray(monkeypatch):
     fake = SimpleNamespace(submitted=[], listed=[], killed=[], nodes={"head": HEAD})
     fake.submit_job = lambda **arguments: fake.submitted.append(arguments)
     fake.list_jobs = lambda: fake.listed
+    fake.stopped, fake.dead = [], []
+    fake.stop_job = fake.stopped.append
+    monkeypatch.setattr(ray_jobs, "_jobs_without_actor", lambda ids: [*set(ids) & set(fake.dead)])
+    monkeypatch.setattr(ray_jobs, "LIVENESS_INTERVAL_S", 0)
     monkeypatch.setattr(ray_jobs, "_connect", lambda: fake)
     monkeypatch.setattr(ray_jobs, "_alive_nodes", lambda: fake.nodes)
     monkeypatch.setattr(ray_jobs, "_kill_job_actor", fake.killed.append)
@@ -126,3 +137,98 @@ def test_a_duplicate_job_is_no_error_but_an_invalid_one_is(ray):
 )
 def test_the_cause_of_a_failure_is_one_line(message, cause):
     assert cause_of("failed", message) == cause
+
+
+@pytest.mark.parametrize("recorded", ["RUNNING", "SUCCEEDED"])
+def test_a_job_without_an_actor_has_ended_whatever_rays_table_says(ray, recorded):
+    unset = dict.fromkeys(
+        ["driver_agent_http_address", "driver_node_id", "start_time", "end_time", "message"]
+    )
+    status, metadata = SimpleNamespace(value="RUNNING"), {"raftlog_cluster": "default"}
+    ray.listed = [SimpleNamespace(submission_id=JOB.id, metadata=metadata, status=status, **unset)]
+    jobs = RayJobs("default")
+    assert [jobs._list()[0].state for _ in range(2)] == ["running"] * 2
+    ray.dead = [JOB.id]
+    jobs._list()
+    status.value = recorded  # The program may have exited between the listing and the check.
+    error = {"RUNNING": "its node or Ray's process for the job has died"}.get(recorded)
+    assert jobs._list()[0].error == (error or "the program exited with code 0")
+    assert ray.stopped == [JOB.id]
+
+
+def environment(given, files=b"one", timeout_s=600):
+    return runtime_env_of(Package(resolve_runtime_env(given).encoded, files), {}, timeout_s)
+
+
+@pytest.mark.parametrize("installer", ["pip", "uv", "conda"])
+def test_packages_from_the_folder_are_cached_only_while_the_folder_is_the_same(installer):
+    from ray._private.runtime_env import conda, pip, uv
+
+    def cache_key(line, files):
+        settings = {"dependencies": ["pip", {"pip": [line]}]} if installer == "conda" else [line]
+        found = resolve_runtime_env(environment({installer: settings}, files)).encoded
+        return {"pip": pip, "uv": uv, "conda": conda}[installer].get_uri(json.loads(found))
+
+    line = "-r ${RAY_RUNTIME_ENV_CREATE_WORKING_DIR}/requirements.txt"
+    assert cache_key(line, b"one") == cache_key(line, b"one") != cache_key(line, b"two")
+    assert cache_key("numpy==2.0", b"one") == cache_key("numpy==2.0", b"two")
+
+
+def test_rays_time_limits_are_raised_to_those_of_the_deployment():
+    assert environment({}) == {"env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": "30"}}
+    own = {"env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": "90"}}
+    assert environment(own) == own
+    for given, expected in [(None, 1800), (600, 1800), (7200, 7200), (-1, -1)]:
+        config = {} if given is None else {"config": {"setup_timeout_seconds": given}}
+        assert environment(config, timeout_s=1800)["config"]["setup_timeout_seconds"] == expected
+
+
+def test_a_console_script_of_the_node_runs_in_the_environment_of_the_job(tmp_path):
+    venv.create(tmp_path / "env", symlinks=True)
+    scripts = {
+        "tool": f"#!{os.path.realpath(sys.executable)}\nimport sys; print(sys.prefix, sys.argv[1:])",
+        "shell": '#!/bin/sh\necho "$1"',
+    }
+    for name, text in scripts.items():
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755)
+
+    def run(*command):
+        line, path = entrypoint_of(Program(command), {"pip": ["x"]}), f"{tmp_path}/env/bin:{tmp_path}"
+        done = subprocess.run(line, shell=True, capture_output=True, text=True, env={"PATH": path})
+        return (done.stdout + done.stderr).strip()
+
+    assert run("tool", "a b") == f"{tmp_path}/env ['a b']"
+    assert run("shell", "$HOME") == "$HOME"
+    assert run("python", "-c", "import sys; print(sys.prefix)") == f"{tmp_path}/env"
+    assert run("pyton") == "FileNotFoundError: no such command: pyton"
+
+
+@pytest.mark.parametrize("variable", ["RAY_API_SERVER_ADDRESS", "RAY_ADDRESS", "http_proxy", "all_proxy"])
+def test_the_supervisor_talks_only_to_the_dashboard_of_its_own_ray(monkeypatch, variable):
+    requests = []
+
+    class Dashboard(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            requests.append(self.headers["Host"] if self.path.startswith("/") else "through a proxy")
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b'{"ray_version": "2.60.0"}')
+
+        def log_message(self, *_):
+            pass
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Dashboard) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        own = f"127.0.0.1:{server.server_port}"
+        monkeypatch.setattr(os, "environ", {variable: f"http://localhost:{server.server_port}"})
+        context = SimpleNamespace(gcs_address="own")
+        monkeypatch.setattr(ray_jobs.ray, "get_runtime_context", lambda: context)
+        monkeypatch.setattr(ray_jobs, "ray_private", lambda *_: None)
+        monkeypatch.setattr("ray.dashboard.utils.ray_address_to_api_server_url", {"own": f"http://{own}"}.get)
+        monkeypatch.setattr("ray.dashboard.modules.dashboard_sdk.get_auth_headers_if_auth_enabled", dict)
+        try:
+            ray_jobs._connect()
+        finally:
+            server.shutdown()
+    assert set(requests) == {own}

@@ -1,0 +1,135 @@
+"""Kills a deployed program that is about to exhaust its node's memory, before Ray's memory monitor acts.
+
+That monitor chooses among Ray's workers by their own memory. A program is a child process of a worker, so the
+monitor would kill the broker and other programs first. The measurements run in the actors of the Ray jobs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import ray
+
+from raftlog.actors.ray_internals import ray_private
+from raftlog.deployment.observed import Job
+from raftlog.util.units import format_rounded_size
+
+logger = logging.getLogger("raftlog.actors")
+
+MARGIN: Final = 0.05
+"""The share of a node's memory by which raftlog acts earlier than Ray. A program is only killed if it exceeds
+its reservation by as much, because a smaller one is not the cause, and its end would not help.
+"""
+_RAY_THRESHOLD: Final = 0.95
+_LEAK_BYTES_PER_S: Final = 500e6
+"""The next check of a node comes before a leak of this speed could reach the limit."""
+_INTERVAL_S_MIN: Final = 0.5
+_INTERVAL_S_MAX: Final = 10.0
+
+CallInJob: TypeAlias = Callable[[Job, Callable[[object], Any]], Awaitable[Any]]
+"""Runs a function in a job's actor, and returns None if the job has ended or does not respond."""
+
+
+class NodeMemory(NamedTuple):
+    """The memory of a node or its container."""
+
+    used_bytes: int
+    total_bytes: int
+    threshold: float
+    """The share of the memory at which Ray begins to kill its workers."""
+
+    @property
+    def headroom_bytes(self) -> float:
+        """How much more memory may be used before raftlog acts."""
+        return (self.threshold - MARGIN) * self.total_bytes - self.used_bytes
+
+
+class MemoryGuard:
+    """Watches the nodes on which programs run.
+
+    Args:
+        running: Returns the running jobs.
+        call: Runs a function in a job's actor.
+
+    Attributes:
+        reasons: Why each job was killed, by its id. The owner removes the jobs that are gone.
+    """
+
+    def __init__(self, running: Callable[[], Sequence[Job]], call: CallInJob) -> None:
+        self.reasons: dict[str, str] = {}
+        self._running = running
+        self._call = call
+
+    async def run(self) -> None:
+        """Watch until cancelled. Each node has its own task, so that a silent node delays no other."""
+        watchers: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                watchers = {node: task for node, task in watchers.items() if not task.done()}
+                for node in {job.node_id for job in self._running() if job.node_id} - watchers.keys():
+                    watchers[node] = tasks.create_task(self._watch(node))
+                await asyncio.sleep(1.0)
+
+    async def _watch(self, node: str) -> None:
+        while jobs := [job for job in self._running() if job.node_id == node and job.id not in self.reasons]:
+            memory: NodeMemory | None = None
+            for job in jobs:
+                memory = memory or await self._call(job, measure_node)
+            if memory is not None and memory.headroom_bytes <= 0:
+                await self._relieve(jobs, memory)
+            wait_s = _INTERVAL_S_MAX if memory is None else memory.headroom_bytes / _LEAK_BYTES_PER_S
+            await asyncio.sleep(min(max(wait_s, _INTERVAL_S_MIN), _INTERVAL_S_MAX))
+
+    async def _relieve(self, jobs: Sequence[Job], memory: NodeMemory) -> None:
+        sizes = await asyncio.gather(*(self._call(job, measure_program) for job in jobs))
+        measured = [(size or 0, job) for size, job in zip(sizes, jobs, strict=True)]
+        size, job = max(measured, key=lambda each: each[0] - each[1].reserved_bytes)
+        if size - job.reserved_bytes < MARGIN * memory.total_bytes:
+            return
+        reserved = format_rounded_size(job.reserved_bytes) if job.reserved_bytes else "no memory"
+        self.reasons[job.id] = (
+            f"raftlog killed the program because its node was nearly out of memory "
+            f"({memory.used_bytes / memory.total_bytes:.0%} used): it used {format_rounded_size(size)}, and "
+            f"had reserved {reserved} with --memory"
+        )
+        logger.warning("deployment %s: %s", job.deployment, self.reasons[job.id])
+        if not await self._call(job, kill_program):
+            self.reasons.pop(job.id, None)
+        await asyncio.sleep(1.0)  # The memory must be free before the next measurement.
+
+
+# -- in the actor of a job -----------------------------------------------------------------------------------
+
+
+def measure_node(_actor: object) -> NodeMemory:
+    """Measure the memory as Ray does, which observes the limit of a container."""
+    total = ray_private("utils", "get_system_memory") or ray._common.utils.get_system_memory
+    threshold = float(os.environ.get("RAY_memory_usage_threshold", _RAY_THRESHOLD))  # noqa: SIM112
+    return NodeMemory(ray_private("utils", "get_used_memory")(), total(), threshold)
+
+
+def measure_program(_actor: object) -> int:
+    """Return the bytes that the program's processes use, without shared memory such as Ray's object store."""
+    import psutil  # Ray brings its own copy.
+
+    total = 0
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):  # the process has just ended
+            memory = process.memory_info()
+            total += memory.rss - getattr(memory, "shared", 0)
+    return total
+
+
+def kill_program(_actor: object) -> bool:
+    """Send SIGKILL to the program's processes. There is no time for an orderly stop."""
+    import psutil
+
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            process.kill()
+    return True

@@ -1,0 +1,68 @@
+"""Builds the entrypoint and the ``runtime_env`` with which a deployed program is submitted to Ray."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import shlex
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from raftlog.deployment.decide import STOP_S
+from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program
+
+_FOLDER_VARIABLE: Final = "RAY_RUNTIME_ENV_CREATE_WORKING_DIR"
+"""The variable through which a list of packages refers to the working directory."""
+
+_LAUNCHER: Final = (
+    "import os, shutil, sys; words = sys.argv[1:]; path = shutil.which(words[0]); "
+    "line = open(path, 'rb').readline(4096).strip() if path else b''; "
+    "python = os.path.realpath(os.fsdecode(line[2:])) if line.startswith(b'#!/') else None; "
+    "words[:1] = [sys.executable, path] if python == os.path.realpath(sys.executable) else words[:1]; "
+    "path or sys.exit('FileNotFoundError: no such command: ' + words[0]); os.execvp(words[0], words)"
+)
+"""Runs a command, but passes a console script of the node's Python to the Python that runs this code.
+
+Ray installs packages into a virtual environment, which lacks the console scripts of the node, such as
+``raftlog``. Their first line would start the node's own Python, which does not see those packages.
+"""
+
+
+def entrypoint_of(program: Program, runtime_env: Mapping[str, Any]) -> str:
+    """Return the line for Ray's shell. After ``exec``, even the first word is only a name."""
+    has_packages = runtime_env.get("pip") or runtime_env.get("uv")
+    launcher = ("python", "-I", "-c", _LAUNCHER) if has_packages else ()
+    return f"exec {shlex.join([*launcher, *program.command])}"
+
+
+def runtime_env_of(package: Package, variables: Mapping[str, str], timeout_s: float) -> dict[str, Any]:
+    """Return a job's ``runtime_env``, without its working directory.
+
+    Args:
+        variables: The environment variables to add.
+        timeout_s: The version's ``--timeout``, which also applies to installing its packages.
+    """
+    runtime_env: dict[str, Any] = json.loads(package.runtime_env)
+    # By default, Ray sends SIGKILL three seconds after SIGTERM, and gives up installing after ten minutes.
+    stop_wait = {"RAY_JOB_STOP_WAIT_TIME_S": f"{STOP_S:.0f}"}
+    runtime_env["env_vars"] = {**stop_wait, **(runtime_env.get("env_vars") or {}), **variables}
+    config = runtime_env.get("config") or {}
+    if timeout_s > PREPARE_TIMEOUT_S and 0 < config.get("setup_timeout_seconds", 1) < timeout_s:
+        runtime_env["config"] = config | {"setup_timeout_seconds": math.ceil(timeout_s)}
+    # Ray names a cached environment after the text of its list, and does not look at the files behind it.
+    for settings, packages in _package_lists(runtime_env):
+        if package.files is not None and _FOLDER_VARIABLE in json.dumps(settings):
+            packages.append(f"# folder {hashlib.sha256(package.files).hexdigest()}")
+    return runtime_env
+
+
+def _package_lists(runtime_env: Mapping[str, Any]) -> Iterator[tuple[object, list[str]]]:
+    """Yield the settings of each installer, and its list in the format of a requirements file."""
+    for settings in (runtime_env.get("pip"), runtime_env.get("uv")):
+        if isinstance(settings, dict | list):
+            yield settings, settings["packages"] if isinstance(settings, dict) else settings
+    conda = runtime_env.get("conda")
+    for each in conda.get("dependencies", ()) if isinstance(conda, dict) else ():
+        if isinstance(each, dict) and isinstance(each.get("pip"), list):
+            yield each, each["pip"]
