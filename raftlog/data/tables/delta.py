@@ -32,6 +32,7 @@ import pyarrow.fs
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
 from raftlog.data.tables.changes import Changes, key_ranges, rows_with_keys, rows_without_keys
 from raftlog.data.tables.creation import Creation, check_partitioning, partition_field
+from raftlog.data.tables.durability import check_durable
 from raftlog.data.tables.fitting import additional_fields, with_columns
 from raftlog.data.tables.positions import Place, Positions, Step
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, RaftlogError, TransactionAborted
@@ -149,6 +150,7 @@ class DeltaLog:
                 f"cannot open table {redact_address(uri)}: credentials belong in storage_options, not in "
                 "the URL"
             )
+        check_durable("table", uri)
         self.uri = uri if "://" in uri else str(Path(uri).absolute())
         self.storage_options = dict(storage_options or {})
         self._attempts = attempts

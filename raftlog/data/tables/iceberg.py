@@ -23,6 +23,7 @@ import pyarrow as pa
 
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
 from raftlog.data.tables.creation import Creation, check_partitioning, partition_field
+from raftlog.data.tables.durability import check_durable
 from raftlog.data.tables.fitting import additional_fields
 from raftlog.data.tables.positions import Positions, Step
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, TransactionAborted
@@ -163,6 +164,9 @@ class IcebergTable:
         self.name = name
         self.branch = branch
         self._catalog = _catalog_of(catalog)
+        check_durable("catalog", self._catalog.properties.get("uri"))
+        if "://" in str(warehouse := self._catalog.properties.get("warehouse")):  # or else it may be a name
+            check_durable("warehouse", warehouse)
         self._attempts = attempts
         self._creation = creation
         self._keep_history_s = keep_history_s
@@ -210,6 +214,7 @@ class IcebergTable:
                 f"there is no {self}: pass create=True, or create it with "
                 f"catalog.create_table({self.name!r}, schema=…)"
             ) from error
+        check_durable("table", table.location())
         if table.format_version > 2:
             raise ConfigError(
                 f"cannot write the rows: {self} has format version {table.format_version}, but pyiceberg "

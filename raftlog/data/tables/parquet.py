@@ -37,6 +37,7 @@ import pyarrow.parquet
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.client.extension import io_thread
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
+from raftlog.data.tables.durability import check_durable
 from raftlog.data.tables.positions import Positions, Step
 from raftlog.errors import ArchiveUnavailable, Busy, CommitInDoubt, ConnectionLost, RaftlogError
 from raftlog.record.frame import Buffer
@@ -106,6 +107,7 @@ class ParquetFolder:
     """
 
     def __init__(self, path: str, attempts: Attempts = ATTEMPTS) -> None:
+        check_durable("folder", path)
         self.url = path.rstrip("/") if "://" in path else Path(path).absolute().as_uri()
         self._attempts = attempts
         self._bucket = open_bucket(self.url, "folder", private=False)

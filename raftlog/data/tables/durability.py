@@ -1,0 +1,36 @@
+"""Rejects a table in the temporary folder in which a deployed program runs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from raftlog.deployment.gate import is_deployed
+from raftlog.errors import ConfigError
+
+
+def check_durable(what: str, location: object) -> None:
+    """Raise ConfigError if this path, file URL or SQLite URL would be lost with the deployment's version.
+
+    Ray unpacks each version into a new folder. A table there would start empty, although the offsets of its
+    earlier rows are committed.
+    """
+    if not is_deployed() or not isinstance(location, str) or (path := _local_path(location)) is None:
+        return
+    if "/runtime_resources/working_dir_files/" in f"{path.resolve().as_posix()}/":
+        raise ConfigError(
+            f"the {what} {location!r} is inside the deployment's temporary folder, so its rows would be lost "
+            "with the next version or node",
+            hint="use an object store, or an absolute path that every node has",
+        )
+
+
+def _local_path(location: str) -> Path | None:
+    if "://" not in location:
+        return Path(location.removeprefix("file:"))
+    url = urlsplit(location)
+    if url.scheme == "file":
+        return Path(unquote(url.netloc + url.path))
+    if url.scheme.partition("+")[0] == "sqlite":  # three slashes begin a relative path, and four an absolute
+        return Path(unquote(url.path).removeprefix("/").removeprefix("file:"))
+    return None
