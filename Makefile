@@ -2,7 +2,7 @@
 #
 # PYTHON: the interpreter to build .venv from (3.11 or newer).
 # SEEDS:  how many seeds `make simulate` runs.
-# SEED, MINUTES: the seed and the duration of `make world`. MINUTES is also the duration of `make soak`.
+# SEED, MINUTES: the seed and the duration of `make world`. MINUTES also applies to `make soak`, and SEED to `make year`.
 # KUBERNETES: `make test-all KUBERNETES=no` leaves out `make kubernetes`, which needs root.
 # INPUTS: how many additional inputs `make fuzz` gives each parser.
 # RAY:    `make test RAY=no` leaves out the tests that start a real Ray cluster.
@@ -62,7 +62,7 @@ unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted published world soak platform kubernetes kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 help:  ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -212,6 +212,10 @@ seeds: $(READY)
 planted: $(READY)
 	$(SAY) "simulation: planted bugs"
 	@nice -n 10 $(BIN)/python -m simulator --mutations --part $(PART) --jobs $(shell nproc)
+
+year: $(READY)  ## Simulate a year with quiet weeks, outages and redeploys, in which nothing may expire wrongly or keep growing (SEED=, ARGS=)
+	$(SAY) "simulation: a year, seed $(SEED)"
+	@nice -n 10 $(BIN)/python -m simulator.year --seed $(SEED) $(ARGS)
 
 published: $(READY)  ## Replay failures that were published about other logs, on real brokers (needs root; ARGS=)
 	$(SAY) "published failures of other logs"

@@ -82,6 +82,7 @@ def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     if settings.jepsen:
         pieces += [make_piece(name, name) for name in ("jepsen-plain", "jepsen-tls")]
         pieces.append(make_piece("jepsen-world", "jepsen-world", SEED=settings.seed))
+    pieces += year_pieces(settings.seed)
     pieces += _seed_pieces(settings.seeds)
     pieces += [
         make_piece(f"planted-{part:02}", "planted", PART=f"{part}/{PLANTED_PARTS}")
@@ -93,6 +94,11 @@ def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
 def make_piece(name: str, target: str, **variables: object) -> Piece:
     """Return a piece that runs a target of the Makefile with these variables."""
     return Piece(name, ("make", target, *(f"{key}={value}" for key, value in variables.items())))
+
+
+def year_pieces(seed: int) -> list[Piece]:
+    """Return two simulated years. Each never restarts one half of its clients, so that their leaks show."""
+    return [make_piece(f"year-{number + 1}", "year", SEED=seed + number) for number in range(2)]
 
 
 def _test_pieces(prefix: str, target: str, seconds_by_file: Mapping[str, float]) -> Iterator[Piece]:

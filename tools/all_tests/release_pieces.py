@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from tools.all_tests.pieces import KAFKA_APPLICATIONS, SEEDS_PER_PIECE, Settings, make_piece
+from tools.all_tests.pieces import KAFKA_APPLICATIONS, SEEDS_PER_PIECE, Settings, make_piece, year_pieces
 from tools.all_tests.results import Piece
 
 UNIT_SAMPLES: Final = 12
@@ -34,6 +34,7 @@ def list_release_pieces(settings: Settings, digest: str) -> list[Piece]:
         make_piece("unit-sample", "unit", SAMPLE=unit),
         make_piece("new-seeds", "seeds", SEEDS=SEEDS_PER_PIECE, ARGS=f"--seed {seed}"),
         make_piece("planted-sample", "planted", PART=planted),
+        *year_pieces(seed),
     ]
     if settings.ray:
         pieces += [
