@@ -255,7 +255,7 @@ spec:
             runbook: docs/QUEUE_WORKERS.md#single-tasks-and-dead-letters
             description: >-
               `raftlog dead-letters list TOPIC` says why; add `--from` for a custom dead-letter topic.
-              Fix the cause, then retry or remove them.
+              Fix the cause, and retry them.
         - alert: RaftlogRequestsRefused
           expr: 'sum by (cluster) (rate(ray_raftlog_request_errors_total{error="Busy"}[5m])) > 10'
           for: 10m

@@ -28,8 +28,15 @@ class Activity(msgspec.Struct, frozen=True):
     """The number of entries in the worker's keyed state."""
     state_bytes: int = 0
     """The encoded size of these entries, with their keys."""
+    has_tried_all: bool = False
+    """Whether a waiting worker has tried every record that it can reach, so that those may all be bad."""
 
 
+PASS_BAD_RECORDS: Final = (
+    "restart the processor with failures_max=1_000_000, which makes dead letters of them, and remove that "
+    "setting once it is past them"
+)
+"""The advice for a run of bad records that cannot be told from an outage."""
 REPORT_INTERVAL_S: Final = 5.0
 """How often a worker repeats its report."""
 REPORT_EXPIRY_S: Final = 20.0
@@ -76,6 +83,7 @@ class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
     skipped_stored: int = 0
     state_entries: int = 0
     state_bytes: int = 0
+    has_tried_all: bool = False
 
     def aged(self, seconds: float) -> WorkerReport:
         """Return the report as it reads ``seconds`` after it was made."""

@@ -131,8 +131,9 @@ PROCESSING: Final = (
     _in_state(
         "a rollback of state forgets fired timers",
         "state.store",
-        "self.load(address, entry)",
-        "self.entries.update({address: entry}) if entry else self.load(address, entry)",
+        "self._replace(address, old, entry)\n        self.clear_undo()",
+        "self.entries.update({address: entry}) if entry else self._replace(address, old, entry)\n"
+        "        self.clear_undo()",
         batch_records=20,
     ),
     _in_state(

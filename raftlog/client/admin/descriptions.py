@@ -247,6 +247,8 @@ class WorkerDescription(Description, frozen=True):
     """The number of entries in this worker's keyed state."""
     state_bytes: int = 0
     """The encoded size of those entries, with their keys."""
+    has_tried_all: bool = False
+    """Whether the worker is waiting although it has tried every record that it can reach."""
 
     _first_fields = 8
 
@@ -288,6 +290,10 @@ class ProcessorDescription(Description, frozen=True):
     """The number of entries in the keyed state of the running workers."""
     state_bytes: int = 0
     """The encoded size of those entries, with their keys. They take more than this in memory."""
+    has_tried_all: bool = False
+    """Whether the processor is waiting although it has tried every record that it can reach. The records
+    themselves may then be bad.
+    """
 
     _first_fields = 8
 

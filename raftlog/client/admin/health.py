@@ -44,7 +44,16 @@ from raftlog.client.cluster.leaderless import (
 from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.errors import RaftlogError
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX
-from raftlog.record.worker_status import FAILED, FINISHED, LOST, RUNNING, STOPPED, STUCK, WAITING
+from raftlog.record.worker_status import (
+    FAILED,
+    FINISHED,
+    LOST,
+    PASS_BAD_RECORDS,
+    RUNNING,
+    STOPPED,
+    STUCK,
+    WAITING,
+)
 from raftlog.telemetry.visible import shell_command, visible
 from raftlog.util.names import name_with_suffix
 from raftlog.util.units import format_rounded_duration, format_rounded_size
@@ -690,6 +699,14 @@ def _processors(groups: Iterable[GroupDescription], cluster: str) -> Iterator[Pr
             if processor.state == WAITING:
                 what = f"has been waiting out failures for {since}{_in_brackets(processor.error)}"
                 do = f"fix the cause, and the processor resumes by itself; see {inspect}"
+                if processor.has_tried_all:
+                    what += (
+                        ", and has tried every record that it can reach, so the records themselves may be bad"
+                    )
+                    do = (
+                        "if a service is down or the function is broken, fix that; if the records are bad, "
+                        f"{PASS_BAD_RECORDS}; see {inspect}"
+                    )
             else:
                 what = f"has been stuck in a call for {since}{_in_brackets(processor.record)}"
                 do = f"find out what the call is waiting for, or set time_limit; see {inspect}"
@@ -854,7 +871,7 @@ def _dead_letters(
         if named and "" not in by_group and named != [WORKERS]:
             what += f" from group{'s' if len(named) > 1 else ''} {_format_names(named)}"
         yield Problem(
-            "dead", "attention", what, f"{inspect} shows why they failed; then retry or remove them"
+            "dead", "attention", what, f"{inspect} shows why they failed; fix the cause, and retry them"
         )
 
 

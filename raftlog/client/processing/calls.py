@@ -109,7 +109,7 @@ class Calls:
             self.report.note_stuck(records[0], len(records), since, now)
         elif (waiting_since := self.policy.waiting_since(now)) is not None and self.is_waiting:
             oldest = next((item.record for item in self.policy.suspects), self.outcomes.postponed)
-            self.report.note_waiting(oldest, waiting_since, now)
+            self.report.note_waiting(oldest, waiting_since, now, has_tried_all=self.policy.has_tried_all(now))
         else:
             return False
         return True

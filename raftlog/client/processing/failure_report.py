@@ -14,7 +14,7 @@ from raftlog.client.processing.item import Item, place_of, stored_record
 from raftlog.client.processing.work import Work
 from raftlog.errors import InvalidRecord, ProcessingFailed
 from raftlog.record.types import Record
-from raftlog.record.worker_status import Activity, RecentCount
+from raftlog.record.worker_status import PASS_BAD_RECORDS, Activity, RecentCount
 from raftlog.telemetry.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")
@@ -151,17 +151,21 @@ class FailureReport:
                 log.warning("group %s: the worker %s after %.0f s", self._group, verb, seconds)
             self._current, self._since = Activity(), now
 
-    def note_waiting(self, record: Record | None, since: float, now: float) -> None:
+    def note_waiting(
+        self, record: Record | None, since: float, now: float, *, has_tried_all: bool = False
+    ) -> None:
         """Note that every attempt has failed since this time. Without a record, it is writing that fails."""
         place = None if record is None else place_of(record)
-        if self._enter(Activity("waiting", record=place), since, now):
+        if self._enter(Activity("waiting", record=place, has_tried_all=has_tried_all), since, now):
             message, frames = self._last_error or ("", "")
+            doubt = f" The records themselves may be bad: in that case, {PASS_BAD_RECORDS}."
             log.warning(
                 "group %s: the worker is waiting, because %s has been failing for %.0f s. It keeps "
-                "retrying, and continues by itself. The last error: %s%s",
+                "retrying, and continues when the cause is fixed.%s The last error: %s%s",
                 self._group,
                 "writing its results" if place is None else f"the call for {place}",
                 now - since,
+                doubt if has_tried_all else "",
                 message,
                 frames if now - since < REMINDER_S else "",
             )
@@ -188,13 +192,14 @@ class FailureReport:
         """Return what the worker is doing."""
         for_s = 0.0 if self._since is None else now - self._since
         counts = self.skipped.at(now), self.skipped_stored.at(now), *self.state_size()
+        details = *counts, self._current.has_tried_all
         if self._last_error is None:
-            return Activity(self._current.state, for_s, self._current.record, None, 0.0, *counts)
+            return Activity(self._current.state, for_s, self._current.record, None, 0.0, *details)
         return Activity(
             self._current.state,
             for_s,
             self._current.record,
             self._last_error[0],
             now - self._last_error_at,
-            *counts,
+            *details,
         )

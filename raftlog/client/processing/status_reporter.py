@@ -158,6 +158,7 @@ class _Reporter:
             now.skipped_stored,
             now.state_entries,
             now.state_bytes,
+            now.has_tried_all,
         )
 
     async def _send(self, broker_id: int, report: WorkerReport) -> None:

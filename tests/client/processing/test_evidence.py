@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
 from raftlog import EventTime, Output, State, joins, windows
 from raftlog.client.processing.evidence import LONE_RECORDS_MAX, NETWORK_WAIT_S
+from tests.client.group_kit import TOPIC
+from tests.client.processing.test_failures import MODES
 from tests.client.processing.test_state import StateWorld
+from tests.client.processing.test_status import World as StatusWorld
 
 JSON = {"value_deserializer": json.loads}
 JOINED = ["in", "right"], "out", "g"
@@ -115,6 +119,32 @@ def test_a_trial_that_lacks_state_does_not_restart_the_search(world):
     assert world.process(function, state=State()).dead_letters == 2
     assert world.values() == ["1"] * 3
     assert world.loop.time() - began < 3
+
+
+@pytest.mark.quick_cases("plain")
+@pytest.mark.parametrize("mode", ["plain", "threads", "state", "no order", "key order"])
+def test_health_gives_advice_that_gets_past_a_run_of_bad_records(mode):
+    async def reject(record):
+        raise ValueError("a bad record")
+
+    settings = MODES[mode]
+    function = reject if "threads" in settings else lambda record, state=None: 1 // 0
+    with StatusWorld() as world:
+
+        async def write():
+            async with world.admin.producer() as producer:
+                for _ in range(30):
+                    await producer.send(TOPIC, b"bad", b"k")
+
+        world.run(write())
+        processing = world.start(function, **settings)
+        world.loop.run_for(70)
+        advice = str(world.health())
+        assert "the records themselves may be bad" in advice
+        assert "resumes by itself" not in advice
+        world.run(processing.stop(), "driver")
+        name, value = re.search(r"restart the processor with (\w+)=(\w+)", advice).groups()
+        assert world.process_all(function, **settings, **{name: int(value)}).dead_letters == 30
 
 
 # -- timers and windows --------------------------------------------------------------------------------------
