@@ -295,7 +295,7 @@ TABLE_FINDING = Metric(
     "raftlog_table_finding_timestamp_seconds",
     Kind.GAUGE,
     "Unix time at which a write to a table last reported a finding, by its field in WriteResult: "
-    "possibly_erased, sibling_values, dropped_siblings or unmatched_keys.",
+    "possibly_erased, sibling_values, dropped_siblings, unmatched_keys or missed_tombstones.",
     ("kind", "group"),
     is_additive=False,
 )

@@ -40,6 +40,7 @@ from raftlog.archive.volumes import volume_name
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.partitions.removed_tombstones import compaction_so_far
 from raftlog.broker.partitions.retention import Retention
+from raftlog.broker.partitions.skipped_tasks import store_skipped_tombstones
 from raftlog.broker.partitions.volume_transfer import VOLUME_CHUNK_BYTES, VolumeTransfer
 from raftlog.broker.queues.queue_compaction import (
     QUEUE_COMPACTION_LEVEL,
@@ -511,6 +512,9 @@ class PartitionCompaction:
         with suppress(ArchiveUnavailable, ArchiveRefused):
             await self._store_copies(made)
         try:
+            await store_skipped_tombstones(
+                self._host, partition.machine, range(removed_ends[0], max(removed_ends))
+            )
             await self._note_compaction(NoteCompaction(made[-1].end_offset if made else 0, max(removed_ends)))
         except RaftlogError:
             await volumes.remove(made)

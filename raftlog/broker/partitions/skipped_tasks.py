@@ -8,6 +8,7 @@ from raftlog.broker.partitions.host import PartitionHost
 from raftlog.net.rpc_losses import StoreLossRequest
 from raftlog.record.losses import LOSSES_LEVEL, SKIPPED
 from raftlog.state.metadata import METADATA_TOPIC_ID
+from raftlog.state.partition import PartitionState
 from raftlog.state.queues import PartitionQueues
 
 _TIMEOUT_S: Final = 5.0
@@ -21,7 +22,27 @@ async def store_skipped_tasks(host: PartitionHost, queues: PartitionQueues, log_
     Raises:
         RaftlogError: A loss may not have been stored, so the records must stay for now.
     """
+    await _store(host, queues.unfinished_below(log_start))
+
+
+async def store_skipped_tombstones(host: PartitionHost, state: PartitionState, removed: range) -> None:
+    """Store the losses that removing tombstones causes, like :func:`store_skipped_tasks`.
+
+    Args:
+        removed: The offsets among which tombstones are removed. The last of them is a tombstone.
+    """
+    counts = {
+        group: removed.stop - max(removed.start, queue.start)
+        for group, queue in state.queues.by_group.items()
+        if removed and not queue.is_placeholder and not queue.is_done(removed[-1])
+        # A queue that has finished no task has seen no value that a tombstone would delete.
+        if queue.start > state.log_start or queue.done
+    }
+    await _store(host, counts)
+
+
+async def _store(host: PartitionHost, counts: dict[str, int]) -> None:
     if host.feature_level >= LOSSES_LEVEL:
-        for group, count in queues.unfinished_below(log_start).items():
+        for group, count in counts.items():
             request = StoreLossRequest(group, SKIPPED, count)
             await host.router.send_to_leader((METADATA_TOPIC_ID, 0), request, retry_for_s=_TIMEOUT_S)

@@ -45,7 +45,8 @@ _TABLE_FINDINGS: Final = {
     ),
 }
 _SKIPPED_ADVICE: Final = (
-    "its results lack those records; raise the topic's retention, or keep the group from falling behind"
+    "its results lack those records; keep the group from falling behind, or raise the topic's retention (for "
+    "the tombstones of a compacted topic, delete_retention_ms)"
 )
 
 

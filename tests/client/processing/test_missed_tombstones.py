@@ -26,6 +26,11 @@ def world():
         yield world
 
 
+def losses(world):
+    (broker,) = world.cluster.brokers.values()
+    return [(each.group, each.total) for each in broker.image.losses.entries]
+
+
 def process(world, source, function, **settings):
     return world.call(lambda: world.log_of("app").process(source, "out", "g", function, **settings))
 
@@ -63,6 +68,7 @@ def test_a_join_removes_the_deleted_row_for_good(world, caplog):
     assert join_once(world) == ([b"none", b"old"], 0)
     (warning,) = warnings_in(caplog)
     assert "has removed 1 deleted keys" in warning
+    assert losses(world) == [("g", 1)]
     world.send(TOPIC, b"new", key=b"gone")
     assert join_once(world) == ([b"new", b"old"], 0)
 
@@ -171,6 +177,16 @@ def test_a_processor_counts_missed_tombstones_as_skipped_records(world, settings
     world.expire_tombstones()
     assert [copy_keys(world, settings), copy_keys(world, settings)] == [1, 0]
     assert world.values("out")[:3] == [b"gone", b"kept", b"filler"]
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_a_processor_that_reads_a_queue_is_reported_if_it_had_not_finished_the_tombstone(world, is_read):
+    copy_keys(world, {"order": "key"})
+    world.delete()
+    if is_read:
+        copy_keys(world, {"order": "key"})
+    world.expire_tombstones()
+    assert losses(world) == ([] if is_read else [("g", 1)])
 
 
 def test_a_processor_that_restarts_during_its_first_read_has_skipped_nothing(world):
