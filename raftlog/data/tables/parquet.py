@@ -4,7 +4,7 @@
 
     orders/lake/9c…-3f….parquet                         rows of pipeline "lake"
     orders/_raftlog/lake/00000000000000000017.json      the files of its batch 17, and its offsets after that
-    orders/_raftlog_pending/lake/9c…-3f….parquet        an empty marker, while that file is not committed
+    orders/_raftlog_pending/lake/9c…-3f….parquet.pending   an empty marker, while that file is not committed
 
 The store creates a manifest only if none with that name exists, so only one of several concurrent writers
 commits batch 17. A file that no manifest lists was left behind by a writer that died or lost the race, or by
@@ -50,6 +50,8 @@ MANIFESTS: Final = "_raftlog"
 """The name of the manifest folder. Most Parquet readers skip names that begin with an underscore."""
 PENDING: Final = "_raftlog_pending"
 """The name of the folder with a marker for each data file that may be uncommitted."""
+_MARKER_SUFFIX: Final = ".pending"
+"""Keeps a reader's pattern such as ``**/*.parquet`` from matching the markers."""
 NO_PIPELINE_FOLDER: Final = "-"
 """The name of the subfolder for rows that are written without a consumer group."""
 SUMMARY_EVERY: Final = 100
@@ -219,7 +221,7 @@ class ParquetFolder:
             markers = [
                 each for each in self._list(f"{PENDING}/{folder}") if each.startswith(f"{PENDING}/{start}")
             ]
-            left = {each.removeprefix(f"{PENDING}/") for each in markers}
+            left = {each.removeprefix(f"{PENDING}/").removesuffix(_MARKER_SUFFIX) for each in markers}
             if is_first:
                 left.update(name for name in self._list(folder) if name.startswith(start))
             if left := left - set(written.files):
@@ -239,7 +241,7 @@ class ParquetFolder:
         """Write a data file without committing it, and return its name."""
         name = f"{_folder_name(pipeline)}/{prefix}{uuid4().hex}.parquet"
         if prefix:
-            io_thread().call(self._bucket.put(f"{PENDING}/{name}", b""))
+            io_thread().call(self._bucket.put(f"{PENDING}/{name}{_MARKER_SUFFIX}", b""))
         io_thread().call(self._bucket.put(name, data))
         return name
 

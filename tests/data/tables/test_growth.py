@@ -328,5 +328,6 @@ def test_parquet_batches_cost_the_same_at_any_age(tmp_path: Path, monkeypatch: p
 def test_parquet_removes_the_files_of_other_attempts_without_listing_the_rest(tmp_path: Path) -> None:
     files = [add_file(tmp_path, 0)]
     ParquetFolder(str(tmp_path)).write("lake", b"lost", file_prefix(step(1, 5)))
+    assert all(each.stat().st_size for each in files_in(tmp_path, "*.parquet")), "a marker is not a data file"
     files.append(add_file(tmp_path, 1))
     assert {str(each) for each in files_in(tmp_path, "*.parquet")} == set(files)
