@@ -16,6 +16,8 @@ import pytest
 from metrics_scenario import CLUSTER, PARTITIONS, RECORDS, Scrape
 from ray_nodes import SECRET
 
+from raftlog.telemetry import catalogue as c
+
 ROOT = Path(__file__).parents[2]
 DASHBOARD = ROOT / "deploy" / "grafana" / "raftlog.json"
 
@@ -63,13 +65,13 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> Seen:
 def test_every_metric_of_the_dashboard_is_exported(seen: Seen) -> None:
     asked = set(re.findall(r"\bray_raftlog_\w+", DASHBOARD.read_text()))
     assert len(asked) > 30
+    # The scenario has neither a deployment nor a table.
+    asked -= {f"ray_{each.name}" for each in (*c.DEPLOYMENT_METRICS, c.TABLE_FINDING, c.TOMBSTONE_EXPIRY)}
     assert asked - seen.before.names - seen.with_processor.names == set()
 
 
 def test_all_metrics_have_cluster_and_broker_labels(seen: Seen) -> None:
-    of_cluster = {f"ray_raftlog_{each}" for each in ("offline_partitions", "partitions", "brokers")}
-    of_cluster |= {"ray_raftlog_moving_partitions", "ray_raftlog_controller_look_seconds"}
-    of_cluster |= {"ray_raftlog_health_problems", "ray_raftlog_health_check_age_seconds"}
+    of_cluster = {f"ray_{each.name}" for each in c.CLUSTER_METRICS}
     for name, tags, _ in seen.before.series:
         assert tags["cluster"] == CLUSTER
         assert tags.get("broker", "") in (("",) if name in of_cluster else ("0", "1", "2")), name
