@@ -169,6 +169,7 @@ def scale_pool(log: raftlog.Log, run: Run) -> None:
 
 def work_queue(log: raftlog.Log, run: Run) -> None:
     """Put tasks into a queue with a long-lived worker, and wait for their results."""
+    pace.override(pace.QUEUE_CONSTANTS)
     with log.queue("jobs") as queue, log.queue("jobs") as worker, ThreadPoolExecutor(1) as thread:
         working = thread.submit(worker.work, lambda task: b"done " + task.value)
         try:

@@ -6,13 +6,20 @@ import importlib
 import logging
 from collections.abc import Mapping
 from logging.handlers import RotatingFileHandler
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftlog.actors.broker import BrokerHost
+    from raftlog.broker.broker import Broker
 
 VOLUME_BYTES = 64 << 10
 EXPIRY_MS = 120_000
 LOG_FILE_BYTES = 64 << 10
+ENTRY_CACHE_BYTES = 2 << 20
 
 BROKER_CONFIG = {
     "archive_interval_ms": 5000,
+    "cache_bytes_max": 256 << 10,
     "internal_segment_bytes": 256 << 10,
     "producer_expiry_ms": EXPIRY_MS,
     "transactional_id_expiry_ms": EXPIRY_MS,
@@ -31,6 +38,10 @@ POOL_CONSTANTS = {
     "raftlog.client.processing.autoscaler.LOADING_TIMES": 1,
     "raftlog.client.processing.meter.SAMPLE_S": 2.0,
     "raftlog.client.processing.supervisor.SAMPLE_S": 2.0,
+}
+QUEUE_CONSTANTS = {
+    "raftlog.client.queue.results._CACHED_BYTES_MAX": 64 << 10,
+    "raftlog.client.queue.results._CACHED_OFFSETS_MAX": 1000,
 }
 RAY_LIMITS = {
     "RAY_task_events_max_num_task_in_gcs": "500",
@@ -56,9 +67,16 @@ def override(constants: Mapping[str, float]) -> None:
         setattr(module, name, value)
 
 
-def hurry_broker(_actor: object) -> None:
+def shrink_entry_cache(broker: Broker) -> None:
+    """Lower the limit of a broker's cache of entries, which small entries would need hours to reach."""
+    # This is not a setting of the cluster, and the parts of the store share one frozen StorageConfig.
+    object.__setattr__(broker.store._config, "cache_bytes", ENTRY_CACHE_BYTES)
+
+
+def hurry_broker(actor: BrokerHost) -> None:
     """Change the constants of the broker in this process, and make its log files as small as Ray's."""
     override(BROKER_CONSTANTS)
+    shrink_entry_cache(actor._broker)
     for handler in logging.getLogger("raftlog").handlers:
         if isinstance(handler, RotatingFileHandler):
             handler.maxBytes, handler.backupCount = LOG_FILE_BYTES, 1

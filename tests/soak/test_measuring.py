@@ -6,10 +6,12 @@ import os
 import pkgutil
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
 from raftlog.config import BrokerConfig
+from simulator.environment.sim_cluster import SimCluster
 from tests.soak import pace, recording
 from tests.soak.loads import check_numbers
 from tests.soak.node import ProcessWatch, measure_folder, name_of
@@ -90,7 +92,14 @@ def test_results_must_be_exact(found):
 
 def test_the_settings_and_constants_that_are_changed_exist():
     BrokerConfig(**pace.BROKER_CONFIG)
-    for path in pace.BROKER_CONSTANTS | pace.POOL_CONSTANTS:
+    for path in pace.BROKER_CONSTANTS | pace.POOL_CONSTANTS | pace.QUEUE_CONSTANTS:
         assert isinstance(pkgutil.resolve_name(path), int | float)
     with pytest.raises(AttributeError):
         pace.override({"raftlog.config.NO_SUCH_CONSTANT": 1})
+
+
+def test_the_smaller_cache_applies_to_a_running_broker():
+    with closing(SimCluster(1, brokers=1)) as cluster:
+        cluster.start()
+        pace.shrink_entry_cache(cluster.brokers[0])
+        assert cluster.brokers[0].store._flusher._config.cache_bytes == pace.ENTRY_CACHE_BYTES
