@@ -109,7 +109,7 @@ INCIDENTS: Final = (
     Incident("controller restarts", _restart_controller),
     Incident("programs crash", _crash_programs),
     Incident("broker is down", _lose_broker, True, must_report=("lost",), may_report=("behind",)),
-    Incident("archive is down", _lose_archive, True, may_report=("archive",)),
+    Incident("archive is down", _lose_archive, True),
     Incident("programs are stopped", _stop_programs, True, may_report=_OF_ABSENT_PROGRAMS),
     Incident("programs are suspended", _suspend_programs, True, may_report=_OF_ABSENT_PROGRAMS),
 )

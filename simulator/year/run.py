@@ -147,6 +147,9 @@ class Year:
         problems = [*find_problems(self.site), *(p for each in self._workloads for p in each.problems())]
         required = self._lasting.must_report if self._lasting else ()
         allowed = (*required, *(self._lasting.may_report if self._lasting else ()))
+        if self.site.is_disturbed:
+            # After a leap, an archive that is delayed by some seconds of retries looks days behind.
+            allowed += ("archive",)
         for problem in problems:
             if problem.kind not in allowed and not any(each.explains(problem) for each in self._workloads):
                 yield f"nothing explains the {problem.kind!r} problem: {problem.what}"

@@ -29,7 +29,7 @@ BROKERS: Final = 3
 HOUR_MS: Final = 3_600_000
 PATIENCE_S: Final = 90.0
 """How long a visit waits for anything that must happen."""
-RETENTION: Final = "45d"
+RETENTION: Final = "56d"
 """The retention of the workloads' topics. A monthly job must still find all of its records."""
 WARM_UP_DAYS: Final = 112
 """By this day, everything that expires has had time to. The longest expiry time is 90 days."""

@@ -70,6 +70,7 @@ class Deployments(Workload):
         site.away.add(_NAME)  # until the first deploy
         self._is_deploy_due = False
         self._last_deploy_day = -_REDEPLOY_DAYS
+        self._may_roll_back = False
         self._kills = 0
 
     async def _supervise(self, log: aio.Log) -> None:
@@ -112,13 +113,14 @@ class Deployments(Workload):
         """Deploy a new version or roll back, while records keep arriving."""
         site, supervisor = self.site, self._supervisor
         options = _TIMEOUT_S, False, False, f"request of day {site.day}"
-        if site.counts["deploys"] > 1 and site.random.random() < 0.25:
+        if self._may_roll_back and site.random.random() < 0.25:
             kind, request = "rollbacks", supervisor.rollback(_NAME, None, *options)
         else:
             package = Package(b'{"env_vars": {"DAY": "%03d"}}' % site.day, None)
             kind, request = "deploys", supervisor.deploy(_NAME, Program(("pipeline",)), package, *options)
         number = site.run(_SUPERVISOR, request).version
         site.counts[kind] += 1
+        self._may_roll_back = kind == "deploys" and number > 1
         site.note(f"version {number} is deployed")
 
         def obstacles() -> Iterator[str]:

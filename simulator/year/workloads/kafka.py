@@ -9,7 +9,6 @@ from random import Random
 from typing import Final
 
 from raftlog import aio
-from raftlog.client.admin.health import Problem
 from raftlog.record.frame import Buffer
 from simulator.checks.history import Place
 from simulator.checks.observed_state import Violation
@@ -129,7 +128,7 @@ class Kafka(Workload):
 
     def visit(self) -> None:
         """Let the share group's member catch up. It polls only now, so its session has always expired."""
-        if self._unshared and not self.site.is_disturbed:
+        if self._unshared:
             self.site.run(_SHARER, self._share())
 
     async def _share(self) -> None:
@@ -141,9 +140,6 @@ class Kafka(Workload):
                 self._unshared.remove(record.value)
                 self._sharer.end(record, ACCEPT)
                 self.site.counts["results of the share group"] += 1
-
-    def explains(self, problem: Problem) -> bool:
-        return problem.kind in ("queue", "stalled") and _SHARER in problem.what and bool(self._unshared)
 
     def unfinished(self) -> Iterator[str]:
         if self._has_uncommitted:

@@ -17,6 +17,8 @@ from simulator.year.results import Results
 from simulator.year.site import Site
 
 OUTPUTS: Final = "outputs"
+_CONSUMER: Final = {"fetch_wait_ms": 5_000}
+"""Idle fetches would otherwise be a quarter of all requests."""
 
 
 class Workload(ABC):
@@ -107,6 +109,8 @@ class Workload(ABC):
         **settings: Any,
     ) -> None:
         """Add a program that runs ``log.process``. Its group has the same name."""
+        if "order" not in settings:  # With an order, the processor reads a queue and has no consumer.
+            settings["consumer"] = _CONSUMER
 
         async def main(log: aio.Log) -> None:
             await log.process(source, sink, name, function, **settings).wait()
