@@ -59,6 +59,13 @@ YEAR: Final = (
         profile=_year("queues"),
     ),
     Mutation(
+        "year: a skipped record shows that a service is up",
+        "raftlog.client.processing.evidence",
+        "return failure.code in self.with_outputs",
+        "return failure.code in self.ran",
+        profile=_year("failures", "service is down"),
+    ),
+    Mutation(
         "year: an idle producer loses its next record in a broker fault",
         "raftlog.client.producer.sender",
         "if now - queue.used_at > IDLE_S:",

@@ -17,7 +17,6 @@ from raftlog.broker.archiving.cuts import cut_maker
 from raftlog.broker.coordinators import transaction_replica
 from raftlog.broker.metadata import metadata_replica
 from raftlog.broker.replication import leader_table
-from raftlog.client.queue import retry_topics
 from raftlog.config import KIB
 from raftlog.state import metadata
 from raftlog.storage.config import ReplicaSpec, StorageConfig
@@ -43,8 +42,6 @@ _CONSTANTS: Final = (
     (cut_maker, "MERGE_AFTER_TAILS", 10),
     (cut_maker, "TAILS_MAX", 30),
     (counters, "SAMPLES_PER_INTERVAL", 2),
-    # This is no limit, but another quarter of all requests. The lookup still happens after every leap.
-    (retry_topics, "LOOKUP_S", 20.0),
 )
 
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from simulator.year.workloads.consumers import Consumers
 from simulator.year.workloads.deployments import Deployments
+from simulator.year.workloads.failures import Failures
 from simulator.year.workloads.jobs import Jobs
 from simulator.year.workloads.kafka import Kafka
 from simulator.year.workloads.processors import Processors
@@ -15,5 +16,16 @@ from simulator.year.workloads.transactions import Transactions
 from simulator.year.workloads.windows import Windows
 from simulator.year.workloads.workload import Workload
 
-_ALL: Final = (Consumers, Transactions, Processors, Windows, Tables, Queues, Jobs, Kafka, Deployments)
+_ALL: Final = (
+    Consumers,
+    Transactions,
+    Processors,
+    Failures,
+    Windows,
+    Tables,
+    Queues,
+    Jobs,
+    Kafka,
+    Deployments,
+)
 WORKLOADS: Final[dict[str, type[Workload]]] = {each.name: each for each in _ALL}
