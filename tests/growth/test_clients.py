@@ -60,7 +60,7 @@ def add_one(total, record):
     return total + 1
 
 
-async def keep_left(left, right):
+def keep_left(left, right):
     return left.value
 
 

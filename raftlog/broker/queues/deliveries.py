@@ -1056,10 +1056,18 @@ class Deliveries:
         """Finish offsets that are not tasks and are adjacent to finished tasks, so that retention can advance
         past them.
         """
-        queue = self._queue
+        queue, others = self._queue, self._table[TaskState.NO_TASK]
+        candidates: Iterable[tuple[int, int]] = others
+        # Dead letters wait for ever, each with a marker after it, so start from the smaller of the two sets.
+        if len(queue.done) < len(others):
+            candidates = (
+                (others.start_of(touched), others.end_of(touched))
+                for start, end in chain([(0, queue.start)], queue.done)
+                for touched, _ in others.within(start - 1, end + 1)
+            )
         found = Runs(
             (start, end)
-            for start, end in self._table[TaskState.NO_TASK]
+            for start, end in candidates
             if start <= queue.start or end in queue.done or queue.is_done(start - 1)
         )
         if found:
