@@ -14,7 +14,7 @@ from raftlog.actors.job_files import OUTPUT_BYTES_MAX
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
-import time
+import threading
 import ray
 import raftlog
 
@@ -23,7 +23,7 @@ ray.get(ray.remote(num_cpus=0, max_calls=1)(lambda: print("from a worker")).remo
 raftlog.ready()
 for number in range(50_000):
     print(f"{number:0999}")
-time.sleep(3600)
+threading.Event().wait()
 """
 
 
