@@ -127,7 +127,9 @@ class CallOutcomes:
                 self._report.make_dead_letter(item, error, attempts=1)
         else:
             self._check_threads(items[0].record)
-            self._report.note_error(reason_of(error), asyncio.get_running_loop().time())
+            now = asyncio.get_running_loop().time()
+            self._report.note_error(reason_of(error), now)
+            self._policy.note_cost(_failure_of(items[0], error)[1], ticket, now)
             release_frames(error)
             alive = [item for item in items if not item.is_discarded]
             self._queue.put_back(alive, (len(alive) + 1) // 2)

@@ -297,7 +297,7 @@ class FailurePolicy:
 
     def _end_streak(self) -> None:
         self._streak, self.failing_since, self._out_of_records_at = 0, None, math.inf
-        if self._round.backoff_s is not None:
+        if self._round.number or self._round.backoff_s is not None:
             self._round = _Round()
 
     # -- choosing calls --------------------------------------------------------------------------------------
@@ -484,9 +484,7 @@ class FailurePolicy:
         suspect.error, suspect.failure = error, failure
         suspect.is_running, suspect.tried = False, ticket.number
         suspect.tries += 1
-        # A burst of bad records is passed at full speed, unless a recent recovery suggests a rate limit.
-        if is_cheap and not failure.is_network and now >= self._patience[1]:
-            self._round.refund()
+        self.note_cost(failure, ticket, now)
         if self._needs_no_witness(item, failure):
             if failure.is_proven or item.attempts >= suspect.needed_tries:
                 self.forget([item])
@@ -511,6 +509,12 @@ class FailurePolicy:
         if not self._is_probing:
             suspect.due_at = min(suspect.due_at, self._next_deadline(now))
         return Ruling(self._judge_lone(now))
+
+    def note_cost(self, failure: Failure, ticket: Ticket, now: float) -> None:
+        """Note a failed call for the pace of probing. This is all that a whole batch's failure tells."""
+        # A burst of bad records is passed at full speed, unless a recent recovery suggests a rate limit.
+        if now - ticket.time < _CHEAP_CALL_S and not failure.is_network and now >= self._patience[1]:
+            self._round.refund()
 
     def _needs_no_witness(self, item: Item[Any], failure: Failure) -> bool:
         # Retried dead letters arrive together, and would look like an outage if they needed witnesses.

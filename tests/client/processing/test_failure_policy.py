@@ -14,7 +14,7 @@ from raftlog.client.processing.failure_policy import FailurePolicy, Next, Rules
 from raftlog.client.processing.item import Item
 
 
-def run(count, threads, call_s, fails, seed=0, *, is_network=False):
+def run(count, threads, call_s, fails, seed=0):
     """Process a backlog, and return the records that the policy judged to be bad and the elapsed time.
 
     Args:
@@ -32,7 +32,7 @@ def run(count, threads, call_s, fails, seed=0, *, is_network=False):
         elif running and running[0][0] <= policy.wake_at:
             now, _, item, ticket, has_failed = heapq.heappop(running)
             if has_failed:
-                ruling = policy.failed(item, OSError(), Failure(is_network=is_network), ticket, now)
+                ruling = policy.failed(item, OSError(), Failure(), ticket, now)
             else:
                 ruling = policy.succeeded([item], Success(), ticket, now)
             if ruling is not None:
@@ -82,6 +82,18 @@ def test_a_rate_limit_lets_nearly_all_records_through(threads, call_s, per_secon
     bad, seconds = run(500, threads, call_s, fails)
     assert len(bad) <= 5
     assert seconds < 5 + 10 * 500 * max(1 / per_second, call_s / threads)
+
+
+def test_the_backoff_starts_afresh_after_each_outage():
+    tokens = {"at": 0.0}
+
+    def is_limited(_number, now):
+        if now < tokens["at"]:
+            return True
+        tokens["at"] = now + 0.1
+        return False
+
+    assert run(20, 1, 0.0001, is_limited)[1] < 10
 
 
 @timings
