@@ -3,6 +3,8 @@
 With ``order="partition"``, a group's position in a topic is its committed offsets. With ``"none"`` or
 ``"key"``, it is a task queue. A worker that finds only the other kind of position copies it. If both exist
 and the other is ahead, either may be the intended one, because the user may have rewound the group.
+The exception is a position that only dead letters have advanced, as in a failed deploy. No record can succeed
+twice then, so the worker continues at its own position.
 
 The old position is never deleted here. Workers rarely have that permission, and another program may own it.
 """
@@ -12,7 +14,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import Final
 
 from raftlog.client.admin.groups import GroupAdmin
@@ -20,11 +23,19 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
+from raftlog.client.processing.dead_letters import dead_letter_topic_for, exists
 from raftlog.client.processing.retries import is_listed
 from raftlog.client.processing.work import Work
 from raftlog.client.queue.browsing import PAGE_RECORDS, QueuePartition, read_from
-from raftlog.errors import ConfigError, GroupNotEmpty, IncompatibleVersion, NeedsUpgrade, RaftlogError
-from raftlog.net.rpc import OFFSET_EARLIEST, DescribeGroupsRequest
+from raftlog.errors import (
+    ConfigError,
+    GroupNotEmpty,
+    IncompatibleVersion,
+    NeedsUpgrade,
+    PermissionDenied,
+    RaftlogError,
+)
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, DescribeGroupsRequest
 from raftlog.net.rpc_queues import FINISHED, QueueRow
 from raftlog.record.gap import offsets_between
 from raftlog.telemetry.visible import shell_command
@@ -35,6 +46,8 @@ CHECK_S: Final = 10.0
 """The interval at which a busy worker checks that no worker of the other kind has started."""
 LEAVING_S: Final = 10.0
 """How long a starting worker waits for workers of the other kind, which may have just been stopped."""
+_DEAD_LETTERS_READ: Final = 20_000
+"""How many offsets at the end of each partition of the dead-letter topic are searched for the group's."""
 _LEAVING_POLL_S: Final = 0.5
 _CHECK_TIMEOUT_S: Final = 1.0
 
@@ -48,6 +61,8 @@ class OrderGuard:
         self._group = work.group
         self._is_queue = work.config.order != "partition"
         self._check_at = 0.0
+        self._dead: dict[str, set[tuple[int, int]]] = {}
+        """For each source, the partitions and offsets of the group's recent dead letters."""
 
     async def take_over(self) -> None:
         """Prepare the group's position in each source topic, before the worker starts.
@@ -57,6 +72,7 @@ class OrderGuard:
         """
         clock = asyncio.get_running_loop().time
         deadline = clock() + LEAVING_S
+        self._dead.clear()
         for source in self._work.source:
             views = list((await self._cluster.topic(source, timeout=LOOKUP_TIMEOUT_S)).partitions)
             while await self._has_other_workers(views[0]):
@@ -108,6 +124,47 @@ class OrderGuard:
         found = await GroupAdmin(self._cluster).committed(self._group, places, LOOKUP_TIMEOUT_S)
         return {index: offset for (_, index), offset in found.items()}
 
+    async def _not_dead(self, view: PartitionView, offsets: list[int]) -> list[int]:
+        """Return the offsets, of records that the other order has finished, which are not dead letters."""
+        if offsets and view.topic not in self._dead:
+            self._dead[view.topic] = await self._read_dead_letters(view.topic)
+        others = [each for each in offsets if (view.index, each) not in self._dead[view.topic]]
+        if offsets and not others:
+            log.warning(
+                "group %s: offsets %d to %d of %s became dead letters under another order, and are processed "
+                "again. Retrying those dead letters would repeat their results",
+                *(self._group, offsets[0], offsets[-1], view),
+            )
+        return others
+
+    async def _read_dead_letters(self, source: str) -> set[tuple[int, int]]:
+        cluster, found = self._cluster, set[tuple[int, int]]()
+        name = self._work.config.dead_letters or dead_letter_topic_for(source)
+        wanted = self._group.encode(), source.encode()
+        with suppress(PermissionDenied):  # The caller then reports the two positions.
+            views = (
+                (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).partitions
+                if await exists(cluster, name)
+                else ()
+            )
+            for view in views:
+                first, end = [
+                    await OffsetFinder(cluster).find(view, at) for at in (OFFSET_EARLIEST, OFFSET_LATEST)
+                ]
+                start = max(first, end - _DEAD_LETTERS_READ)
+                while start < end:
+                    records, after = await read_from(cluster, view, start)
+                    for headers in (dict(each.headers) for each in records):
+                        index, offset = (
+                            headers.get("dead.partition") or b"",
+                            headers.get("dead.offset") or b"",
+                        )
+                        is_own = (headers.get("dead.group"), headers.get("dead.topic")) == wanted
+                        if is_own and index.isdigit() and offset.isdigit():
+                            found.add((int(index), int(offset)))
+                    start = after if after > start else end
+        return found
+
     # -- from offsets to a queue -----------------------------------------------------------------------------
 
     async def _from_offsets(self, source: str, views: Sequence[PartitionView]) -> None:
@@ -118,7 +175,7 @@ class OrderGuard:
             partition = QueuePartition(self._cluster, views[index], self._group)
             if (row := await partition.status()) is None:
                 missing.append((partition, offset))
-            elif row.start < offset and await _has_task_below(partition, offset):
+            elif row.start < offset and await self._has_task_below(partition, views[index], offset):
                 raise self._two_positions_error(source, index, offset, row.start)
         for partition, offset in missing:
             await partition.open(start=offset, keeps=True)
@@ -128,6 +185,16 @@ class OrderGuard:
                 "advance, and will show as lag: unless the group reads other topics, run %s",
                 *(self._group, self._work.config.order, source, self._delete_group),
             )
+
+    async def _has_task_below(self, partition: QueuePartition, view: PartitionView, offset: int) -> bool:
+        async with aclosing(partition.pages()) as pages:
+            async for page in pages:
+                below = [record.offset for record, _ in page.unfinished if record.offset < offset]
+                if await self._not_dead(view, below):
+                    return True
+                if len(below) < len(page.unfinished):
+                    break
+        return False
 
     # -- from a queue to offsets -----------------------------------------------------------------------------
 
@@ -140,7 +207,9 @@ class OrderGuard:
             row, offset = await self._queue_row(view), committed.get(view.index)
             if row is None or (offset is not None and offset > row.start):
                 continue
-            if offset is not None and await self._has_record(view, max(offset, first), row.start, _any):
+            if offset is not None and await self._has_record(
+                view, max(offset, first), row.start, partial(self._not_dead, view)
+            ):
                 raise self._two_positions_error(source, view.index, offset, row.start)
             if await self._has_finished_out_of_order(view, row, first):
                 raise ConfigError(
@@ -160,16 +229,17 @@ class OrderGuard:
             return False
         partition = QueuePartition(self._cluster, view, self._group)
 
-        async def is_finished(offsets: list[int]) -> bool:
-            return any(each.state == FINISHED for each in (await partition.rows(offsets)).values())
+        async def finished(offsets: list[int]) -> list[int]:
+            rows = await partition.rows(offsets)
+            return await self._not_dead(view, [at for at, each in rows.items() if each.state == FINISHED])
 
         # The counts may also differ because of transaction markers, so the records have to be read.
-        return await self._has_record(view, max(row.start, first), row.end, is_finished)
+        return await self._has_record(view, max(row.start, first), row.end, finished)
 
     async def _has_record(
-        self, view: PartitionView, start: int, end: int, matches: Callable[[list[int]], Awaitable[bool]]
+        self, view: PartitionView, start: int, end: int, matches: Callable[[list[int]], Awaitable[list[int]]]
     ) -> bool:
-        """Return whether ``matches`` holds for the offsets of some committed records in this range."""
+        """Return whether ``matches`` selects the offsets of some committed records in this range."""
         while start < end:
             records, after = await read_from(self._cluster, view, start)
             offsets = [each.offset for each in records if each.offset < end]
@@ -223,15 +293,3 @@ class OrderGuard:
             hint=f"to continue at offset {offset}, run {self._delete_queue(source)}; or, to continue at "
             f"offset {start}, run {self._delete_group}, which also deletes its offsets in other topics",
         )
-
-
-async def _any(offsets: list[int]) -> bool:
-    return bool(offsets)
-
-
-async def _has_task_below(partition: QueuePartition, offset: int) -> bool:
-    async with aclosing(partition.pages()) as pages:
-        async for page in pages:
-            if page.unfinished:
-                return page.unfinished[0][0].offset < offset
-    return False

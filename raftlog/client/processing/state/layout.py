@@ -62,6 +62,15 @@ class InputProgress(msgspec.Struct):
     """How far the clock has advanced the watermark since then."""
 
 
+class Owner(msgspec.Struct, frozen=True):
+    """The settings that decide whether a pipeline may use a partition's state. See :class:`Progress`."""
+
+    sources: tuple[str, ...]
+    identity: str | None
+    has_event_time: bool | None
+    has_window_serde: bool | None
+
+
 class Progress(msgspec.Struct):
     """The record that every transaction writes last to each partition that it affects.
 
@@ -81,6 +90,26 @@ class Progress(msgspec.Struct):
     """Whether the timers follow event time instead of the wall clock, or None if that is not known."""
     has_window_serde: bool | None = None
     """Whether the windows are stored with a serde of the user's, or None if there is no known window."""
+    former: Owner | msgspec.UnsetType = msgspec.UNSET
+    """The owner before the sources or the operator changed, until a call succeeds in this partition. The
+    entries are still that owner's, so it may take the state back after a failed deploy.
+    """
+
+    @property
+    def owner(self) -> Owner:
+        """The settings of the pipeline that has written this record."""
+        return Owner(tuple(sorted(self.inputs)), self.identity, self.has_event_time, self.has_window_serde)
+
+    def returned_to(self, former: Owner) -> Progress:
+        """Return the progress as the former owner would have written it."""
+        return msgspec.structs.replace(
+            self,
+            inputs={name: each for name, each in self.inputs.items() if name in former.sources},
+            identity=former.identity,
+            has_event_time=former.has_event_time,
+            has_window_serde=former.has_window_serde,
+            former=msgspec.UNSET,
+        )
 
 
 def address_of(key: bytes, slot: bytes) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from raftlog.client.processing.item import TIMER_OFFSET
@@ -59,6 +60,8 @@ class PartitionState:
         self.watermark = saved.watermark
         self.is_changed = False
         """Whether the next transaction must include this partition, even if it has no outputs."""
+        self.has_succeeded = False
+        """Whether a call has succeeded, which is only noted while the progress names a former owner."""
         self.has_ended = False
         """Whether a run with ``until`` has read all of its records."""
         self.overrun: Record | None = None
@@ -173,6 +176,7 @@ class PartitionState:
             watermark=watermark,
             inputs=inputs,
             identity=self._identity,
+            former=UNSET if self.has_succeeded else self.saved.former,
             is_drained=self.is_drained,
             has_timers=self.store.first_timer(FOREVER) is not None,
         )
@@ -186,6 +190,6 @@ class PartitionState:
         """Return to the last committed state, including its timers and watermarks."""
         self.store.roll_back()
         self.watermark = self.saved.watermark
-        self.overrun, self.has_ended = None, False
+        self.overrun, self.has_ended, self.has_succeeded = None, False, False
         for each in self.inputs:
             each.restore(self.saved.inputs[each.place.topic])

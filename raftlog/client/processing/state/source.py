@@ -13,6 +13,8 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final, TypeAlias
 
+from msgspec import UNSET
+
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.processing.call_watch import CallWatch
 from raftlog.client.processing.calls import Calls
@@ -217,6 +219,10 @@ class StateSource:
             if some and self._parts.get(part.index) is part:
                 items += some
                 part.is_changed = True
+                if part.saved.former is not UNSET:
+                    part.has_succeeded |= any(
+                        each.kind in ("record", "timer") and not each.is_dead for each in some
+                    )
         promises = self._unforwarded()
         is_urgent = any(part.forwarded is None or part.has_ended or part.is_drained for part in promises)
         if not (is_urgent or calls.is_winding_down or now >= self._forward_at):

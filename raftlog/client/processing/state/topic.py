@@ -186,7 +186,14 @@ class StateTopic:
         stored = self._decode_progress(data)
         if record is not None and stored.identity is None and self._identity == FUNCTION:
             stored.has_event_time = _guess_event_time(stored, store, record.timestamp_ms, self._work)
-        self._check_owner(stored, store)
+        written = stored
+        try:
+            self._check_owner(stored, store)
+        except StateMismatch:
+            if stored.former is msgspec.UNSET:
+                raise
+            stored = stored.returned_to(stored.former)
+            self._check_owner(stored, store)
         await self._check_timers(stored, store)
         inputs = {}
         for view in views:
@@ -200,9 +207,14 @@ class StateTopic:
         if self._work.config.state is not None:
             saved.has_event_time = self._work.config.event_time is not None
             saved.has_window_serde = self.operator.has_window_serde
+        owner = msgspec.structs.replace(saved.owner, identity=self._identity)
+        if owner == saved.former:
+            saved.former = msgspec.UNSET
+        elif saved.former is msgspec.UNSET and owner != stored.owner:
+            saved.former = stored.owner
         state = PartitionState(index, self._work, self.operator, store, saved)
         state.version = max(stored.version, self.version)
-        is_recorded = stored == saved and stored.identity == self._identity
+        is_recorded = written == saved and stored.identity == self._identity
         state.is_changed = (
             not is_recorded or len(committed) < len(views) or stored.is_drained != state.is_drained
         )
