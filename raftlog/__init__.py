@@ -436,13 +436,14 @@ def deploy(
     timeout: Span = 600.0,
     stop_first: bool = False,
     replace: bool = False,
+    replace_groups: bool = False,
     cluster: str | None = None,
 ) -> Deployment:
     """Store a program in the cluster and keep it running, in place of its previous version::
 
         raftlog.deploy("embed", ["python", "embed.py"])
 
-    The call returns when the new version has processed a record, or has run for 30 seconds without a failure.
+    The call returns when the new version has run for 30 seconds, and each of its groups has shown progress.
     It does nothing if the files, the command and the options are unchanged. See docs/DEPLOYMENTS.md.
 
     Args:
@@ -454,14 +455,17 @@ def deploy(
             secrets into its ``env_vars``, which Ray shows in its job table.
         replicas: how many copies of the program to run.
         num_cpus, num_gpus, memory, resources: what Ray reserves for each copy, not counting its actors.
-        timeout: how long the new version may take to become ready, in seconds.
+        timeout: how long the version may take to become ready, and how long one of its groups may go without
+            progress, in seconds.
         stop_first: stop the old version before the new one starts. Use this if there are no resources for
             both, or if the program never reaches a gate (see :func:`ready`).
         replace: abandon a deploy of the same name that is still in progress.
+        replace_groups: allow a new group in place of an old one on the same topic, although it starts afresh.
         cluster: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
 
     Raises:
-        DeployFailed: the new version has failed. The previous one keeps running, or is started again.
+        DeployFailed: the new version has failed. The previous one keeps running or is started again, unless
+            the new one may have changed state.
         DeployInProgress: another version is being deployed.
         ConfigError: an argument is invalid, or a limit is exceeded. Nothing was uploaded.
         DeploymentsUnavailable, NotRunning, IncompatibleVersion.
@@ -470,7 +474,9 @@ def deploy(
 
     program = api.program_of(command, replicas, num_cpus, num_gpus, memory, resources)
     deployment = api.Deployment(name, api.client_of(cluster))
-    ticket = deployment._submit(program, working_dir, runtime_env, timeout, stop_first, replace)
+    ticket = deployment._submit(
+        program, working_dir, runtime_env, timeout, stop_first, replace, replace_groups
+    )
     deployment._wait_for(ticket, stop_first).check()
     return deployment
 

@@ -272,7 +272,7 @@ groups:
           summary: "Deployment {{ $labels.deployment }} has had too few replicas for five minutes"
           runbook: docs/MONITOR_PROGRAMS.md#is-a-deployment-running
           description: >-
-            Its program keeps failing, has no node to run on, or is held after a restore.
+            Its program keeps failing, is stalled, has no node to run on, or is held after a restore.
             `raftlog deployments describe NAME` shows the cause.
       - alert: RaftlogDeploymentRestarting
         # increase() extrapolates, so that three restarts can yield slightly more than 3.

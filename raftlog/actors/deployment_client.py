@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 import uuid
+from contextlib import suppress
 from typing import Any, Final
 
 import ray
@@ -32,7 +33,7 @@ class SupervisorClient:
     """
 
     def __init__(self, cluster: str) -> None:
-        self._cluster = cluster
+        self.cluster = cluster
         self._actor: Actor | None = None
 
     def check_deploy(self, name: str, program: Program, *, replace: bool = False) -> None:
@@ -54,6 +55,7 @@ class SupervisorClient:
         timeout_s: float = PREPARE_TIMEOUT_S,
         stop_first: bool = False,
         replace: bool = False,
+        replace_groups: bool = False,
     ) -> DeployTicket:
         """Store a version and begin to deploy it. Its outcome later appears in ``status(name).versions``.
 
@@ -61,8 +63,12 @@ class SupervisorClient:
         """
         check_copies(program, package)
         arguments = (name, program, package, timeout_s, stop_first, replace, uuid.uuid4().hex)
-        ticket: DeployTicket = self._call("deploy", *arguments, creates=True, timeout=_UPLOAD_TIMEOUT_S)
-        return ticket
+        ticket: DeployTicket | None = None
+        if replace_groups:
+            # A supervisor of release 1.2 does not know this argument, and lets every version replace groups.
+            with suppress(TypeError):
+                ticket = self._call("deploy", *arguments, True, creates=True, timeout=_UPLOAD_TIMEOUT_S)
+        return ticket or self._call("deploy", *arguments, creates=True, timeout=_UPLOAD_TIMEOUT_S)
 
     def rollback(
         self,
@@ -76,7 +82,7 @@ class SupervisorClient:
         """Begin to deploy a stored version again, under its old number.
 
         Args:
-            to: The version. The default is the newest one below the current version that has not failed.
+            to: The version. The default is the one that ran before.
         """
         arguments = (name, to, timeout_s, stop_first, replace, uuid.uuid4().hex)
         ticket: DeployTicket = self._call("rollback", *arguments, about=name)
@@ -143,7 +149,7 @@ class SupervisorClient:
                 self._actor = None
                 if time.monotonic() >= deadline:
                     raise NotRunning(
-                        f"the deployment supervisor of cluster {self._cluster!r} did not respond within "
+                        f"the deployment supervisor of cluster {self.cluster!r} did not respond within "
                         f"{timeout:g} s",
                         hint="check its log on Ray's head node",
                         indeterminate=True,
@@ -152,7 +158,7 @@ class SupervisorClient:
 
     def _find(self, creates: bool, timeout: float) -> Actor | None:
         """Return the supervisor, or None if the cluster has no deployments and ``creates`` is false."""
-        metadata = launch.metadata_actor(self._cluster)
+        metadata = launch.metadata_actor(self.cluster)
         try:
             call = metadata.bootstrap.remote(supervisor="create" if creates else "find")
             return ray.get(call, timeout=timeout)
@@ -160,6 +166,6 @@ class SupervisorClient:
             if not creates:
                 return None
             raise IncompatibleVersion(
-                f"cluster {self._cluster!r} was started by a release that does not support deployments",
+                f"cluster {self.cluster!r} was started by a release that does not support deployments",
                 hint="upgrade raftlog on all nodes, restart the cluster, and run `raftlog upgrade`",
             ) from None

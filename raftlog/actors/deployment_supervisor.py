@@ -48,8 +48,11 @@ class DeploymentSupervisor:
         stop_first: bool,
         replace: bool,
         request: str,
+        replace_groups: bool = False,
     ) -> Any:
-        return await self._supervisor.deploy(name, program, package, timeout_s, stop_first, replace, request)
+        return await self._supervisor.deploy(
+            name, program, package, timeout_s, stop_first, replace, request, replace_groups
+        )
 
     async def rollback(
         self, name: str, to: int | None, timeout_s: float, stop_first: bool, replace: bool, request: str

@@ -87,7 +87,7 @@ class ProcessorHost:
         """Return the worker's progress after REPORT_S, or earlier at its end or its first success."""
         processing, deadline = self._running(), time.monotonic() + REPORT_S
         while not processing.has_ended(REPORT_S if self._has_succeeded else _FIRST_SUCCESS_POLL_S):
-            if not self._has_succeeded and processing.stats.records_in > processing.stats.dead_letters:
+            if not self._has_succeeded and processing.stats.succeeded:
                 self._has_succeeded = True
                 break
             if time.monotonic() >= deadline:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import os
 import re
 import tempfile
 import threading
@@ -29,6 +28,7 @@ import ray
 from raftlog.actors.job_memory import MemoryGuard
 from raftlog.actors.job_output import remove_output, rotate_output
 from raftlog.actors.job_settings import entrypoint_of, runtime_env_of
+from raftlog.actors.own_dashboard import forget_other_clusters
 from raftlog.actors.ray_internals import ray_private
 from raftlog.deployment.declaration import Package, Program
 from raftlog.deployment.observed import NOT_STARTED, Job
@@ -310,7 +310,10 @@ def _connect() -> Any:
         def _do_request(self, *args: Any, **kwargs: Any) -> Any:
             # Ray's client has no timeout, so a dashboard that hangs would block the supervisor for ever.
             # The empty proxies take precedence over those in the environment.
-            defaults = {"timeout": _HTTP_TIMEOUT_S, "proxies": dict.fromkeys(("http", "https", "all"), "")}
+            defaults: dict[str, Any] = {
+                "timeout": _HTTP_TIMEOUT_S,
+                "proxies": dict.fromkeys(("http", "https", "all"), ""),
+            }
             return super()._do_request(*args, **defaults | kwargs)
 
         def list_jobs(self) -> list[Any]:
@@ -320,10 +323,7 @@ def _connect() -> Any:
             self.get_version()  # raises if the dashboard is down, in which case no job can be changed
             return found
 
-    # Ray's client prefers these variables to its argument, and they may name another Ray cluster, whose jobs
-    # the supervisor would stop. The process belongs to the supervisor alone.
-    for name in ("RAY_API_SERVER_ADDRESS", "RAY_ADDRESS"):
-        os.environ.pop(name, None)
+    forget_other_clusters()
     return Client(ray.get_runtime_context().gcs_address)
 
 

@@ -119,6 +119,8 @@ def _loops(loops: Sequence[LoopStatus], *, is_running: bool) -> Table:
 
 
 def _processor_state(loop: LoopStatus, *, is_running: bool) -> str:
+    if loop.is_stalled:
+        return "stalled"
     if loop.processor is None:
         return "-"
     # The brokers keep a crashed processor's last state for a while, which must not look like a current one.

@@ -40,7 +40,11 @@ _STILL_DEPLOYING: Final = "the deploy may continue; check with `raftlog deployme
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the deployment.")]
 TimeoutOption = Annotated[
-    float, duration_option(help="How long the new version may take to become ready.", least_s=1.0)
+    float,
+    duration_option(
+        help="How long the version may take to become ready, and how long a group may go without progress.",
+        least_s=1.0,
+    ),
 ]
 StopFirstOption = Annotated[
     bool,
@@ -104,12 +108,19 @@ def deploy(
     replace: ReplaceOption = False,
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
+    replace_groups: Annotated[
+        bool,
+        flag_option(
+            "--replace-groups",
+            help="Allow a new group in place of an old one on the same topic, although it starts afresh.",
+        ),
+    ] = False,
 ) -> None:
     """Store a program in the cluster and keep it running, in place of its previous version.
 
-    The command waits until the new version has processed a record, or has run for 30 seconds without a
-    failure. If the version fails, the previous one keeps running or is started again, and the exit code is 1.
-    If nothing has changed, nothing happens.
+    The command waits until the new version has run for 30 seconds, and each of its groups has shown progress.
+    If the version fails, the exit code is 1. The previous one then keeps running or is started again, unless
+    the new one may have changed state. If nothing has changed, nothing happens.
 
     The upload leaves out .git, .env, virtual environments and whatever .gitignore lists.
     """
@@ -122,7 +133,9 @@ def deploy(
     folder = None if no_working_dir else working_dir or Path()
     deployment = _deployment(ctx, cluster, name)
     with warn_if_interrupted(lambda: _STILL_DEPLOYING):
-        ticket = deployment._submit(program, folder, environment, timeout, stop_first, replace)
+        ticket = deployment._submit(
+            program, folder, environment, timeout, stop_first, replace, replace_groups
+        )
         _print_outcome(deployment, ticket, stop_first, as_json)
 
 
@@ -254,9 +267,7 @@ def rollback(
     name: NameArgument,
     to: Annotated[
         int | None,
-        typer.Option(
-            metavar="VERSION", help="Default: the newest version below the current one that has not failed."
-        ),
+        typer.Option(metavar="VERSION", help="Default: the version that ran before."),
     ] = None,
     timeout: TimeoutOption = 600,
     stop_first: StopFirstOption = False,

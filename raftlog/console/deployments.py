@@ -94,9 +94,6 @@ def _commands(status: DeploymentStatus, shell: CommandBuilder) -> Iterator[tuple
         yield "Stop the program until you resume it", command("raftlog deployments pause")
     elif status.version is not None or status.state != "failed":  # a failed first deploy cannot be resumed
         yield "Start the program", command("raftlog deployments resume")
-    current = status.version or 0
-    earlier = [each.number for each in status.versions if each.number < current and each.outcome != "failed"]
-    if earlier and status.new_version is None:
-        target = max(earlier)
+    if (target := status.rollback_version) is not None and status.new_version is None:
         yield f"Deploy version {target} again", command("raftlog deployments rollback", ("--to", target))
     yield "Stop the program, and delete its code", command("raftlog deployments delete")

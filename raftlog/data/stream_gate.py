@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 
-from raftlog.data.spans import Offsets
 from raftlog.deployment import gate
 from raftlog.deployment.gate import GatedLoop, Progress
 from raftlog.deployment.protocol import LoopId
-from raftlog.record.gap import offsets_between
 
 
 class StreamGate:
@@ -21,18 +20,26 @@ class StreamGate:
 
     def __init__(self, group: str, topics: Sequence[str], stop: Callable[[], None]) -> None:
         self._id = LoopId("stream", group, tuple(topics))
-        self._stop = weakref.WeakMethod(stop, lambda _: self.end())
+        self._is_stopped: Callable[[], bool] = lambda: False
+        # A stream that is dropped without a call of ``stop`` may have been left through an exception.
+        self._stop = weakref.WeakMethod(stop, lambda _: self._end(is_finished=self._is_stopped()))
         self._gated: GatedLoop | None = None
-        self._offsets = 0
-        self._dead_letters = 0
+        self._succeeded = self._in_batch = self._dead_letters = self._idle_checks = 0
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the program has finished a batch with a record in it."""
+        return self._succeeded > 0
 
     def wait(self, is_stopped: Callable[[], bool]) -> bool:
         """Wait at the gate, unless the stream is already running. Return whether it had to join the gate."""
-        if self._gated is not None and self._gated.state != "ended":
+        if self._gated is not None and self._gated.state not in ("ended", "failed"):
             return False
-        self._offsets = self._dead_letters = 0
+        self._succeeded = self._in_batch = self._dead_letters = self._idle_checks = 0
+        self._is_stopped = is_stopped
         self._gated = gate.join(self._id, self._stop_stream, self._progress)
         if self._gated is not None:
+            self._gated.end_with_this_thread()
             self._gated.wait(is_stopped)
         return True
 
@@ -43,23 +50,47 @@ class StreamGate:
     def _progress(self) -> Progress:
         dead = self._dead_letters
         error = "records do not match the schema of the stream" if dead else None
-        return Progress(max(self._offsets - dead, 0), dead, dead, error)
+        return Progress(self._succeeded, dead, dead, error, idle_checks=self._idle_checks)
 
-    def note_committed(self, offsets: Offsets) -> None:
-        """Count a batch that the program has finished."""
-        self._offsets += sum(offsets_between(offsets.starts[name], end) for name, end in offsets.items())
+    def note_idle(self) -> None:
+        """Note that the program is waiting for a batch, and that none is due."""
+        self._idle_checks += 1
 
-    def note_dead_letters(self, count: int) -> None:
-        """Count records that do not match the schema."""
-        self._dead_letters += count
-
-    def end(self, *, expects_end: bool = False) -> None:
-        """Note that the iteration has ended.
+    def note_batch(self, offsets: int, dead_letters: int, row_counts: Iterable[int]) -> None:
+        """Note the batch that the program gets next.
 
         Args:
-            expects_end: Whether the program will assume that the stream has reached the end of its input.
+            offsets: How many offsets the batch covers, including transaction markers and aborted records.
+            dead_letters: How many of its records do not match the schema.
+            row_counts: Reads the batch piece by piece. That is only worth its cost until the first success,
+                which decides whether a deploy is confirmed and whether the old version may return.
         """
-        if self._gated is not None:
-            self._gated.end()
-            if expects_end:
+        self._dead_letters += dead_letters
+        has_rows = self.has_succeeded or any(rows > dead_letters for rows in accumulate(row_counts))
+        self._in_batch = max(offsets - dead_letters, 0) if has_rows else 0
+
+    def note_committed(self) -> None:
+        """Count the batch that the program has finished."""
+        self._succeeded, self._in_batch = self._succeeded + self._in_batch, 0
+
+    def end(self, error: BaseException, *, is_bounded: bool) -> None:
+        """Note that the iteration has raised this exception, which the program is about to receive.
+
+        Args:
+            is_bounded: Whether the program takes StopIteration for the end of its input.
+        """
+        if self._gated is None:
+            return
+        if isinstance(error, StopIteration):
+            self._end(is_finished=True)
+            if is_bounded:
                 self._gated.exit_if_stopped()
+        elif isinstance(error, Exception):
+            self._gated.end(error)
+            self._gated.note_retrieved()
+        else:
+            self._end(is_finished=False)
+
+    def _end(self, *, is_finished: bool) -> None:
+        if self._gated is not None:
+            self._gated.end(is_finished=is_finished)

@@ -29,7 +29,7 @@ from raftlog.data.group_tables import GroupProgress, OpenBatch, nearest_table_ah
 from raftlog.data.groups import commit_offsets
 from raftlog.data.missed_tombstones import GroupTombstoneCheck
 from raftlog.data.planning import estimate_sizes, find_spans
-from raftlog.data.reading import wait_for_records
+from raftlog.data.reading import read_span, wait_for_records
 from raftlog.data.sink import check_group_position
 from raftlog.data.source import (
     Isolation,
@@ -57,6 +57,8 @@ IDLE_S: Final = 5.0
 """How long an idle stream waits for a record before it checks for new partitions."""
 POLL_S: Final = 0.25
 """The longest interval at which a stream checks whether its next batch is full."""
+FIRST_BATCH_S: Final = 5.0
+"""In a deployment, the longest time for which a stream collects its first batch."""
 TABLE_CHECK_INTERVAL_S: Final = 60.0
 """The interval at which an idle stream yields an empty batch, so that writing it reveals any table
 rollback.
@@ -130,7 +132,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 self._find_positions()  # the old version has kept committing since the stream was created
             return self._next_batch()
         except BaseException as error:  # if the program continues to iterate, the stream joins the gate again
-            self._gate.end(expects_end=isinstance(error, StopIteration) and self._until is not None)
+            self._gate.end(error, is_bounded=self._until is not None)
             raise
 
     def _next_batch(self) -> ray.data.Dataset:
@@ -146,10 +148,15 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         spans = limit_spans(self._truncate_at_nearest_table(unread), self._rows_max, self._bytes_max)
         self._tombstones.before_read(offsets_of_spans(spans))
         streams_in_batch.add(self)
+        dead_letters = 0
         if typed is not None and typed.on_error == "dead-letters":
             dead_letters = write_dead_letters(self._log, spans, self._isolation, typed, self._group)
-            if self._gate is not None:
-                self._gate.note_dead_letters(dead_letters)
+        if self._gate is not None:
+            tables = (
+                table for each in spans for table in read_span(self._log, each, ["offset"], self._isolation)
+            )
+            offsets = sum(each.end - each.start for each in spans)
+            self._gate.note_batch(offsets, dead_letters, (each.num_rows for each in tables))
         source = TopicDatasource(
             self._log.bootstrap, spans, self._columns, self._isolation, typed, self._group
         )
@@ -182,7 +189,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             }
             commit_offsets(self._log, self._group, self._tombstones.with_notes(moved, batch.offsets))
         if self._gate is not None:
-            self._gate.note_committed(batch.offsets)
+            self._gate.note_committed()
 
     # -- the next batch --------------------------------------------------------------------------------------
 
@@ -199,7 +206,10 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 since = since or now
                 sized = self._runtime.io.call(self._sized(spans))
                 full = rows >= self._rows_max or sum(each.size for each in sized) >= self._bytes_max
-                if full or self._ends is not None or now - since >= self._seconds_max:
+                # A deploy waits for the first success, so that batch is not collected for long.
+                is_awaited = self._gate is not None and not self._gate.has_succeeded
+                wait_s = min(self._seconds_max, FIRST_BATCH_S) if is_awaited else self._seconds_max
+                if full or self._ends is not None or now - since >= wait_s:
                     return sized
                 self._stopped.wait(min(POLL_S, self._seconds_max / 4))
             elif self._is_table_check_due(now):
@@ -208,6 +218,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 return None
             else:
                 self._wait_for_record(spans)
+            if self._gate is not None and (not rows or self._gate.has_succeeded):
+                self._gate.note_idle()
         return None
 
     def _is_table_check_due(self, now: float) -> bool:

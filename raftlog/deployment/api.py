@@ -142,7 +142,8 @@ class Deployment:
         Outputs, offsets and state are not rolled back.
 
         Args:
-            to: the version. The default is the newest one below the current version that has not failed.
+            to: the version. The default is the one that ran before the current version, or before a deploy
+                that is in progress.
             timeout, stop_first, replace: as in :func:`raftlog.deploy`.
 
         Raises:
@@ -195,11 +196,18 @@ class Deployment:
         timeout: Span,
         stop_first: bool,
         replace: bool,
+        replace_groups: bool,
     ) -> DeployTicket:
         timeout_s, package = _timeout_s(timeout), build_package(working_dir, runtime_env)
         self._client.check_deploy(self._name, program, replace=replace)
         return self._client.deploy(
-            self._name, program, package, timeout_s=timeout_s, stop_first=stop_first, replace=replace
+            self._name,
+            program,
+            package,
+            timeout_s=timeout_s,
+            stop_first=stop_first,
+            replace=replace,
+            replace_groups=replace_groups,
         )
 
     def _submit_rollback(
@@ -228,7 +236,7 @@ class Deployment:
                 show_progress(error.message)
             else:
                 responded_at = time.monotonic()
-                if (outcome := outcome_of(status, ticket, stop_first)) is not None:
+                if (outcome := outcome_of(status, ticket, stop_first, self._client.cluster)) is not None:
                     return outcome
                 show_progress(status.detail)
             time.sleep(_POLL_S)

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftlog.deployment.declaration import (
+    LOOPS_STORED_MAX,
     VERSIONS_KEPT,
     Declaration,
     Failure,
@@ -18,6 +19,7 @@ from raftlog.deployment.declaration import (
     Run,
     Version,
 )
+from raftlog.deployment.protocol import LoopId
 from raftlog.errors import ConfigError, DeployInProgress
 
 
@@ -84,13 +86,36 @@ def add_version(
 ) -> tuple[Declaration, int]:
     """Store a new version, drop the oldest ones that nothing needs, and return the new version's number."""
     number = max((each.number for each in declaration.versions), default=0) + 1
-    versions = [*declaration.versions, Version(number, program, package, now_ms)]
-    rollouts = filter(None, (declaration.rollout, newest_rollout(declaration)))
+    rollouts = list(filter(None, (declaration.rollout, newest_rollout(declaration))))
+    active = {declaration.current, *(each.version for each in rollouts)}
+    # Any other version can return only through a rollback, which may replace groups.
+    versions = [
+        each if each.number in active else replace(each, inherited=()) for each in declaration.versions
+    ]
+    versions.append(Version(number, program, package, now_ms, inherited=_groups_to_inherit(declaration)))
     # A series of failed deploys must not displace the version that a rollback would return to.
-    needed = {number, declaration.current, _last_good(declaration), *(each.version for each in rollouts)}
+    needed = {number, *active, *_predecessors(declaration)[:1]}
     while len(versions) > VERSIONS_KEPT:
         versions.remove(next(each for each in versions if each.number not in needed))
     return replace(declaration, versions=tuple(versions)), number
+
+
+def _groups_to_inherit(declaration: Declaration) -> tuple[LoopId, ...]:
+    if declaration.current is None:
+        return ()
+    current = declaration.version(declaration.current)
+    if current.outcome == "succeeded" and current.loops:
+        return current.loops
+    # This version may never have got as far as creating all of its loops.
+    return tuple(dict.fromkeys([*current.loops, *current.inherited]))[:LOOPS_STORED_MAX]
+
+
+def with_options(
+    declaration: Declaration, number: int, timeout_s: float, replaces_groups: bool
+) -> Declaration:
+    """Store the options of a deploy that outlast it."""
+    inherited = () if replaces_groups else declaration.version(number).inherited
+    return with_version(declaration, number, timeout_s=float(timeout_s), inherited=inherited)
 
 
 def rollback_target(declaration: Declaration, to: int | None) -> int:
@@ -101,19 +126,48 @@ def rollback_target(declaration: Declaration, to: int | None) -> int:
         if to not in stored:
             raise ConfigError(f"{declaration.name!r} has no version {to!r}: its stored versions are {listed}")
         return to
-    earlier = _last_good(declaration)
+    earlier = default_rollback(declaration)
     if earlier is None:
         raise ConfigError(
-            f"{declaration.name!r} has no earlier version that was deployed successfully",
+            f"{declaration.name!r} has no stored version that ran before the current one",
             hint=f"choose one of the stored versions ({listed}) with to= (--to)",
         )
     return earlier
 
 
-def _last_good(declaration: Declaration) -> int | None:
-    """Return the newest version below the current one that has not failed, or None if there is none."""
-    good = (each.number for each in declaration.versions if each.outcome != "failed")
-    return max((number for number in good if number < (declaration.current or 0)), default=None)
+def default_rollback(declaration: Declaration) -> int | None:
+    """Return the version that ran before the newest one that was requested, or None if it is not stored."""
+    rollout, earlier = newest_rollout(declaration), _predecessors(declaration)
+    if rollout is not None and rollout.version not in (declaration.current, *earlier):
+        return declaration.current
+    return next(iter(earlier), None)
+
+
+def _predecessors(declaration: Declaration) -> list[int]:
+    """Return the stored versions that repeated rollbacks would deploy, in that order."""
+    stored = {each.number: each for each in declaration.versions}
+    chain, number = [], declaration.current
+    while number in stored and number not in chain:
+        chain.append(number)
+        if (previous := stored[number].previous) is None:
+            previous = max((n for n, v in stored.items() if n < number and v.outcome != "failed"), default=0)
+        number = previous
+    return chain[1:]
+
+
+def _with_predecessor(declaration: Declaration, number: int) -> Declaration:
+    """Note which version this one takes over from. A rollback keeps its own, so another goes further back."""
+    earlier = _predecessors(declaration)
+    if number == declaration.current or number in earlier:
+        return declaration
+    previous = declaration.current
+    if previous is not None:
+        old, new = declaration.version(previous), declaration.version(number)
+        has_never_run = old.outcome == "stored" and not old.has_opened_gate
+        is_same = (old.program, old.package.digest) == (new.program, new.package.digest)
+        if has_never_run or is_same:
+            previous = next(iter(earlier), None)
+    return with_version(declaration, number, previous=previous or 0)
 
 
 def deploy(declaration: Declaration, wanted: Rollout, cluster_id: str) -> Declaration:
@@ -140,6 +194,7 @@ def deploy(declaration: Declaration, wanted: Rollout, cluster_id: str) -> Declar
 def begin(declaration: Declaration, wanted: Rollout, cluster_id: str) -> Declaration:
     """Take the first step of a deploy. No other deploy may be in progress."""
     number = wanted.version
+    declaration = _with_predecessor(declaration, number)
     if is_switched_off(declaration, cluster_id):
         stored = with_version(declaration, number, outcome="stored", error=None, has_opened_gate=False)
         return replace(stored, current=number, runs=())

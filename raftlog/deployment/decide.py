@@ -7,6 +7,9 @@ A deploy moves through these phases, each of which is stored in the declaration 
                                      |                |
                                      +----------------+--> withdrawing --> the old version returns
 
+A version that fails after it may have changed state is not withdrawn. It stays current, with the outcome
+"failed".
+
 ``Declaration.runs`` lists the jobs that should exist. A run without a job is submitted, and a job without a
 run is stopped. Attempts are never reused, so a job that has become unwanted is never wanted again.
 """
@@ -18,19 +21,20 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftlog.deployment import changes
-from raftlog.deployment.declaration import Declaration, Failure, Program, Rollout, Run
-from raftlog.deployment.observed import SILENCE_S, Job, storable
+from raftlog.deployment import changes, verdict
+from raftlog.deployment.declaration import LOOPS_STORED_MAX, Declaration, Failure, Program, Rollout, Run
+from raftlog.deployment.observed import NOT_STARTED, SILENCE_S, Job, storable
+from raftlog.deployment.progress import Watch, stored_id
+from raftlog.deployment.verdict import CONFIRM_S
 
 READY_S: Final = 2.0
 """How long all loops must have waited at the gate. A program may be about to create further loops."""
 STOP_S: Final = 30.0
 """How long loops may take to stop before their job is stopped by force."""
-CONFIRM_S: Final = 30.0
-DEAD_LETTERS_MAX: Final = 10
-"""How many dead letters make a deploy fail, if no record has succeeded."""
 UNRETRIEVED_S: Final = 5.0
 """How long a program has to retrieve the error of a failed loop before it is restarted."""
+RECREATE_S: Final = 60.0
+"""How long a program that has retrieved that error has to create the loop again."""
 FIRST_REPORT_S: Final = 5.0
 """How long a supervisor waits for a first report before it assumes that a program has no loops."""
 BACKOFF_FIRST_S: Final = 1.0
@@ -39,8 +43,6 @@ BACKOFF_RESET_S: Final = 120.0
 BROKEN_RUNS_MAX: Final = 3
 ENDED_JOBS_KEPT: Final = 2
 """How many ended jobs of each replica stay in Ray's job table, so that their output can be read."""
-_LOOPS_STORED_MAX: Final = 20
-_TOPICS_STORED_MAX: Final = 10
 
 
 class Context(NamedTuple):
@@ -51,6 +53,8 @@ class Context(NamedTuple):
     is_shutting_down: bool = False
     supervised_since_ms: int = 0
     """When this supervisor started. Ray may have been down until then."""
+    watch: Watch = Watch()
+    """The progress of the deployment's groups."""
 
 
 class Actions(NamedTuple):
@@ -78,7 +82,7 @@ def next_declaration(
     if declaration.rollout is not None:
         advanced = _advance(declaration, declaration.rollout, jobs, context)
         if advanced != declaration:
-            return advanced
+            return _remember_loops(advanced, jobs)
     if declaration.current is not None and declaration.current == working_version(declaration):
         declaration = _keep_running(declaration, declaration.current, jobs, context.now_ms)
     return _remember_loops(declaration, jobs)
@@ -151,14 +155,23 @@ def _advance(
     found = [jobs.get(declaration.job_id(run)) for run in runs]
     new = [job for job in found if job is not None]
     elapsed_s = (now_ms - rollout.since_ms) / 1000
-    if rollout.phase == "confirming" and any(job.succeeded for job in new):
-        return _succeed(declaration, rollout)
+    version = declaration.version(rollout.version)
+    expired = [run for run, job in zip(runs, found, strict=True) if job and job.error == NOT_STARTED]
+    # Ray gives up on a pending job after 15 minutes, which may be less than the timeout.
+    if expired and rollout.phase == "preparing" and elapsed_s < rollout.timeout_s:
+        others = tuple(run for run in declaration.runs if run not in expired)
+        return changes.with_runs(replace(declaration, runs=others), rollout.version)
     if error := next(filter(None, map(_failure_of, new)), None):
-        return changes.abandon(declaration, error, now_ms)
+        return _fail(declaration, rollout, new, error, now_ms)
     if rollout.phase == "confirming":
         if len(new) < len(runs):
             return changes.abandon(declaration, "Ray has lost its job", now_ms)
-        return _confirm(declaration, rollout, new, elapsed_s, now_ms)
+        judged = verdict.after_gate(version, new, context.watch, rollout.timeout_s)
+        if judged.error is not None:
+            return _fail(declaration, rollout, new, judged.error, now_ms)
+        return declaration if judged.waits_for else _succeed(declaration, rollout, judged.warning)
+    if rollout.phase == "preparing" and (held := verdict.before_gate(version, new, rollout.timeout_s)):
+        return declaration if held.error is None else changes.abandon(declaration, held.error, now_ms)
     if rollout.phase == "handing_over":
         wanted = {job.id for job in new}
         if any(may_be_working(job) for job in jobs.values() if job.id not in wanted):
@@ -191,6 +204,10 @@ def why_not_ready(declaration: Declaration, rollout: Rollout, jobs: Mapping[str,
     found = [jobs.get(declaration.job_id(run)) for run in declaration.runs if run.version == rollout.version]
     if any(job is None or job.state == "pending" for job in found):
         return why_pending(declaration.version(rollout.version).program)
+    if held := verdict.before_gate(
+        declaration.version(rollout.version), [*filter(None, found)], rollout.timeout_s
+    ):
+        return held.error or f"it {held.waits_for}"
     if any(job is not None and not job.loops for job in found):
         if rollout.stop_first:
             return f"the program has no loops so far, and has to run for {CONFIRM_S:g} s"
@@ -217,34 +234,28 @@ def _open_gate(declaration: Declaration, rollout: Rollout, now_ms: int) -> Decla
     return replace(declaration, rollout=replace(rollout, phase="confirming", since_ms=now_ms))
 
 
-def _confirm(
-    declaration: Declaration, rollout: Rollout, new: Sequence[Job], elapsed_s: float, now_ms: int
+def _succeed(declaration: Declaration, rollout: Rollout, warning: str | None = None) -> Declaration:
+    declaration = changes.with_version(declaration, rollout.version, outcome="succeeded", error=warning)
+    return replace(_make_current(declaration, rollout.version), rollout=None, last_failure=None)
+
+
+def _fail(
+    declaration: Declaration, rollout: Rollout, new: Sequence[Job], error: str, now_ms: int
 ) -> Declaration:
-    """Judge a version that has passed the gate, is still running, and has had no successful record."""
-    loops = [loop for job in new for loop in job.loops]
-    cause = next((f": {storable(loop.error)}" for loop in loops if loop.error), "")
-    dead_letters = sum(job.dead_letters for job in new)
-    if dead_letters >= DEAD_LETTERS_MAX:
-        error = f"it wrote {dead_letters} dead letters, and no record succeeded{cause}"
-        return changes.abandon(declaration, error, now_ms)
-    # If the supervisor was down meanwhile, the loops may have passed the gate much later, or not at all.
-    has_had_time = all(job.state_s >= FIRST_REPORT_S for job in new) and not any(
-        loop.state == "at_gate" or (loop.state == "running" and loop.for_s < CONFIRM_S - 1) for loop in loops
+    """Fail a deploy, and withdraw its version unless that may already have changed state."""
+    if rollout.phase == "confirming" and any(job.has_worked for job in new):
+        return _fail_but_keep(declaration, rollout, error, now_ms)
+    return changes.abandon(declaration, error, now_ms)
+
+
+def _fail_but_keep(declaration: Declaration, rollout: Rollout, error: str, now_ms: int) -> Declaration:
+    return _make_current(changes.fail_rollout(declaration, error, now_ms), rollout.version)
+
+
+def _make_current(declaration: Declaration, number: int) -> Declaration:
+    return replace(
+        declaration, current=number, mode="active" if declaration.mode == "failed" else declaration.mode
     )
-    # A program that keeps creating new loops is judged once this supervisor has watched it for long enough.
-    is_overdue = elapsed_s >= 2 * CONFIRM_S and all(job.state_s >= CONFIRM_S for job in new)
-    if elapsed_s < CONFIRM_S or not (has_had_time or is_overdue):
-        return declaration
-    if dead_letters or any(loop.failed_calls for loop in loops):
-        error = f"calls failed, and none succeeded within {CONFIRM_S:g} s{cause}"
-        return changes.abandon(declaration, error, now_ms)
-    return _succeed(declaration, rollout)
-
-
-def _succeed(declaration: Declaration, rollout: Rollout) -> Declaration:
-    declaration = changes.with_version(declaration, rollout.version, outcome="succeeded", error=None)
-    mode = "active" if declaration.mode == "failed" else declaration.mode
-    return replace(declaration, current=rollout.version, rollout=None, mode=mode, last_failure=None)
 
 
 def _finish_withdrawing(
@@ -259,14 +270,13 @@ def _finish_withdrawing(
         return declaration
     version, error = declaration.version(rollout.version), rollout.error or "it was withdrawn"
     own = [j for j in jobs.values() if j.version == version.number and j.attempt >= rollout.first_attempt]
+    own = [job for job in own if job.error != NOT_STARTED]
     is_known = len(own) >= version.program.replicas and all(job.is_watched for job in own)
-    if any(job.succeeded for job in own):
-        declaration = _succeed(declaration, rollout)
+    if any(job.has_worked for job in own):
+        declaration = _fail_but_keep(declaration, rollout, error, context.now_ms)
     elif version.has_opened_gate and not is_known and declaration.current is not None:
-        error += "; it stays the current version, because it may have processed records unobserved"
-        declaration = replace(
-            changes.fail_rollout(declaration, error, context.now_ms), current=version.number
-        )
+        error += "; it may have processed records unobserved"
+        declaration = _fail_but_keep(declaration, rollout, error, context.now_ms)
     else:
         declaration = changes.fail_rollout(declaration, error, context.now_ms)
     if rollout.successor is None:
@@ -296,15 +306,19 @@ def _failure_of(job: Job) -> str | None:
     """Return why a wanted job has to be replaced, or None if it is fine."""
     if not job.is_live:
         return job.error or "the job ended"
-    failed = next(
-        (each for each in job.loops if each.state == "failed" and each.for_s >= UNRETRIEVED_S), None
-    )
-    return None if failed is None else storable(failed.error or "a loop has failed")
+    for loop in job.loops:
+        if loop.state == "failed" and loop.for_s >= (RECREATE_S if loop.is_retrieved else UNRETRIEVED_S):
+            return storable(loop.error or "a loop has failed")
+    return None
 
 
 def _keep_running(declaration: Declaration, number: int, jobs: Mapping[str, Job], now_ms: int) -> Declaration:
     """Give each replica of the current version a run, and replace the runs that have failed."""
     declaration = changes.with_runs(declaration, number)
+    is_running = any(job.version == number and job.state == "running" for job in jobs.values())
+    if is_running and declaration.version(number).outcome == "stored":
+        # This version was stored during a pause. Now that it has run, a later rollback may return to it.
+        declaration = changes.with_version(declaration, number, has_opened_gate=True)
     for run in declaration.runs:
         job = jobs.get(declaration.job_id(run))
         if run.version != number or job is None or (error := _failure_of(job)) is None:
@@ -345,18 +359,23 @@ def _switch_off(declaration: Declaration, jobs: Mapping[str, Job], context: Cont
 
 
 def _remember_loops(declaration: Declaration, jobs: Mapping[str, Job]) -> Declaration:
-    """Store which groups the current version reads, so that its lag is known while it is not running."""
+    """Store which groups the current version reads, so that they are known while it is not running."""
     if declaration.current is None or declaration.rollout is not None:
         return declaration
     stored = declaration.version(declaration.current).loops
+    own = [job for job in jobs.values() if job.version == declaration.current]
+    guard = verdict.guard_of(declaration.version(declaration.current), own)
     reported = [
-        replace(loop.id, topics=loop.id.topics[:_TOPICS_STORED_MAX])
-        for job in jobs.values()
-        if job.version == declaration.current
+        stored_id(loop.id)
+        for job in own
+        if job.is_live or not stored
         for loop in job.loops
-        if loop.id.group and loop.state != "loading"
+        if loop.id.group and loop.state not in ("loading", "at_gate") and not guard.replaced_by(loop.id)
     ]
-    loops = tuple(dict.fromkeys([*stored, *reported]))[:_LOOPS_STORED_MAX]
+    # A program may choose a new name for its group in every run.
+    added = {each.topics for each in reported if each not in stored}
+    kept = [each for each in stored if each in reported or each.topics not in added]
+    loops = tuple(dict.fromkeys([*kept, *reported]))[:LOOPS_STORED_MAX]
     return (
         declaration
         if loops == stored

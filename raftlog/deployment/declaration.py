@@ -22,12 +22,13 @@ FORMAT: Final = 1
 DEPLOYMENTS_MAX: Final = 100
 REPLICAS_MAX: Final = 100
 VERSIONS_KEPT: Final = 5
+LOOPS_STORED_MAX: Final = 20
 PROGRAM_BYTES_MAX: Final = 8192
 """The maximum size of a command and its options, encoded as JSON."""
 COPIES_BYTES_MAX: Final = 500 << 20
 """The maximum size of a zip file times the number of replicas. Ray's head keeps each copy in memory."""
 PREPARE_TIMEOUT_S: Final = 600.0
-"""The default for how long a new version may take to reach the gate."""
+"""The default for how long a version may take to reach the gate, and then to show progress."""
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
 
 Outcome: TypeAlias = Literal["deploying", "succeeded", "failed", "stored"]
@@ -81,11 +82,19 @@ class Version(GrowingStruct, frozen=True):
     created_ms: int
     outcome: Outcome = "deploying"
     error: str | None = None
-    """Why the latest deploy of this version failed, or why it could not be confirmed."""
+    """Why the latest deploy of this version failed, or a warning if it has succeeded."""
     has_opened_gate: bool = False
     """Whether the latest deploy of this version got as far as letting it take records."""
     loops: tuple[LoopId, ...] = ()
     """The loops that the program has reported. They give the lag while the program is not running."""
+    timeout_s: float = PREPARE_TIMEOUT_S
+    """How long a group may go without progress. See ``progress.stall_s``."""
+    inherited: tuple[LoopId, ...] = ()
+    """The loops of the version before, whose groups no new one may replace. Empty if that is allowed."""
+    previous: int | None = None
+    """The version that ran before this one took over, 0 if none did, or None if release 1.2 has stored it."""
+
+    _first_fields = 8
 
 
 class Rollout(GrowingStruct, frozen=True):

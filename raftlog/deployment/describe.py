@@ -11,9 +11,10 @@ from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.deployment import changes, decide
+from raftlog.deployment import changes, decide, verdict
 from raftlog.deployment.declaration import Declaration
 from raftlog.deployment.observed import Job
+from raftlog.deployment.progress import stall_s, stored_id
 from raftlog.deployment.protocol import LoopId
 from raftlog.deployment.status import DeploymentStatus, JobStatus, LoopStatus, State, VersionStatus
 from raftlog.errors import RaftlogError
@@ -82,10 +83,11 @@ def status_of(
     shown = decide.working_version(declaration) or declaration.current
     runs = [run for run in declaration.runs if run.version == shown]
     own = [job for run in runs if (job := jobs.get(declaration.job_id(run))) is not None]
-    running = {job.replica for job in own if _is_running(job)}
-    number = shown or declaration.versions[-1].number
-    replicas = declaration.version(number).program.replicas
-    loops = tuple(_loop_statuses(declaration, own, progress))
+    version = declaration.version(shown or declaration.versions[-1].number)
+    running = {job.replica for job in own if _is_running(job, expects_loops=bool(version.loops))}
+    replicas, limit_s = version.program.replicas, stall_s(version)
+    stalled = context.watch.without_progress(limit_s) if context.watch.version == shown else []
+    loops = tuple(_loop_statuses(declaration, own, progress, {each.id for each in stalled}))
     state: State
     detail = ""
     if declaration.mode == "deleting":
@@ -95,9 +97,13 @@ def status_of(
     elif declaration.mode == "paused":
         state = "paused"
     elif rollout is not None:
-        state, detail = "deploying", _deploy_detail(declaration, jobs)
+        state, detail = "deploying", _deploy_detail(declaration, own, jobs, context)
     elif declaration.mode == "failed" or declaration.current is None:
         state = "failed"
+    elif held := verdict.replacement(version, own):
+        state, detail = "stalled", held[0]
+    elif stalled and sum(job.state == "running" for job in own) == replicas:
+        state, detail = "stalled", "; ".join(each.why_no_progress(limit_s) for each in stalled)
     elif len(running) < replicas:
         restarts = [run for run in runs if run.backoff_s and run.replica not in running]
         state = "restarting" if restarts else "starting"
@@ -105,7 +111,7 @@ def status_of(
         if wait_s > 0:
             detail = f"the next attempt is in {max(wait_s, 1):.0f} s"
         elif any(job.state == "pending" for job in own):
-            detail = decide.why_pending(declaration.version(number).program)
+            detail = decide.why_pending(version.program)
     elif waiting := [each for each in loops if each.processor and each.processor.state == WAITING]:
         state = "waiting"
         detail = "; ".join(
@@ -138,6 +144,7 @@ def status_of(
         ),
         jobs=tuple(map(_job_status, sorted(jobs.values(), key=lambda job: -job.attempt))),
         loops=loops,
+        rollback_version=changes.default_rollback(declaration),
     )
 
 
@@ -152,24 +159,26 @@ def samples_of(status: DeploymentStatus, restarts_before: int) -> Iterator[Sampl
     is_first_deploy = status.version is None and status.state == "deploying"
     is_wanted = status.state not in ("paused", "deleting") and not is_first_deploy
     yield Sample(c.DEPLOYMENT_WANTED, (status.replicas if is_wanted else 0,), tags)
-    yield Sample(c.DEPLOYMENT_RUNNING, (status.running,), tags)
+    is_stalled = status.state == "stalled" or any(each.is_stalled for each in status.loops)
+    yield Sample(c.DEPLOYMENT_RUNNING, (0 if is_stalled else status.running,), tags)
     yield Sample(c.DEPLOYMENT_VERSION, (status.version or 0,), tags)
     yield Sample(c.DEPLOYMENT_RESTARTS, (status.restarts - restarts_before,), tags)
     if status.lag is not None:
         yield Sample(c.DEPLOYMENT_LAG, (status.lag,), tags)
 
 
-def _is_running(job: Job) -> bool:
-    """Return whether a program has passed the gate, or has run for a while without reporting any loop."""
+def _is_running(job: Job, *, expects_loops: bool) -> bool:
+    """Return whether a program has passed the gate, or has no loops and has run for a while."""
     if job.state != "running":
         return False
     if not job.loops:
-        return job.state_s >= decide.FIRST_REPORT_S
-    states = {loop.state for loop in job.loops}
-    return "running" in states or states == {"ended"}
+        return not expects_loops and job.state_s >= decide.FIRST_REPORT_S
+    return any(loop.state not in ("loading", "at_gate") for loop in job.loops)
 
 
-def _deploy_detail(declaration: Declaration, jobs: Mapping[str, Job]) -> str:
+def _deploy_detail(
+    declaration: Declaration, own: Sequence[Job], jobs: Mapping[str, Job], context: decide.Context
+) -> str:
     rollout = declaration.rollout
     assert rollout is not None, "a deploy must be in progress"
     if rollout.phase == "preparing":
@@ -179,17 +188,23 @@ def _deploy_detail(declaration: Declaration, jobs: Mapping[str, Job]) -> str:
     if rollout.phase == "handing_over":
         return f"version {rollout.version} is waiting for the old version to stop"
     if rollout.phase == "confirming":
-        return f"version {rollout.version} has to process a record, or run for {decide.CONFIRM_S:g} s"
+        judged = verdict.after_gate(
+            declaration.version(rollout.version), own, context.watch, rollout.timeout_s
+        )
+        return f"version {rollout.version} {judged.waits_for}" if judged.waits_for else ""
     return f"version {rollout.version} is being stopped: {rollout.error}"
 
 
 def _loop_statuses(
-    declaration: Declaration, jobs: Sequence[Job], progress: Mapping[LoopId, Progress]
+    declaration: Declaration,
+    jobs: Sequence[Job],
+    progress: Mapping[LoopId, Progress],
+    stalled: Collection[LoopId],
 ) -> Iterator[LoopStatus]:
     reports = [loop for job in jobs for loop in job.loops]
     for loop in dict.fromkeys([*(each.id for each in reports), *loops_of(declaration)]):
         same = [each for each in reports if each.id == loop]
-        lag, processor = progress.get(loop, Progress())
+        lag, processor = progress.get(stored_id(loop), Progress())
         yield LoopStatus(
             kind=loop.kind,
             group=loop.group,
@@ -199,6 +214,7 @@ def _loop_statuses(
             dead_letters=sum(each.dead_letters for each in same),
             lag=lag,
             processor=processor,
+            is_stalled=stored_id(loop) in stalled,
         )
 
 

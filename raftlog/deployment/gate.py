@@ -15,9 +15,11 @@ import asyncio
 import atexit
 import logging
 import os
+import queue
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
@@ -26,6 +28,7 @@ from typing import Final, NamedTuple, TypeAlias
 from raftlog.deployment.protocol import (
     REPORT_INTERVAL_S,
     VARIABLE,
+    GroupGuard,
     Instruction,
     JobIdentity,
     LoopId,
@@ -40,8 +43,10 @@ log = logging.getLogger("raftlog.client")
 
 _WAIT_POLL_S: Final = 0.02
 """How often a waiting loop checks the gate. Polling lets threads, event loops and signals share one gate."""
-_CHANGE_POLL_S: Final = 0.05
-"""How often the reporting thread checks for a change that must be reported at once."""
+_REPORT_GAP_S: Final = 0.05
+"""The shortest time between two reports, for a program whose loops change all the time."""
+_EXIT_S: Final = 10.0
+"""How long a process may outlive the death of its main thread before it counts as failed."""
 _LAST_REPORT_S: Final = 10.0
 """The longest time by which the last report may delay the end of the process."""
 
@@ -56,6 +61,9 @@ class Progress(NamedTuple):
     failed_calls: int = 0
     dead_letters: int = 0
     error: str | None = None
+    late: int = 0
+    timers_fired: int = 0
+    idle_checks: int | None = None
 
     def plus(self, later: Progress) -> Progress:
         """Return the sum of this loop's counters and those of a later loop."""
@@ -64,6 +72,9 @@ class Progress(NamedTuple):
             self.failed_calls + later.failed_calls,
             self.dead_letters + later.dead_letters,
             later.error or self.error,
+            self.late + later.late,
+            self.timers_fired + later.timers_fired,
+            later.idle_checks,
         )
 
 
@@ -87,16 +98,19 @@ class GatedLoop:
         self._progress = progress
         self._since = gate.clock()
         self._error: str | None = None
+        self._is_retrieved = False
+        self._is_finished = False
 
     def _enter(self, state: LoopState) -> None:
         self.state, self._since = state, self._gate.clock()
+        self._gate.note_change()
 
     def try_to_pass(self) -> bool:
         """Note that the loop is ready, and return whether it may take records."""
         with self._gate.lock:
             if self.state == "loading":
                 self._enter("at_gate")
-            if self.state == "at_gate" and self._gate.is_open:
+            if self.state == "at_gate" and self._gate.is_open and not self._gate.guard.replaced_by(self.id):
                 self._enter("running")
             return self.state in ("running", "stopping")
 
@@ -110,13 +124,21 @@ class GatedLoop:
         while not (is_stopped() or self.try_to_pass()):  # noqa: ASYNC110  see _WAIT_POLL_S
             await asyncio.sleep(_WAIT_POLL_S)
 
-    def end(self, error: BaseException | None = None) -> None:
-        """Note that the loop has ended. With an error, it counts as failed until :meth:`note_retrieved`."""
+    def end(self, error: BaseException | None = None, *, is_finished: bool = True) -> None:
+        """Note that the loop has ended, or with an error that it has failed.
+
+        Args:
+            is_finished: Whether the loop has reached the end of its input, or the program has stopped it.
+        """
         with self._gate.lock:
             if self.state not in ("ended", "failed"):
                 self._error = None if error is None else describe_error(error)
+                self._is_finished = is_finished and error is None
                 last = self._progress()
-                self._progress = lambda: last
+                self._progress, self._stop = (
+                    lambda: last,
+                    lambda: None,
+                )  # the gate must not keep the loop alive
                 self._enter("ended" if error is None else "failed")
 
     @contextmanager
@@ -137,10 +159,15 @@ class GatedLoop:
             self.end()
 
     def note_retrieved(self) -> None:
-        """Note that the program has received the loop's error, and so decides itself what happens next."""
+        """Note that the program has received the loop's error, and may create the loop again."""
         with self._gate.lock:
-            if self.state == "failed":
-                self._enter("ended")
+            if self.state == "failed" and not self._is_retrieved:
+                self._is_retrieved = True
+                self._enter("failed")
+
+    def end_with_this_thread(self) -> None:
+        """Make the loop fail if the calling thread dies, because the loop's body runs on that thread."""
+        self._gate.loop_of_thread[threading.current_thread()] = self
 
     def exit_if_stopped(self) -> None:
         """Raise SystemExit if the supervisor has stopped the loop.
@@ -173,14 +200,45 @@ class Gate:
         self.lock: Final = threading.RLock()
         """The lock is reentrant, because the garbage collector may end a stream at any point."""
         self.is_open = False
+        self.guard = GroupGuard()
         self.error: str | None = None
         """The uncaught exception with which the process is ending."""
+        self.has_changed = True
+        """Whether something has happened since the latest report that the supervisor may be waiting for."""
+        self.wakeups: Final[queue.SimpleQueue[None]] = queue.SimpleQueue()
+        """Wakes the reporting thread. Unlike an Event, this is safe to use from the garbage collector."""
+        self.loop_of_thread: Final[weakref.WeakKeyDictionary[threading.Thread, GatedLoop]] = (
+            weakref.WeakKeyDictionary()
+        )
+        self._error_at: float | None = None
         self._job = job
         self._process = f"{os.getpid()}-{os.urandom(4).hex()}"
         self._is_closed_for_good = False
         self._loops: list[GatedLoop] = []
-        self._ended: dict[LoopId, Progress] = {}
-        """The sums of the loops that have ended, because a program may create loops for ever."""
+        self._ended: dict[LoopId, tuple[Progress, GatedLoop]] = {}
+        """The sums of the loops that have ended, and the last of them. Programs may create loops for ever."""
+
+    def note_change(self) -> None:
+        """Have the next report sent at once."""
+        if not self.has_changed:
+            self.has_changed = True
+            self.wakeups.put(None)
+
+    def note_death(self, thread: threading.Thread, error: BaseException) -> None:
+        """Note that a thread has died of an uncaught exception."""
+        with self.lock:
+            if thread is threading.main_thread():
+                self.error, self._error_at = describe_error(error), self.clock()
+                self.note_change()
+            elif (loop := self.loop_of_thread.pop(thread, None)) is not None:
+                # The loop may already have left the gate, while the exception was unwinding the stack.
+                loop.end(is_finished=False)
+                if not any(
+                    each.id == loop.id and each.state not in ("ended", "failed") for each in self._loops
+                ):
+                    dead = self.join(loop.id, lambda: None, Progress)
+                    dead.end(error)
+                    dead.note_retrieved()
 
     def join(
         self, loop_id: LoopId, stop: Callable[[], object], progress: Callable[[], Progress]
@@ -188,21 +246,33 @@ class Gate:
         """Add a loop. See :class:`GatedLoop`."""
         loop = GatedLoop(self, loop_id, stop, progress)
         with self.lock:
+            for each in self._loops:
+                if each.id == loop_id and each.state == "failed" and each._is_retrieved:
+                    each._enter("ended")  # the new loop takes its place
             self._loops.append(loop)
+            self.note_change()
         return loop
 
     def report(self) -> ProgramReport:
         """Return the state of the process."""
         with self.lock:
-            reports = []
+            self.has_changed, now, reports = False, self.clock(), []
             for loop in list(self._loops):
                 state, progress = loop.state, loop._current_progress()
                 if state == "ended":
                     self._loops.remove(loop)
-                    self._ended[loop.id] = self._ended.get(loop.id, Progress()).plus(progress)
+                    earlier, _ = self._ended.get(loop.id, (Progress(), None))
+                    self._ended[loop.id] = earlier.plus(progress), loop
                 else:
-                    reports.append(LoopReport(loop.id, state, self.clock() - loop._since, *progress))
-            ended = [LoopReport(loop_id, "ended", 0.0, *each) for loop_id, each in self._ended.items()]
+                    reports.append(
+                        LoopReport(loop.id, state, now - loop._since, *progress, loop._is_retrieved)
+                    )
+            ended = [
+                LoopReport(last.id, "ended", now - last._since, *sums, is_finished=last._is_finished)
+                for sums, last in self._ended.values()
+            ]
+            if self._error_at is not None and (dead_s := now - self._error_at) >= _EXIT_S:
+                reports.append(LoopReport(LoopId("own"), "failed", dead_s, error=self.error))
             is_working = any(each.state in ("running", "stopping") for each in reports)
             is_final = self._is_closed_for_good and not is_working
         return ProgramReport(self._job, (*ended, *reports), self.error, self._process, is_final)
@@ -211,6 +281,8 @@ class Gate:
         """Open the gate, or close it for good and stop the loops that have passed it."""
         with self.lock:
             self._is_closed_for_good |= instruction.action == "stop"
+            if instruction.action == "run":
+                self.guard = instruction.guard or GroupGuard()
             self.is_open = (self.is_open or instruction.action == "run") and not self._is_closed_for_good
             to_stop = list(self._loops) if self._is_closed_for_good else []
         for loop in to_stop:
@@ -224,33 +296,31 @@ class Reporter:
         self._gate = gate
         self._send = send
         self._due = gate.clock()
-        self._sent: object = None
-        """The urgent part of the latest report."""
         self._is_last = False
         self.has_finished: Final = threading.Event()
 
     def step(self) -> None:
         """Send a report if one is due, or if something has changed that the supervisor is waiting for."""
         is_last = self._is_last  # read first, so that the report includes everything before ``finish``
-        report = self._gate.report()
-        urgent = _urgent_part(report)
-        if is_last or urgent != self._sent or self._gate.clock() >= self._due:
-            instruction = self._send(report) or Instruction("wait", REPORT_INTERVAL_S)
-            self._sent, self._due = urgent, self._gate.clock() + instruction.report_in_s
+        if is_last or self._gate.has_changed or self._gate.clock() >= self._due:
+            instruction = self._send(self._gate.report()) or Instruction("wait", REPORT_INTERVAL_S)
+            self._due = self._gate.clock() + instruction.report_in_s
             self._gate.obey(instruction)
         if is_last:
             self.has_finished.set()
 
+    def wait_for_step(self) -> None:
+        """Block until :meth:`step` may have something to send."""
+        with suppress(queue.Empty):
+            self._gate.wakeups.get(timeout=max(self._due - self._gate.clock(), 0.0))
+
     def finish(self, timeout: float) -> None:
         """End all loops in the report, and wait until another thread has sent it with :meth:`step`."""
         for loop in list(self._gate._loops):
-            loop.end()
+            loop.end(is_finished=False)
         self._is_last = True
+        self._gate.wakeups.put(None)
         self.has_finished.wait(timeout)
-
-
-def _urgent_part(report: ProgramReport) -> object:
-    return report.error, [(each.id, each.state, each.succeeded > 0) for each in report.loops]
 
 
 def describe_error(error: BaseException) -> str:
@@ -326,7 +396,8 @@ def _keep_reporting(reporter: Reporter) -> None:
         except Exception:  # without this thread, the gate would never open and the loops would never stop
             log.exception("cannot report to the deployment supervisor")
             time.sleep(REPORT_INTERVAL_S)
-        time.sleep(_CHANGE_POLL_S)
+        time.sleep(_REPORT_GAP_S)
+        reporter.wait_for_step()
 
 
 def report_exit() -> None:
@@ -336,18 +407,23 @@ def report_exit() -> None:
 
 
 def watch_program() -> None:
-    """Report the uncaught exception of this process, because the end of its output need not show the cause.
+    """Report the uncaught exceptions of this process, which may stay alive, or not show the cause at the end.
 
     ``import raftlog`` calls this in a deployment, so that it also covers errors before the first loop.
     """
-    former_hook = sys.excepthook
+    former_hook, former_thread_hook = sys.excepthook, threading.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         former_hook(kind, error, trace)
         with suppress(Exception):  # a second traceback would hide the program's own
-            _started()[0].error = describe_error(error)  # the report at exit includes it
+            _started()[0].note_death(threading.main_thread(), error)
 
-    sys.excepthook = hook
+    def thread_hook(death: threading.ExceptHookArgs) -> None:
+        former_thread_hook(death)
+        if _current is not None and death.thread is not None and isinstance(death.exc_value, Exception):
+            _current[0].note_death(death.thread, death.exc_value)
+
+    sys.excepthook, threading.excepthook = hook, thread_hook
 
 
 def _after_fork_in_child() -> None:

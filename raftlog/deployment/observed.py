@@ -6,6 +6,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+import msgspec
+
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S
 from raftlog.deployment.protocol import LoopReport, ProgramReport
 from raftlog.telemetry.visible import redact_secrets
@@ -65,6 +67,11 @@ class Job:
         return sum(loop.succeeded for loop in self.loops)
 
     @property
+    def has_worked(self) -> bool:
+        """Whether the program may have changed state, so that an older version cannot safely follow it."""
+        return any(loop.succeeded or loop.timers_fired for loop in self.loops)
+
+    @property
     def dead_letters(self) -> int:
         """How many dead letters the program has written."""
         return sum(loop.dead_letters for loop in self.loops)
@@ -95,7 +102,7 @@ class Observations:
         reports[report.process] = now, report
         if len(reports) > _PROCESSES_MAX:
             del reports[next(iter(reports))]
-        return before is None or _progress(before[1]) != _progress(report)
+        return before is None or _states(before[1]) != _states(report)
 
     def set_unwanted(self, job_ids: Iterable[str], now: float) -> None:
         """Note that these jobs should stop, unless that was noted before."""
@@ -138,8 +145,8 @@ def storable(text: str) -> str:
     return redact_secrets(text)[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
 
 
-def _progress(report: ProgramReport) -> list[tuple[str, bool]]:
-    return [(loop.state, loop.succeeded > 0) for loop in report.loops]
+def _states(report: ProgramReport) -> list[str]:
+    return [loop.state for loop in report.loops]
 
 
 def _aged(report: ProgramReport, age_s: float) -> Iterable[LoopReport]:
@@ -147,6 +154,8 @@ def _aged(report: ProgramReport, age_s: float) -> Iterable[LoopReport]:
     if age_s <= SILENCE_S:
         return report.loops
     return (
-        LoopReport(loop.id, "ended", age_s, loop.succeeded, loop.failed_calls, loop.dead_letters, loop.error)
+        msgspec.structs.replace(
+            loop, state="ended", for_s=age_s, is_finished=loop.state == "ended" and loop.is_finished
+        )
         for loop in report.loops
     )

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
 from raftlog.deployment.wording import version_note
 from raftlog.errors import DeployFailed
+from raftlog.telemetry.visible import shell_command
 
 
 class DeployOutcome(NamedTuple):
@@ -24,7 +25,9 @@ class DeployOutcome(NamedTuple):
             raise DeployFailed(f"{name}: {'; '.join(self.sentences)}", deployment=name, version=self.version)
 
 
-def outcome_of(status: DeploymentStatus, ticket: DeployTicket, stop_first: bool) -> DeployOutcome | None:
+def outcome_of(
+    status: DeploymentStatus, ticket: DeployTicket, stop_first: bool, cluster: str = "default"
+) -> DeployOutcome | None:
     """Return the outcome of a deploy, or None if it is still in progress."""
     number = ticket.version
     version = next((each for each in status.versions if each.number == number), None)
@@ -34,7 +37,9 @@ def outcome_of(status: DeploymentStatus, ticket: DeployTicket, stop_first: bool)
         return None
     if version.outcome == "failed":
         sentences = [version_note(version)]
-        if status.version is not None and status.new_version is None:
+        if status.version == number and status.new_version is None:
+            sentences += _way_back(status, stop_first, cluster)
+        elif status.version is not None and status.new_version is None:
             sentences.append(_fate_of_old_version(status, stop_first or version.has_opened_gate))
         return DeployOutcome(status, number, True, sentences)
     sentences = [] if ticket.is_changed else ["nothing has changed"]
@@ -47,6 +52,20 @@ def outcome_of(status: DeploymentStatus, ticket: DeployTicket, stop_first: bool)
     if ticket.is_changed and version.error:
         sentences.append(version.error)
     return DeployOutcome(status, number, False, sentences)
+
+
+def _way_back(status: DeploymentStatus, stop_first: bool, cluster: str) -> list[str]:
+    stays = f"version {status.version} stays current, because it may have changed state"
+    if (earlier := status.rollback_version) is None:
+        return [stays]
+    option = None if cluster == "default" else cluster
+    command = shell_command(
+        "raftlog deployments rollback", status.name, to=earlier, stop_first=stop_first or None, cluster=option
+    )
+    return [
+        stays,
+        f"to go back to version {earlier}, run {command}",
+    ]
 
 
 def _current_state(status: DeploymentStatus) -> str:

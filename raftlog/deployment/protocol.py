@@ -1,7 +1,7 @@
 """What a deployed program and the deployment supervisor tell each other.
 
-The supervisor sets :data:`VARIABLE` in each job. The program then sends a :class:`ProgramReport` about once
-a second, and receives an :class:`Instruction` in response. The two may run different releases, so a new field
+The supervisor sets :data:`VARIABLE` in each job. The program then sends a :class:`ProgramReport` every few
+seconds, and receives an :class:`Instruction` in response. The two may run different releases, so a new field
 needs a default.
 """
 
@@ -16,11 +16,13 @@ from raftlog.errors import ConfigError
 
 VARIABLE: Final = "RAFTLOG_DEPLOYMENT"
 REPORT_INTERVAL_S: Final = 1.0
+"""The interval between reports during a deploy, at the gate, and while the supervisor does not respond."""
+IDLE_REPORT_INTERVAL_S: Final = 3.0
 
 LoopKind: TypeAlias = Literal["process", "queue", "stream", "own"]
 """``log.process``, ``queue.work``, ``raftlog.stream``, or a loop of the program's own (``raftlog.ready``)."""
 LoopState: TypeAlias = Literal["loading", "at_gate", "running", "stopping", "ended", "failed"]
-"""A loop is "failed" only while the program has not retrieved its error. Afterwards it is "ended"."""
+"""A loop that has died is "failed", until the program has retrieved its error and created the loop again."""
 
 
 class JobIdentity(GrowingStruct, frozen=True):
@@ -66,11 +68,24 @@ class LoopReport(GrowingStruct, frozen=True):
     for_s: float = 0.0
     """For how many seconds the loop has been in this state."""
     succeeded: int = 0
-    """How many records or tasks were processed successfully. Dead letters do not count."""
+    """How many records or tasks were processed successfully. Dead letters and late records do not count."""
     failed_calls: int = 0
     dead_letters: int = 0
     error: str | None = None
     """The error with which the loop has failed, or else that of its latest failed call."""
+    late: int = 0
+    timers_fired: int = 0
+    """How many timers have succeeded. They may have changed state, but do not show that records succeed."""
+    idle_checks: int | None = None
+    """How often the loop has found that no record is waiting. The value is None if the loop cannot tell, in
+    which case the supervisor goes by the group's lag.
+    """
+    is_retrieved: bool = False
+    """Whether the program has received the error of a failed loop."""
+    is_finished: bool = True
+    """Whether an ended loop has reached the end of its input, or was stopped by the program."""
+
+    _first_fields = 7
 
 
 class ProgramReport(GrowingStruct, frozen=True):
@@ -86,6 +101,20 @@ class ProgramReport(GrowingStruct, frozen=True):
     """Whether the counters can no longer change, because the process was told to stop and has done so."""
 
 
+class GroupGuard(GrowingStruct, frozen=True):
+    """Holds a new group at the gate while it may be a renamed one, which would read its topic again."""
+
+    known: tuple[LoopId, ...] = ()
+    """The loops of the old version."""
+    missing: tuple[LoopId, ...] = ()
+    """The groups of the old version, each with the topics that it does not read in the new one so far."""
+
+    def replaced_by(self, loop: LoopId) -> LoopId | None:
+        """Return the missing loop whose place this one would take, or None if it may pass the gate."""
+        known = {topic for each in self.known if each.group == loop.group for topic in each.topics}
+        return next((each for each in self.missing if set(each.topics) & (set(loop.topics) - known)), None)
+
+
 class Instruction(GrowingStruct, frozen=True):
     """The supervisor's response to a report."""
 
@@ -95,3 +124,7 @@ class Instruction(GrowingStruct, frozen=True):
     """
     report_in_s: float = REPORT_INTERVAL_S
     """When to send the next report. The interval is shorter around a handover, to keep its pause short."""
+    guard: GroupGuard | None = None
+    """With "run", the loops for which the gate stays closed."""
+
+    _first_fields = 2

@@ -9,10 +9,17 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
-from raftlog.deployment import decide
+from raftlog.deployment import decide, verdict
 from raftlog.deployment.declaration import Declaration, Package, PackageRef, Program, Run
 from raftlog.deployment.observed import SILENCE_S, Job, Observations
-from raftlog.deployment.protocol import REPORT_INTERVAL_S, Instruction, ProgramReport
+from raftlog.deployment.progress import Watch, Watcher
+from raftlog.deployment.protocol import (
+    IDLE_REPORT_INTERVAL_S,
+    REPORT_INTERVAL_S,
+    Instruction,
+    LoopId,
+    ProgramReport,
+)
 from raftlog.deployment.store import DeclarationStore, Stored
 from raftlog.errors import (
     ConfigError,
@@ -72,6 +79,7 @@ class Reconciler:
         jobs: The jobs that the latest successful pass saw, by the uid of their deployment and their id.
         trouble: Why the latest pass failed, or None if it succeeded.
         obstacles: Why a job could not be submitted yet, by the uid of its deployment.
+        lags: The lag of each loop, which the owner keeps up to date.
         is_shutting_down: While this is true, all programs are stopped.
     """
 
@@ -86,6 +94,7 @@ class Reconciler:
         self.jobs: dict[str, dict[str, Job]] = {}
         self.trouble: RaftlogError | None = None
         self.obstacles: dict[str, str] = {}
+        self.lags: dict[LoopId, int | None] = {}
         self.is_shutting_down = False
         self._store = store
         self._ray_jobs = ray_jobs
@@ -95,6 +104,7 @@ class Reconciler:
         self._started_ms = wall_ms()
         self._loop = asyncio.get_running_loop()
         self._observations = Observations()
+        self._watchers: dict[str, Watcher] = {}
         self._open_gates: dict[str, tuple[int, tuple[str, ...]]] = {}
         """For each deployment, the revision of its declaration and the jobs that may pass the gate."""
         self._passed_at = self._loop.time() - SILENCE_S
@@ -107,10 +117,12 @@ class Reconciler:
         self._wakeup = asyncio.Event()
         self._waiters: list[asyncio.Future[None]] = []
 
-    @property
-    def context(self) -> decide.Context:
-        """The circumstances under which decisions are made now."""
-        return decide.Context(self._wall_ms(), self._cluster_id, self.is_shutting_down, self._started_ms)
+    def context_of(self, uid: str) -> decide.Context:
+        """Return the circumstances under which decisions about a deployment are made now."""
+        watch = self._watchers[uid].watch if uid in self._watchers else Watch()
+        return decide.Context(
+            self._wall_ms(), self._cluster_id, self.is_shutting_down, self._started_ms, watch
+        )
 
     async def run(self) -> None:
         """Reconcile until cancelled. After a failed pass, nothing is changed until one succeeds again."""
@@ -164,11 +176,16 @@ class Reconciler:
         declaration = stored.declaration
         is_deploying = declaration.rollout is not None and declaration.rollout.phase != "confirming"
         is_at_gate = any(loop.state == "at_gate" for loop in report.loops)
-        interval_s = _HANDOVER_INTERVAL_S if is_deploying and is_at_gate else REPORT_INTERVAL_S
+        interval_s = REPORT_INTERVAL_S if declaration.rollout or is_at_gate else IDLE_REPORT_INTERVAL_S
+        if is_deploying and is_at_gate:
+            interval_s = _HANDOVER_INTERVAL_S
         if any(declaration.job_id(run) == job_id for run in declaration.runs):
             revision, open_gates = self._open_gates.get(declaration.name, (0, ()))
-            may_run = revision == stored.revision and job_id in open_gates and self.is_current
-            return Instruction("run" if may_run else "wait", interval_s)
+            if not (revision == stored.revision and job_id in open_gates and self.is_current):
+                return Instruction("wait", interval_s)
+            jobs = self.jobs.get(declaration.uid, {}).values()
+            guard = verdict.guard_of(declaration.version(report.job.version), jobs)
+            return Instruction("run", interval_s, guard if guard.missing else None)
         # Any other job could belong to a declaration that this supervisor has not read yet.
         is_old = report.job.uid == declaration.uid and report.job.attempt < declaration.next_attempt
         return Instruction("stop" if is_old else "wait")
@@ -218,10 +235,15 @@ class Reconciler:
         self.jobs = {}
         for job in by_id.values():
             self.jobs.setdefault(job.uid, {})[job.id] = self._observations.complete(job, now)
+        self._watchers = {each.uid: self._watchers.get(each.uid) or Watcher() for _, each in stored.values()}
+        for _, each in stored.values():
+            own = self.jobs.get(each.uid, {})
+            self._watchers[each.uid].update(each, decide.working_version(each), own, self.lags, now)
 
     async def _reconcile_one(self, stored: Stored) -> None:
         revision, declaration = stored
-        name, jobs, context = declaration.name, self.jobs.get(declaration.uid, {}), self.context
+        name, jobs = declaration.name, self.jobs.get(declaration.uid, {})
+        context = self.context_of(declaration.uid)
         changed = decide.next_declaration(declaration, jobs, context)
         if changed != declaration:
             self._wakeup.set()
@@ -244,7 +266,7 @@ class Reconciler:
         """Submit the jobs of some runs of one version."""
         name, uid, version = declaration.name, declaration.uid, declaration.version(runs[0].version)
         jobs = [Job(declaration.job_id(r), name, uid, r.version, r.replica, r.attempt) for r in runs]
-        jobs = [job for job in jobs if job.id not in self._unlisted]
+        jobs = [replace(job, timeout_s=version.timeout_s) for job in jobs if job.id not in self._unlisted]
         self._unlisted |= {job.id: job for job in jobs}
 
         async def submit() -> None:

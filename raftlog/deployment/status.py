@@ -10,7 +10,16 @@ from raftlog.deployment.declaration import Failure, Outcome, Phase, Program
 from raftlog.deployment.protocol import LoopKind
 
 State: TypeAlias = Literal[
-    "deploying", "starting", "running", "waiting", "restarting", "paused", "held", "failed", "deleting"
+    "deploying",
+    "starting",
+    "running",
+    "waiting",
+    "stalled",
+    "restarting",
+    "paused",
+    "held",
+    "failed",
+    "deleting",
 ]
 
 
@@ -24,7 +33,7 @@ class VersionStatus(Description, frozen=True):
     outcome: Outcome
     """How the version's latest deploy has ended: "deploying", "succeeded", "failed" or "stored"."""
     error: str | None
-    """Why that deploy failed, or why it could not be confirmed."""
+    """Why that deploy failed, or a warning if it has succeeded."""
     has_opened_gate: bool
     """Whether that deploy got as far as letting the version take records."""
 
@@ -60,6 +69,10 @@ class LoopStatus(Description, frozen=True):
     """How many records or tasks the group has left, or None if that is unknown."""
     processor: ProcessorDescription | None
     """What the processor has told the brokers about itself, as in ``describe_group``."""
+    is_stalled: bool = False
+    """Whether the group has shown no progress for the version's ``timeout``."""
+
+    _first_fields = 8
 
 
 class DeploymentStatus(Description, frozen=True):
@@ -71,8 +84,9 @@ class DeploymentStatus(Description, frozen=True):
 
     - "deploying": a deploy is in progress.
     - "starting": some replicas have not begun to run yet.
-    - "running": all replicas are running.
+    - "running": all replicas are running, and every group has recently shown progress.
     - "waiting": all replicas are running, but a processor is waiting for failures to end.
+    - "stalled": a group has shown no progress for the version's ``timeout``. ``detail`` names the group.
     - "restarting": a replica has ended, and is being started again.
     - "paused": the deployment was paused.
     - "held": the cluster was restored from its archive, and the deployment has not been resumed since.
@@ -100,6 +114,10 @@ class DeploymentStatus(Description, frozen=True):
     jobs: tuple[JobStatus, ...]
     """The current jobs and the most recently ended ones, newest first."""
     loops: tuple[LoopStatus, ...]
+    rollback_version: int | None = None
+    """The version that a rollback would deploy, or None if there is none."""
+
+    _first_fields = 14
 
 
 class DeployTicket(Description, frozen=True):

@@ -28,6 +28,7 @@ from raftlog.deployment.declaration import (
     check_name,
     check_program,
 )
+from raftlog.deployment.progress import stored_id
 from raftlog.deployment.protocol import Instruction, LoopId, ProgramReport
 from raftlog.deployment.reconciler import Jobs, Reconciler, unavailable
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
@@ -114,6 +115,7 @@ class Supervisor:
         stop_first: bool,
         replaces: bool,
         request: str,
+        replaces_groups: bool = False,
     ) -> DeployTicket:
         """Store a version, and begin to deploy it."""
         _check_timeout(timeout_s)
@@ -138,9 +140,11 @@ class Supervisor:
             same = changes.unchanged_version(declaration, program, digest, timeout_s, stop_first)
             if same is not None:
                 ticket = DeployTicket(same.number, False)
+                declaration = changes.with_options(declaration, same.number, timeout_s, replaces_groups)
                 return changes.redeploy(declaration, same, ref, self._log.cluster_id)
             changes.check_may_deploy(declaration, replaces)
             declaration, number = changes.add_version(declaration, program, ref, self._wall_ms())
+            declaration = changes.with_options(declaration, number, timeout_s, replaces_groups)
             ticket = DeployTicket(number, True)
             return self._begin(declaration, number, timeout_s, stop_first, request)
 
@@ -162,7 +166,10 @@ class Supervisor:
                 return declaration
             changes.check_may_deploy(declaration, replaces)
             number = changes.rollback_target(declaration, to)
-            ticket = DeployTicket(number, number != declaration.current)
+            # The version keeps a longer timeout of its own, which its slow tasks may need.
+            longest_s = max(timeout_s, declaration.version(number).timeout_s)
+            declaration = changes.with_options(declaration, number, longest_s, replaces_groups=True)
+            ticket = DeployTicket(number, number != declaration.current or declaration.rollout is not None)
             return self._begin(declaration, number, timeout_s, stop_first, request)
 
         await self._change(name, change)
@@ -314,7 +321,11 @@ class Supervisor:
         reconciler, uid = self._reconciler, declaration.uid
         jobs, obstacle = reconciler.jobs.get(uid, {}), reconciler.obstacles.get(uid, "")
         return describe.status_of(
-            declaration, jobs, self._progress, reconciler.context, obstacle if declaration.runs else ""
+            declaration,
+            jobs,
+            self._progress,
+            reconciler.context_of(uid),
+            obstacle if declaration.runs else "",
         )
 
     # -- background work -------------------------------------------------------------------------------------
@@ -324,11 +335,14 @@ class Supervisor:
             loops = {
                 loop for each in self._store.known.values() for loop in describe.loops_of(each.declaration)
             }
+            jobs = (job for each in self._reconciler.jobs.values() for job in each.values() if job.is_live)
+            loops |= {stored_id(loop.id) for job in jobs for loop in job.loops if loop.id.group}
             try:
                 self._progress = await describe.measure_progress(self._client, loops)
             except RaftlogError as error:
                 self._progress = {}
                 logger.info("cannot measure the lag of deployments: %s", error)
+            self._reconciler.lags = {loop: each.lag for loop, each in self._progress.items()}
             await asyncio.sleep(_PROGRESS_INTERVAL_S)
 
     async def _is_readable(self, ref: PackageRef) -> bool:

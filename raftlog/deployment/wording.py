@@ -13,7 +13,9 @@ if TYPE_CHECKING:  # `raftlog --help` imports this module, and must not load the
 
 
 def last_error(status: DeploymentStatus) -> str:
-    """Return the error that a processor is waiting out, or else the last failure, or else an empty string."""
+    """Return why a deployment is stalled or waiting, or else its last failure, or else an empty string."""
+    if status.state == "stalled":
+        return status.detail
     for loop in status.loops:
         if loop.processor is not None and loop.processor.state == "waiting" and loop.processor.error:
             return loop.processor.error
@@ -33,7 +35,7 @@ def failure_note(failure: Failure) -> str:
 
 
 def version_note(version: VersionStatus) -> str:
-    """Return why a version's deploy failed or could not be confirmed, or else an empty string."""
+    """Return why a version's deploy failed, or its warning, or else an empty string."""
     if version.outcome == "failed":
         verb = "failed" if version.has_opened_gate else "did not start"
         return f"version {version.number} {verb}: {version.error}"

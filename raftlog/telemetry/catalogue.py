@@ -412,7 +412,7 @@ DEPLOYMENT_WANTED = Metric(
 DEPLOYMENT_RUNNING = Metric(
     "raftlog_deployment_running_replicas",
     Kind.GAUGE,
-    "Replicas of a deployment that are running.",
+    "Replicas of a deployment that are running, or 0 while it is stalled.",
     ("deployment",),
 )
 DEPLOYMENT_VERSION = Metric(

@@ -53,7 +53,7 @@ PROBLEM_KINDS: Final = {
     "late": ProblemKind("Many of a processor's recent records were late."),
     # Programs.
     "deployment": ProblemKind(
-        "A deployment is down, has failed, is held or is not supervised.",
+        "A deployment is down or stalled, has failed, is held or is not supervised.",
         ("RaftlogDeploymentDown", "RaftlogDeploymentSupervisorDown"),
     ),
     "processor": ProblemKind(

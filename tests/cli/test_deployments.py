@@ -50,7 +50,7 @@ def client(tmp_path, monkeypatch):
     (tmp_path / "a.py").write_text("print()")
     client = create_autospec(SupervisorClient, instance=True)
     client.deploy.return_value = client.rollback.return_value = DeployTicket(1, True)
-    client.status.return_value = RUNNING
+    client.status.return_value, client.cluster = RUNNING, "default"
     return client
 
 
@@ -70,12 +70,13 @@ def test_the_options_reach_the_supervisor(run, client, tmp_path, caplog):
     assert (done.exit_code, done.stdout) == (0, "embed: version 1 is running\n")
     (name, program, package), settings = client.deploy.call_args
     assert (name, program) == ("embed", Program(("run", "--json", "-h"), 4, 1, 0, 1 << 30, {"TPU": 2}))
-    assert settings == {"timeout_s": 120, "stop_first": True, "replace": True}
+    assert settings == {"timeout_s": 120, "stop_first": True, "replace": True, "replace_groups": False}
     assert zipfile.ZipFile(io.BytesIO(package.files)).namelist() == ["a.py", "env.yaml"]
     environment = json.loads(package.runtime_env)
     assert (environment.keys(), environment["pip"]["packages"]) == ({"pip", "env_vars"}, ["numpy==2.0"])
     assert "'HF_TOKEN' looks like a secret" in caplog.text
-    run("deploy", "embed", "--no-working-dir", "--", "run")
+    run("deploy", "embed", "--no-working-dir", "--replace-groups", "--", "run")
+    assert client.deploy.call_args.kwargs["replace_groups"]
     assert client.deploy.call_args.args[2].files is None
 
 

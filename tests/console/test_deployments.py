@@ -87,7 +87,7 @@ def test_details_show_the_newest_version_first_with_a_quoted_command(client, rea
         ({"state": "failed", "version": None}, ["delete embed"]),
         ({"state": "deleting"}, []),
         (
-            {"version": 3, "replicas": 2, "versions": (version(1), version(2, outcome="failed"), version(3))},
+            {"version": 3, "replicas": 2, "versions": (version(1), version(3)), "rollback_version": 1},
             ["pause embed", "rollback embed --to 1", "delete embed"],
         ),
     ],

@@ -1,6 +1,8 @@
 import pytest
 
+from raftlog.deployment import gate
 from simulator.environment.sim_cluster import SimCluster
+from tests.deployment.program_kit import Site
 from tests.deployment.supervisor_kit import Deployments
 
 
@@ -26,3 +28,11 @@ def make_deployments():
 @pytest.fixture
 def deployments(make_deployments):
     return make_deployments()
+
+
+@pytest.fixture
+def site(deployments, monkeypatch):
+    """Deployments whose programs are real ones."""
+    site = Site(deployments)
+    monkeypatch.setattr(gate, "join", site.join_gate)
+    return site

@@ -18,6 +18,7 @@ TICK_S = 0.25
 BEHAVIOURS = {
     "works": "processes records",
     "idle": "has no records to process",
+    "hangs": "never finishes its first record",
     "exits": "raises before it reaches the gate",
     "loads_for_ever": "never reaches the gate",
     "unplaced": "stays pending in Ray",
@@ -38,7 +39,7 @@ class FakeJob:
         self.ray, self.behaviour = ray, program.command[0]
         self.job = replace(job, started_ms=ray.loop.wall_ms())
         self.starts_at = ray.loop.time() + ray.random.uniform(0.5, 3)
-        self.progress = Progress()
+        self.progress = Progress(idle_checks=0)
         self.gate = self.gated = self.passed_at = None
 
     @property
@@ -86,8 +87,10 @@ class FakeJob:
         if behaviour in ("works", "ignores_stop", "loop_fails") or (
             behaviour == "succeeds_late" and is_stopping
         ):
-            self.progress = self.progress.plus(Progress(succeeded=1))
+            self.progress = self.progress.plus(Progress(succeeded=1, idle_checks=0))
             self.ray.note_success(self.job)
+        elif behaviour == "idle":
+            self.progress = self.progress._replace(idle_checks=self.progress.idle_checks + 1)
         elif behaviour in ("raises", "succeeds_late"):
             self.progress = self.progress.plus(Progress(failed_calls=1, error="ValueError: broken"))
         elif behaviour == "poisons":
@@ -114,6 +117,7 @@ class FakeRay:
         self.send = lambda report: None
         self.note_success = lambda job: None
         self.behaviour_override = None
+        self.job_class = FakeJob
         self._timer = loop.run_as("ray", self._run())
 
     async def _run(self):
@@ -148,7 +152,7 @@ class FakeRay:
     async def submit(self, job, program, package):
         await self._travel()
         if job.id not in self.jobs:
-            fake = self.jobs[job.id] = FakeJob(self, job, program)
+            fake = self.jobs[job.id] = self.job_class(self, job, program)
             fake.behaviour = self.behaviour_override or fake.behaviour
             self.submitted.append((self.loop.time(), job.version))
             self.changes += 1
@@ -223,7 +227,8 @@ class Deployments:
         number = next(self._numbers)
         package = Package(b'{"code": "%s"}' % str(code or number).encode(), None)
         options = (timeout_s, flags.get("stop_first", False), flags.get("replaces", False))
-        return name, Program((behaviour,), replicas), package, *options, f"request-{number}"
+        last = f"request-{number}", flags.get("replaces_groups", False)
+        return name, Program((behaviour,), replicas), package, *options, *last
 
     def start_deploy(self, behaviour, name="app", **options):
         return self.call("deploy", *self.deploy_arguments(behaviour, name, **options))

@@ -4,6 +4,7 @@ The tests play the supervisor, and call the gate directly in place of its report
 """
 
 import asyncio
+import sys
 import threading
 from concurrent.futures import Future
 
@@ -12,6 +13,7 @@ from waiting import PATIENCE_S, until
 
 import raftlog
 from raftlog import aio
+from raftlog.data.stream_gate import StreamGate
 from raftlog.deployment import gate as gate_module
 from raftlog.deployment.gate import Gate, Progress, Reporter
 from raftlog.deployment.protocol import VARIABLE, Instruction, JobIdentity, LoopId
@@ -106,7 +108,7 @@ def test_a_loop_does_nothing_until_the_gate_opens_and_stops_on_request(gate, raf
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_misspelled_topic_fails_before_the_gate(gate, raftlog_log, kind):
     assert isinstance(start(kind, raftlog_log, "txets", print).exception(PATIENCE_S), UnknownTopic)
-    assert set(states(gate)) <= {"ended"}
+    assert set(states(gate)) <= {"failed"}
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -130,7 +132,9 @@ def test_a_processor_that_waits_out_an_outage_reports_failed_calls(gate, raftlog
         assert only_loop(gate).succeeded == 0
 
 
-def test_a_failed_loop_counts_as_failed_until_the_program_retrieves_the_error(gate, raftlog_log, topic):
+def test_a_loop_counts_as_failed_until_the_program_retrieves_the_error_and_creates_it_again(
+    gate, raftlog_log, topic
+):
     class Model:
         def __init__(self):
             raise FileNotFoundError("weights.bin")
@@ -143,7 +147,9 @@ def test_a_failed_loop_counts_as_failed_until_the_program_retrieves_the_error(ga
     assert (states(gate), only_loop(gate).error) == (["failed"], "FileNotFoundError: weights.bin")
     with pytest.raises(FileNotFoundError):
         processing.wait()
-    assert states(gate) == ["ended"]
+    assert (states(gate), only_loop(gate).is_retrieved) == (["failed"], True)
+    with raftlog_log.process(topic, None, group=topic, fn=print):
+        until("the new loop has taken its place", lambda: states(gate) == ["ended", "at_gate"])
 
 
 def test_a_class_is_loaded_before_the_gate_and_closed_if_the_program_stops_there(gate, raftlog_log, topic):
@@ -230,7 +236,7 @@ def test_counts_of_ended_loops_are_summed():
 def test_reports_are_sent_when_due_and_at_once_after_a_change():
     now, sent, progress = [0.0], [], [Progress()]
     gate = Gate(JOB, lambda: now[0])
-    responses = [WAIT, RUN, None, WAIT, WAIT, WAIT]
+    responses = [WAIT, RUN, None, WAIT, WAIT]
     reporter = Reporter(gate, lambda report: sent.append(report) or responses.pop(0))
     loop = gate.join(LoopId("own"), pytest.fail, lambda: progress[0])
 
@@ -241,8 +247,6 @@ def test_reports_are_sent_when_due_and_at_once_after_a_change():
 
     assert [sends(), sends(), loop.try_to_pass(), sends(), loop.try_to_pass()] == [1, 0, 0, 1, 1]
     assert [sends(), gate.is_open] == [True, True]  # the supervisor is down
-    progress[0] = Progress(succeeded=1)
-    assert sends()
     progress[0] = Progress(succeeded=2)
     assert not sends()
     now[0] += 1
@@ -252,3 +256,63 @@ def test_reports_are_sent_when_due_and_at_once_after_a_change():
     assert sends()
     assert (sent[-1].error, sent[-1].loops[0].state) == ("KeyError", "ended")
     assert reporter.has_finished.is_set()
+
+
+def test_a_program_that_outlives_its_main_thread_counts_as_failed():
+    now = [0.0]
+    gate = Gate(JOB, lambda: now[0])
+    gate.note_death(threading.main_thread(), KeyError("main"))
+    assert (gate.report().error, states(gate)) == ("KeyError: 'main'", [])
+    now[0] += 10
+    assert (only_loop(gate).state, only_loop(gate).error) == ("failed", "KeyError: 'main'")
+
+
+class Stream:
+    """The part of ``raftlog.stream`` that concerns the gate."""
+
+    def __init__(self):
+        self.is_stopped = threading.Event()
+        self.gate = StreamGate("lake", ["views"], self.stop)
+        self.gate.wait(self.is_stopped.is_set)
+
+    def stop(self):
+        self.is_stopped.set()
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_stream_fails_with_the_thread_that_runs_its_body(gate, monkeypatch, is_kept):
+    def sink():
+        kept.extend([Stream()] * is_kept)
+        raise OSError("the catalog is down")
+
+    kept = []
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)
+    monkeypatch.setattr(threading, "excepthook", lambda _: None)
+    gate_module.watch_program()
+    gate.obey(RUN)
+    for target in (lambda: 1 / 0, sink):
+        assert states(gate) == []
+        (thread := threading.Thread(target=target)).start()
+        thread.join()
+    assert states(gate) == ["ended", "failed"]
+    assert gate.report().loops[-1].error == "OSError: the catalog is down"
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_dropped_stream_has_finished_only_if_it_was_stopped(gate, is_stopped):
+    gate.obey(RUN)
+    stream = Stream()
+    if is_stopped:
+        stream.stop()
+    del stream
+    assert (only_loop(gate).state, only_loop(gate).is_finished) == ("ended", is_stopped)
+
+
+@pytest.mark.parametrize(("rows", "dead_letters", "succeeded"), [([], 0, 0), ([2, 1], 3, 0), ([2, 2], 3, 1)])
+def test_markers_and_dead_letters_are_not_the_first_success_of_a_stream(gate, rows, dead_letters, succeeded):
+    gate.obey(RUN)
+    stream = Stream()
+    stream.gate.note_batch(4, dead_letters, rows)
+    assert only_loop(gate).succeeded == 0
+    stream.gate.note_committed()
+    assert only_loop(gate).succeeded == succeeded

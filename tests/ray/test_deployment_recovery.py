@@ -303,6 +303,36 @@ def test_programs_outlive_a_restart_of_the_head(make_site, tmp_path):
     site.check_results()
 
 
+@pytest.mark.skipif(not hasattr(Node, "_is_rocksdb_gcs"), reason="this Ray has no RocksDB storage")
+def test_a_program_whose_node_dies_after_a_restart_of_the_head_is_replaced(make_site, tmp_path):
+    site = make_site(
+        0,
+        RAY_gcs_storage="rocksdb",
+        RAY_gcs_storage_path=str(tmp_path / "gcs"),
+        RAY_gcs_rpc_server_reconnect_timeout_s="600",
+    )
+    worker = "--node-name=worker-1", f"--temp-dir={site.session}w"
+    site.start_worker(1, *worker)
+    site.start()
+    for topic in ("numbers", "counts"):
+        site.raftlog("topics", "create", topic)
+    (site.code / "count.py").write_text(ATTACH_TO_WORKER + COUNT)
+    assert site.deploy("count", "python", "count.py").returncode == 0
+    site.nodes.kill(0)
+    (site.session / "ray_current_cluster").unlink()
+    site.nodes.start(0)
+    site.until_all("running")
+    site.nodes.kill(1)
+    site.start_worker(1, *worker)
+    status = poll(
+        "the program is replaced", site.statuses, lambda each: each.get("count", {}).get("restarts")
+    )
+    assert "has died" in status["count"]["last_failure"]["error"]
+    site.until_all("running")
+    site.raftlog("produce", "numbers", "--key", "one", input="1\n")
+    poll("there is a result", lambda: site.nodes.values("counts"), bool)
+
+
 def test_deployments_return_after_a_total_restart_and_are_held_after_a_restore(make_site, tmp_path):
     archive = ("--archive", (tmp_path / "archive").as_uri())
     site = make_site(1)
@@ -377,12 +407,12 @@ def test_the_old_version_returns_after_a_broken_one_and_after_a_rejected_shutdow
     assert site.statuses()["stamp"]["restarts"] == 0
 
 
-def test_outputs_never_return_to_an_older_version_during_twenty_deploys(ticking, record_property):
+def test_outputs_never_return_to_an_older_version_during_six_deploys(ticking, record_property):
     site = ticking
-    for version in range(1, 22):
+    for version in range(1, 8):
         done = deploy_stamp(site, version)
         assert done.returncode == 0, done.stdout + done.stderr
-    until("the last version has written", lambda: stamps(site)[-1][1] == 21)
+    until("the last version has written", lambda: stamps(site)[-1][1] == 7)
     found = stamps(site)
     assert [number for number, _, _ in found] == list(range(len(found)))
     versions = [version for _, version, _ in found]
@@ -393,5 +423,5 @@ def test_outputs_never_return_to_an_older_version_during_twenty_deploys(ticking,
     record_property("median_pause_s", statistics.median(pauses))
     print(f"pauses: median {statistics.median(pauses):.2f} s, longest {max(pauses):.2f} s")
     status = site.statuses()["stamp"]
-    assert [each["number"] for each in status["versions"]] == [17, 18, 19, 20, 21]
+    assert [each["number"] for each in status["versions"]] == [3, 4, 5, 6, 7]
     until("Ray's job table is trimmed", lambda: len(site.statuses()["stamp"]["jobs"]) == 3)

@@ -19,6 +19,10 @@ _OWN: Final = {
 """Descriptions of the raftlog variables that are not fields of ``Environment``."""
 _FOREIGN: Final = {
     ("RAY_ADDRESS",): "The Ray cluster to connect to.",
+    ("RAY_API_SERVER_ADDRESS",): "The deployment supervisor ignores this variable and `RAY_ADDRESS`, and "
+    "always uses the dashboard of its own Ray cluster.",
+    ("RAY_memory_usage_threshold",): "The share of a node's memory at which Ray kills workers. raftlog "
+    "[restarts a leaking deployment](deployments.md#memory) before that.",
     ("RAY_USE_TLS",): "Whether Ray's own connections use TLS. If they do, raftlog skips its check that the "
     "program listening on Ray's port is really Ray.",
     (

@@ -40,7 +40,7 @@ def find_deployment_problems(
 
 
 def deployment_problems(statuses: Iterable[DeploymentStatus], cluster: str) -> Iterator[tuple[str, str]]:
-    """Yield what is wrong and what to do for each deployment that is down or has failed."""
+    """Yield what is wrong and what to do for each deployment that is down, is stalled or has failed."""
     option = None if cluster == "default" else cluster
     held = []
     for each in statuses:
@@ -53,6 +53,8 @@ def deployment_problems(statuses: Iterable[DeploymentStatus], cluster: str) -> I
             held.append(each.name)
         elif each.state == "failed":
             yield f"deployment {each.name} has failed{cause}", f"see {logs}, fix the cause, and deploy again"
+        elif each.state == "stalled":
+            yield f"deployment {each.name} is stalled ({visible(each.detail)})", f"see {describe} and {logs}"
         elif each.state == "restarting":
             yield f"{replicas}{cause}", f"it is being restarted; see {describe}"
         elif each.state == "starting":

@@ -10,6 +10,7 @@ from typing import Final
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.processing.meter import Meter
 from raftlog.client.processing.outcome import outcome
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.deployment import gate
@@ -26,6 +27,7 @@ def join_gate(
     work: Work,
     stop: Callable[[], object],
     stats: ProcessStats,
+    meter: Meter,
     last_error: Callable[[], str | None],
     obstacle: Callable[[], str | None] = lambda: None,
 ) -> GatedLoop | None:
@@ -34,17 +36,18 @@ def join_gate(
     Args:
         stop: Makes the workers end after their current calls. It must be thread-safe.
         stats: The counters that the workers keep up to date.
+        meter: Measures the lag of the workers' sources.
         last_error: Returns the workers' latest error. It must be thread-safe.
         obstacle: Returns why no worker can start yet. It must be thread-safe.
     """
 
     def progress() -> Progress:
-        # A timer can commit outputs and state although no record has arrived.
-        succeeded = max(stats.records_in - stats.dead_letters, min(stats.records_out, 1))
         error = last_error()
         # The workers do not count a failed call until they have repeated it or given up on it.
         failed_calls = max(stats.retries + stats.dead_letters, int(error is not None))
-        return Progress(succeeded, failed_calls, stats.dead_letters, error or obstacle())
+        idle_checks = None if meter.backlog is None else meter.idle_samples
+        counts = stats.succeeded, failed_calls, stats.dead_letters
+        return Progress(*counts, error or obstacle(), stats.late, stats.timers_fired, idle_checks)
 
     return gate.join(LoopId("process", work.group, work.source), stop, progress)
 

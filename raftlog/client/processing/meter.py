@@ -91,6 +91,8 @@ class Meter:
         """The latest measurement, or None if it failed."""
         self.total: int | None = None
         """The number of records that there were to process at the first measurement."""
+        self.idle_samples = 0
+        """How many measurements have found no lag."""
         self._stats = stats
         self._group = group
         self._measure = measure
@@ -125,6 +127,7 @@ class Meter:
             self.backlog = None
         self._stats.lag = None if self.backlog is None else self.backlog.lag
         if self.backlog is not None:
+            self.idle_samples += not self.backlog.lag
             self._stats.skipped = max(self._stats.skipped, self.backlog.skipped)
 
     async def finish(self, *, has_reached_end: bool) -> None:

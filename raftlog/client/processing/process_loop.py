@@ -124,7 +124,7 @@ class ProcessLoop:
 
     def join_gate(self, stop: Callable[[], object]) -> None:
         """In a deployment, make the loop wait at the gate. ``stop`` must call :meth:`stop` thread-safely."""
-        self.gated = join_gate(self._work, stop, self.stats, self.last_error)
+        self.gated = join_gate(self._work, stop, self.stats, self.meter, self.last_error)
 
     def last_error(self) -> str | None:
         """Return the worker's latest error. Thread-safe."""
@@ -347,6 +347,7 @@ class ProcessLoop:
         stats = self.stats
         stats.records_in += len(items) - len(others)
         stats.records_out += len(items) - len(others)
+        stats.succeeded += len(items) - len(others)
         for item in others:
             if item.kind in ("record", "late"):
                 stats.records_in += 1
@@ -357,6 +358,8 @@ class ProcessLoop:
                 stats.late += 1
             else:
                 stats.records_out += len(item.outputs)
+                stats.succeeded += item.kind == "record"
+                stats.timers_fired += item.kind == "timer"
         if stats.records_in >= LOGGED_DEAD_LETTERS_MAX and not self._warned_at_count:
             self._warn_if_all_failed()
 

@@ -155,7 +155,9 @@ class Supervisor:
             stop: calls :meth:`stop` thread-safely.
             look_up_topics: raises if a topic does not exist.
         """
-        self.gated = join_gate(self._work, stop, self.stats, lambda: self._last_error, self._obstacle)
+        self.gated = join_gate(
+            self._work, stop, self.stats, self.meter, lambda: self._last_error, self._obstacle
+        )
         self._look_up_topics = look_up_topics
 
     def _obstacle(self) -> str | None:
@@ -317,7 +319,7 @@ class Supervisor:
         replacements.count(
             error,
             ran_s=0.0 if slot.loaded_at is None else asyncio.get_running_loop().time() - slot.loaded_at,
-            has_succeeded=slot.report.stats.records_in > slot.report.stats.dead_letters,
+            has_succeeded=slot.report.stats.succeeded > 0,
             was_idle=slot.phase == "running" and self.stats.lag == 0,
         )
         log.warning("group %s: replacing worker %d: %s", self._work.group, slot.number, reason_of(error))
@@ -402,8 +404,10 @@ class Supervisor:
             )
 
     async def _update_last_error(self, slot: _Slot) -> None:
-        if self.stats.records_in > self.stats.dead_letters:
-            self._last_error = None  # the deploy is confirmed, so further calls to the workers are saved
+        if self.stats.succeeded:
+            self._last_error = (
+                None  # only errors before the first success matter, so further calls to the workers are saved
+            )
         else:
             self._last_error = await slot.worker.last_error() or self._last_error
 

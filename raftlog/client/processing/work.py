@@ -121,6 +121,10 @@ class ProcessStats:
     those between tombstones that compaction removed unread. With ``order="none"`` or ``"key"``, it covers the
     last day, and so includes earlier runs.
     """
+    succeeded: int = field(default=0, kw_only=True, compare=False, repr=False)
+    """The number of records that were processed successfully. Dead letters and late records do not count."""
+    timers_fired: int = field(default=0, kw_only=True, compare=False, repr=False)
+    """The number of timers that were processed successfully, including those that close windows."""
     workers: int = field(default=0, compare=False)
     """The number of workers that are running now, not counting those that are unplaced or loading."""
     records_per_s: float = field(default=0.0, compare=False)
@@ -141,7 +145,7 @@ class ProcessStats:
             setattr(self, each.name, state[1].get(each.name, getattr(defaults, each.name)))
 
 
-COUNTERS: Final = tuple(each.name for each in fields(ProcessStats) if each.compare)
+COUNTERS: Final = (*(each.name for each in fields(ProcessStats) if each.compare), "succeeded", "timers_fired")
 """The fields of ProcessStats that are summed over workers."""
 
 register_original_path(__name__)

@@ -453,4 +453,5 @@ def _create(catalog: Catalog, name: str, schema: pa.Schema, partition_by: Sequen
         _check_names(txn.table_metadata)
     except (TypeError, ValueError, UnsupportedPyArrowTypeException) as error:
         raise ConfigError(f"cannot create table {name} for these rows: {error}") from error
+    check_durable("table", txn.table_metadata.location)
     txn.commit_transaction()

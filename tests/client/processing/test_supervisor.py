@@ -117,7 +117,8 @@ class FakeWorker:
         self.records += taken
         has_ended = self.is_stopped or (pool.until is not None and not pool.lag)
         self.is_closed = has_ended
-        return Report(ProcessStats(self.records), self.records / RECORDS_PER_S, has_ended)
+        stats = ProcessStats(self.records, succeeded=self.records)
+        return Report(stats, self.records / RECORDS_PER_S, has_ended)
 
     async def last_error(self) -> str | None:
         return None

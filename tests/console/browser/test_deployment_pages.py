@@ -104,3 +104,17 @@ def test_pages_are_hidden_without_access_to_ray(pages, cluster):
         pages.wait_for("Queues", "dialog")
         assert "Deployments" not in pages.text()
         pages.driver.get("about:blank")
+
+
+def test_a_stalled_deployment_names_its_group(pages, cluster):
+    detail = f"group {GROUP} has made no progress for 10m"
+    loops = (loop("clean"), loop(GROUP, "stream", is_stalled=True))
+    with console_with(
+        cluster.log, FakeReader([status("lake", state="stalled", detail=detail, loops=loops)])
+    ) as console:
+        pages.open(console, "/deployments", detail)
+        pages.find("tbody a", "lake").click()
+        pages.wait_for(detail, ".failure")
+        assert pages.texts("table[aria-label='Groups'] .state") == ["stalled"]
+        assert not has_markup(pages)
+        pages.driver.get("about:blank")

@@ -32,7 +32,7 @@ export function open(view) {
       (seen.detail !== "" || seen.last_failure) && h(
         "section",
         { key: "status", "aria-label": "Status" },
-        seen.detail !== "" && h("p", { class: "last-error" }, h("strong", {}, "Now: "), seen.detail),
+        seen.detail !== "" && h("p", { class: seen.state === "stalled" ? "last-error failure" : "last-error" }, h("strong", {}, "Now: "), seen.detail),
         seen.last_failure && lastFailure(seen),
       ),
       groups(readingLoops(seen), seen.running > 0),
@@ -75,7 +75,8 @@ const groups = (loops, isRunning) =>
   );
 
 /** The brokers keep a crashed processor's last state for a while, which must not look like a current one. */
-function processorCell({ processor }, isRunning) {
+function processorCell({ processor, is_stalled }, isRunning) {
+  if (is_stalled) return deploymentState("stalled");
   if (!processor) return "–";
   const isOutdated = !isRunning && processor.state === "working";
   return isOutdated ? h("span", { class: "muted" }, "last reported as working") : processorState(processor.state);
@@ -85,7 +86,7 @@ const loopColumns = (isRunning) => [
   { label: "Group", cell: loopLink },
   { label: "Loop", wide: true, cell: (loop) => loop.kind },
   { label: "Topics", wide: true, cell: (loop) => loop.topics.map((topic, at) => [at ? ", " : "", h("a", { href: `/topics/${encodeURIComponent(topic)}` }, topic)]) },
-  { label: "Processor", cell: (loop) => processorCell(loop, isRunning) },
+  { label: "State", cell: (loop) => processorCell(loop, isRunning) },
   { label: "Succeeded", right: true, wide: true, cell: (loop) => amount(loop.succeeded) },
   { label: "Failed calls", right: true, wide: true, cell: (loop) => amount(loop.failed_calls) },
   { label: "Dead letters", right: true, wide: true, cell: (loop) => h("span", { class: loop.dead_letters ? "bad" : null }, amount(loop.dead_letters)) },

@@ -1,0 +1,172 @@
+"""The rule by which deployments are judged: a version is well only while every one of its groups has recently
+shown progress.
+
+A group *shows progress* when one of its records succeeds, or when its loop is alive and has nothing waiting.
+The verdict of a deploy and the state "stalled" both come from the :class:`Watch` that this module keeps. A
+loop of the program's own has no group, and is not judged. Nothing here does I/O or reads a clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftlog.deployment.declaration import Declaration, Version
+from raftlog.deployment.observed import Job, storable
+from raftlog.deployment.protocol import LoopId, LoopReport
+from raftlog.util.units import format_rounded_duration
+
+STALL_S_MIN: Final = 120.0
+"""A group is stalled after its version's ``--timeout`` without progress, but never sooner than this."""
+_TOPICS_STORED_MAX: Final = 10
+_OUTAGE_S: Final = 60.0
+"""After so long without a reconcile pass, the watch begins again. An outage is not a version's fault."""
+
+
+class Group(NamedTuple):
+    """What one group of the working version has shown."""
+
+    id: LoopId
+    loops: tuple[LoopReport, ...]
+    """The group's loops in the current runs."""
+    progress_at_s: float
+    """When the group last showed progress, in seconds since the watch began, or 0 if it has not."""
+
+    @property
+    def succeeded(self) -> int:
+        """How many records have succeeded in the current runs."""
+        return sum(each.succeeded for each in self.loops)
+
+    @property
+    def lacks_success(self) -> bool:
+        """Whether the group has taken records, and none of them has succeeded."""
+        has_taken = any(each.failed_calls or each.dead_letters or each.late for each in self.loops)
+        return has_taken and not self.succeeded
+
+    @property
+    def cause(self) -> str:
+        """The latest error of a loop after a colon, or an empty string."""
+        return next((f": {storable(each.error)}" for each in self.loops if each.error), "")
+
+    def why_no_progress(self, limit_s: float) -> str:
+        """Say that the group has shown no progress for this long, and what its loops are doing."""
+        states = {each.state for each in self.loops}
+        if not states:
+            why = "the program has not created its loop"
+        elif states <= {"ended", "failed"}:
+            why = "its loop has ended or has stopped reporting"
+        elif "running" not in states:
+            why = "its loop has not started"
+        elif self.lacks_success and any(each.late for each in self.loops):
+            why = "its records were late"
+        else:
+            why = "no record has succeeded; if one may take longer, deploy with a larger --timeout"
+        error = self.cause and f" (last error{self.cause})"
+        return (
+            f"group {self.id.group} has made no progress for {format_rounded_duration(limit_s)}: {why}{error}"
+        )
+
+
+class Watch(NamedTuple):
+    """What the supervisor has seen of the version that may work now."""
+
+    version: int | None = None
+    watched_s: float = 0.0
+    """For how long the supervisor has watched this version without interruption, also across its restarts."""
+    groups: tuple[Group, ...] = ()
+
+    def without_progress(self, for_s: float) -> list[Group]:
+        """Return the groups that have shown no progress in this many seconds."""
+        return [each for each in self.groups if self.watched_s - each.progress_at_s > for_s]
+
+
+def stall_s(version: Version) -> float:
+    """Return after how many seconds without progress a version is stalled."""
+    return max(version.timeout_s, STALL_S_MIN)
+
+
+def stored_id(loop: LoopId) -> LoopId:
+    """Return a loop's id as a declaration stores it."""
+    return replace(loop, topics=loop.topics[:_TOPICS_STORED_MAX])
+
+
+@dataclass(slots=True)
+class Watcher:
+    """Keeps the watch of one deployment. Times are in seconds, from a monotonic clock."""
+
+    watch: Watch = field(default_factory=Watch)
+    _began_at: float = 0.0
+    _first_attempt: int | None = None
+    _counts: dict[tuple[str, LoopId], tuple[int, int]] = field(default_factory=dict)
+    """The successes and the idle checks of each job's group at the previous update."""
+
+    def update(
+        self,
+        declaration: Declaration,
+        number: int | None,
+        jobs: Mapping[str, Job],
+        lags: Mapping[LoopId, int | None],
+        now: float,
+    ) -> None:
+        """Take in what a reconcile pass has seen.
+
+        Args:
+            number: The version that may work now.
+            lags: The lag of each loop, as the supervisor has measured it.
+        """
+        runs = [declaration.job_id(run) for run in declaration.runs if run.version == number]
+        rollout = declaration.rollout
+        is_confirming = rollout is not None and rollout.phase == "confirming"
+        if number is None or not runs:
+            self.watch = Watch()
+            return
+        if rollout is not None and is_confirming and rollout.first_attempt != self._first_attempt:
+            self._first_attempt, self.watch = rollout.first_attempt, Watch()
+        if number != self.watch.version or now - self._began_at - self.watch.watched_s > _OUTAGE_S:
+            self._began_at, self._counts, self.watch = now, {}, Watch()
+        # While a version is being confirmed, the loops that it had in an earlier deploy may be outdated.
+        expected = () if is_confirming else declaration.version(number).loops
+        reports: dict[LoopId, dict[str, list[LoopReport]]] = {each: {} for each in expected}
+        live = [job for job_id in runs if (job := jobs.get(job_id)) is not None and job.is_live]
+        for job in live:
+            for loop in job.loops:
+                if loop.id.group:
+                    reports.setdefault(stored_id(loop.id), {}).setdefault(job.id, []).append(loop)
+        before, self._counts = self._counts, {}
+        watched_s, progress_at_s = now - self._began_at, {g.id: g.progress_at_s for g in self.watch.groups}
+        groups = []
+        for key, by_job in reports.items():
+            loops = tuple(loop for each in by_job.values() for loop in each)
+            counts = {(job_id, key): _counts_of(each) for job_id, each in by_job.items()}
+            self._counts |= counts
+            # A count that is seen for the first time may be old, and shows nothing.
+            has_grown = any(
+                a > b for k, new in counts.items() for a, b in zip(new, before.get(k, new), strict=True)
+            )
+            if loops:
+                shows_progress = has_grown or _has_nothing_waiting(loops, lags.get(key))
+            else:  # A working program may no longer need this loop, which is fine while nothing waits.
+                shows_progress = any(job.loops for job in live) and not lags.get(key)
+            groups.append(Group(key, loops, watched_s if shows_progress else progress_at_s.get(key, 0.0)))
+        self.watch = Watch(number, watched_s, tuple(groups))
+
+
+def _counts_of(loops: Sequence[LoopReport]) -> tuple[int, int]:
+    idle_checks = sum(each.idle_checks or 0 for each in loops if each.state == "running")
+    return sum(each.succeeded for each in loops), idle_checks
+
+
+def _has_nothing_waiting(loops: Sequence[LoopReport], lag: int | None) -> bool:
+    """Judge the loops that do not check their input themselves, or that have finished their work."""
+    if all(each.state == "ended" for each in loops):
+        return loops[-1].is_finished
+    # A stream of release 1.2 has no known lag until its first commit.
+    return any(
+        each.state == "running"
+        and each.idle_checks is None
+        and (lag == 0 or (lag is None and each.id.kind == "stream"))
+        for each in loops
+    )

@@ -1,0 +1,118 @@
+"""Judges a new version by the rule of ``progress.py``, and by the groups that it takes over from the old one.
+
+The verdict only says whether the deploy has succeeded. ``decide.py`` decides whether the old version returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftlog.deployment.declaration import Version
+from raftlog.deployment.observed import Job, storable
+from raftlog.deployment.progress import Group, Watch
+from raftlog.deployment.protocol import GroupGuard, LoopId
+from raftlog.util.units import format_rounded_duration
+
+CONFIRM_S: Final = 30.0
+"""Only progress counts that a group shows this long after the gate has opened, because a program may still be
+creating its loops.
+"""
+MISSING_S: Final = 120.0
+"""How long a deploy waits for a loop that the old version had, unless its timeout is shorter."""
+DEAD_LETTERS_MAX: Final = 10
+"""How many dead letters or late records of a group make a deploy fail, if no record has succeeded."""
+
+
+class Verdict(NamedTuple):
+    """What a deploy has come to. It has succeeded if neither ``error`` nor ``waits_for`` is set."""
+
+    error: str | None = None
+    waits_for: str | None = None
+    warning: str | None = None
+
+
+def guard_of(version: Version, jobs: Iterable[Job]) -> GroupGuard:
+    """Return what keeps a version's new groups from taking the place of the old version's."""
+    loops = (
+        *version.loops,
+        *(loop.id for job in jobs if job.version == version.number for loop in job.loops),
+    )
+    read = {(loop.group, topic) for loop in loops for topic in loop.topics}
+    unread = (
+        replace(old, topics=tuple(topic for topic in old.topics if (old.group, topic) not in read))
+        for old in version.inherited
+    )
+    missing = tuple(each for each in unread if each.topics)
+    return GroupGuard(version.inherited, missing) if missing else GroupGuard()
+
+
+def replacement(version: Version, jobs: Sequence[Job]) -> tuple[str, float] | None:
+    """Say which new group is held at the gate, and return for how many seconds it has waited there."""
+    guard = guard_of(version, jobs)
+    for loop in (loop for job in jobs for loop in job.loops if loop.state == "at_gate"):
+        if (old := guard.replaced_by(loop.id)) is not None:
+            why = (
+                f"the new group {loop.id.group} would replace {_reader(old)}, and process its records again; "
+                "keep the old name, or pass --replace-groups if this is intended"
+            )
+            return storable(why), loop.for_s
+    return None
+
+
+def before_gate(version: Version, jobs: Sequence[Job], timeout_s: float) -> Verdict | None:
+    """Return the verdict on a version that has a new group in place of an old one, or else None.
+
+    The old group's loop may still come, in which case the new group is only an addition.
+    """
+    if (held := replacement(version, jobs)) is None:
+        return None
+    why, for_s = held
+    if for_s >= (limit_s := min(MISSING_S, timeout_s)):
+        return Verdict(error=why)
+    return Verdict(waits_for=f"has {format_rounded_duration(limit_s)} to create its other loops: {why}")
+
+
+def after_gate(version: Version, jobs: Sequence[Job], watch: Watch, timeout_s: float) -> Verdict:
+    """Judge a version that has passed the gate, and whose programs are still running."""
+    if error := next(filter(None, map(_early_failure, watch.groups)), None):
+        return Verdict(error=error)
+    if (held := before_gate(version, jobs, timeout_s)) is not None:
+        return held
+    unproven = [each for each in watch.groups if each.progress_at_s < CONFIRM_S or each.lacks_success]
+    if watch.watched_s < CONFIRM_S:
+        return Verdict(waits_for=f"has to keep working for {CONFIRM_S:g} s")
+    if unproven and watch.watched_s >= CONFIRM_S + timeout_s:
+        return Verdict(error=storable("; ".join(each.why_no_progress(timeout_s) for each in unproven)))
+    if unproven:
+        names, limit = ", ".join(each.id.group for each in unproven), format_rounded_duration(timeout_s)
+        return Verdict(waits_for=f"has until --timeout ({limit}) to show progress in group {names}")
+    if any(not job.loops for job in jobs) and watch.watched_s < CONFIRM_S + timeout_s:
+        return Verdict(waits_for="has to report from every replica")
+    if not (missing := ", ".join(map(_reader, guard_of(version, jobs).missing))):
+        return Verdict()
+    if watch.watched_s < (limit_s := min(MISSING_S, timeout_s)):
+        return Verdict(waits_for=f"has {format_rounded_duration(limit_s)} to create a loop for {missing}")
+    return Verdict(warning=storable(f"warning: unlike the previous version, it has no loop for {missing}"))
+
+
+def _early_failure(group: Group) -> str | None:
+    """Return why a group is clearly broken, so that the deploy need not wait for its timeout."""
+    if not group.lacks_success:
+        return None
+    name, loops = f"group {group.id.group}", group.loops
+    if (dead_letters := sum(each.dead_letters for each in loops)) >= DEAD_LETTERS_MAX:
+        return f"{name} wrote {dead_letters} dead letters, and no record succeeded{group.cause}"
+    if not any(each.state in ("running", "ended") and each.for_s >= CONFIRM_S for each in loops):
+        return None
+    if (late := sum(each.late for each in loops)) >= DEAD_LETTERS_MAX:
+        return f"{late} records of {name} were late, and none succeeded within {CONFIRM_S:g} s"
+    if any(each.failed_calls for each in loops):
+        return f"calls of {name} failed, and none succeeded within {CONFIRM_S:g} s{group.cause}"
+    return None
+
+
+def _reader(loop: LoopId) -> str:
+    return f"group {loop.group} on topic {', '.join(loop.topics)}"

@@ -1,0 +1,133 @@
+"""The old version runs again after a failed deploy, and a rollback returns to the version that ran before."""
+
+import pytest
+
+import raftlog
+from raftlog.errors import ConfigError
+from tests.deployment.program_kit import pipeline, stage
+
+
+def works(record, *_):
+    return record.value
+
+
+def broken(*_):
+    raise NameError("a typing error")
+
+
+def window(size="10s", **settings):
+    def make(fn):
+        return {"fn": raftlog.windows.tumbling(size, lambda total, record: total + bool(fn(record)), 0)}
+
+    return lambda fn: make(fn) | {"event_time": raftlog.EventTime("1s")} | settings
+
+
+def function(**settings):
+    return lambda fn: {"fn": fn} | settings
+
+
+def in_batches(fn):
+    return {"fn": lambda records: [fn(each) for each in records], "batch_size": 4}
+
+
+STATE, TIME = raftlog.State(), raftlog.EventTime("1s")
+SETTINGS = {
+    "plain": function(),
+    "two sources": function(source=["in", "more"]),
+    "another sink": function(sink="middle"),
+    "batches": in_batches,
+    "at-least-once": function(semantics="at-least-once"),
+    "no order": function(order="none"),
+    "order by key": function(order="key"),
+    "time": function(event_time=TIME),
+    "state": function(state=STATE),
+    "state and time": function(state=STATE, event_time=TIME),
+    "state and two sources": function(state=STATE, source=["in", "more"]),
+    "window": window(),
+    "longer window": window("1m"),
+}
+QUICK = [("state", "state and two sources"), ("time", "window"), ("plain", "no order"), ("no order", "plain")]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        pytest.param(old, new, marks=() if (old, new) in QUICK else pytest.mark.slow)
+        for old in SETTINGS
+        for new in SETTINGS
+        if old != new
+    ],
+)
+def test_the_old_settings_work_again_after_a_version_without_a_success(site, old, new):
+    """This runs the three processors directly, because a deploy would add only waiting."""
+
+    async def run(log, settings):
+        async with log.producer() as producer:
+            for _ in range(3):
+                await producer.send("in", b"value", b"key")
+        return await log.process(**stage(until="end", **settings)).wait()
+
+    assert site.kit.with_log(lambda log: run(log, SETTINGS[old](works))).succeeded == 3
+    try:
+        failed = site.kit.with_log(lambda log: run(log, SETTINGS[new](broken) | {"retries": 0}))
+    except (raftlog.errors.StateMismatch, ConfigError):
+        dead_letters = 0
+    else:
+        assert (failed.succeeded, dead_letters := failed.dead_letters) == (0, 3)
+    again = site.kit.with_log(lambda log: run(log, SETTINGS[old](works)))
+    assert again.succeeded in (6 - dead_letters, 6)
+
+
+@pytest.mark.parametrize(("old", "new"), QUICK[:3])
+def test_the_old_settings_are_still_rejected_after_a_success(site, old, new):
+    async def run(log, name):
+        async with log.producer() as producer:
+            await producer.send("in", b"value", b"key")
+        await log.process(**stage(until="end", **SETTINGS[name](works))).wait()
+
+    for name in (old, new):
+        site.kit.with_log(lambda log, name=name: run(log, name))
+    with pytest.raises((raftlog.errors.StateMismatch, ConfigError)):
+        site.kit.with_log(lambda log: run(log, old))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("old", "new"), QUICK)
+def test_the_old_version_continues_after_a_failed_deploy(site, old, new):
+    site.start_traffic()
+    assert site.deploy(pipeline(stage(**SETTINGS[old](works))))[0] == 0
+    assert site.deploy(pipeline(stage(retries=0, **SETTINGS[new](broken))))[0] == 1
+    site.loop.run_for(60)
+    status, results = site.kit.status(), site.read("out")
+    assert (status.state, status.version, status.restarts) == ("running", 1, 0)
+    assert {*results, *site.read("in.dead")} >= set(site.sent[:-1])
+    assert len(results) == len(set(results))
+
+
+@pytest.mark.parametrize(
+    ("history", "expected"),
+    [
+        ("deploy deploy back deploy", 1),
+        ("deploy pause deploy deploy resume", 1),
+        ("deploy deploy begin", 2),
+        pytest.param("deploy pause deploy resume deploy", 2, marks=pytest.mark.slow),
+        pytest.param("deploy deploy deploy back", 1, marks=pytest.mark.slow),
+        pytest.param("deploy deploy back deploy fail fail fail fail", 1, marks=pytest.mark.slow),
+    ],
+)
+def test_a_rollback_returns_to_the_version_that_ran_before(deployments, history, expected):
+    def back(request):
+        return deployments.call("rollback", "app", None, 60, False, True, request).version
+
+    steps = {
+        "deploy": lambda: deployments.deploy("works"),
+        "fail": lambda: deployments.deploy("exits"),
+        "begin": lambda: deployments.start_deploy("unplaced"),
+        "back": lambda: deployments.outcome(back("first")),
+        "pause": lambda: deployments.call("pause", "app"),
+        "resume": lambda: (deployments.call("resume", "app"), deployments.loop.run_for(10)),
+    }
+    for step in history.split():
+        steps[step]()
+    assert deployments.status().rollback_version == back("last") == expected
+    deployments.until(lambda: deployments.ray.working() == [expected])

@@ -1,0 +1,174 @@
+"""On a Ray cluster with several nodes, broken versions fail their deploys, good ones succeed, and dead or
+hung deployments are reported. The cases of a test run side by side, because they mostly wait.
+"""
+
+import os
+import shutil
+import tempfile
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from ray_nodes import BIN, RayNodes, attached_to
+from waiting import until
+
+import raftlog
+from raftlog.actors.job_memory import MARGIN, measure_node
+from raftlog.errors import DeployFailed
+
+pytestmark = pytest.mark.slow
+
+TIMEOUT_S = 120
+
+
+class Site:
+    """Deploys the programs of ``deployed_programs.py``, and writes to their topics every two seconds."""
+
+    def __init__(self, nodes, log, folder):
+        self.nodes, self.log, self.folder = nodes, log, folder
+        self.busy_topics, self.is_over = [], threading.Event()
+        (folder / "code").mkdir()
+        shutil.copy(Path(__file__).with_name("deployed_programs.py"), folder / "code" / "main.py")
+
+    def keep_writing(self):
+        with self.log.producer() as producer:
+            while not self.is_over.wait(2):
+                for topic in list(self.busy_topics):
+                    producer.send(topic, b"value", b"key")
+
+    def deploy(self, name, *programs, is_busy=True, **options):
+        """Deploy these programs one after the other, and return the error of the last, or "succeeded"."""
+        for topic in (name, f"{name}-out"):
+            self.log.create_topic(topic, partitions=1)
+        self.busy_topics += [name] * is_busy
+        for number, program in enumerate(programs or [name], 1):
+            command = ["python", "main.py", program, name, str(self.folder)]
+            env = {"env_vars": {"NUMBER": str(number)}}
+            try:
+                raftlog.deploy(
+                    name,
+                    command,
+                    working_dir=self.folder / "code",
+                    runtime_env=env,
+                    timeout=TIMEOUT_S,
+                    **options,
+                )
+            except DeployFailed as error:
+                print(time.strftime("%X"), error)
+                return str(error)
+            print(time.strftime("%X"), name, number, "has succeeded")
+        return "succeeded"
+
+    def status(self, name):
+        return raftlog.deployments()[name].describe()
+
+    def arm(self, name):
+        (self.folder / f"{name}-armed").touch()
+
+
+@contextmanager
+def running_site(folder, **variables):
+    with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as sessions:
+        variables |= {
+            "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
+            "RAFTLOG_STATE_DIR": f"{sessions}/state",
+        }
+        nodes = RayNodes(folder, sessions, 1, cpus=0, dashboard=True, **variables)
+        try:
+            for number in (1, 2):
+                nodes.start(number, "--num-cpus=2")
+            nodes.raftlog("start", "--data-dir", "$RAFTLOG_DISK/data", "--brokers", "1")
+            with attached_to(nodes), raftlog.connect() as log, ThreadPoolExecutor(1) as pool:
+                site = Site(nodes, log, folder)
+                pool.submit(site.keep_writing)
+                try:
+                    yield site
+                finally:
+                    site.is_over.set()
+        finally:
+            nodes.kill()
+            for file in Path(sessions).glob("session_2*/logs/raftlog-default-deployments.log"):
+                print(file.read_text())  # pytest shows this if the test fails
+
+
+def side_by_side(function, cases):
+    with ThreadPoolExecutor(len(cases)) as pool:
+        return dict(zip(cases, pool.map(function, cases), strict=True))
+
+
+def test_broken_versions_fail_their_deploys(tmp_path):
+    causes = {
+        "second-stage": [
+            "group second-stage-second failed",
+            "`raftlog deployments rollback second-stage --to 1`",
+        ],
+        "hang": ["group hang-first has made no progress", "a larger --timeout"],
+        "second-model": ["FileNotFoundError: weights.bin"],
+        "broken-sink": ["ZeroDivisionError"],
+        "renamed": ["would replace group renamed-second", "version 1 is still running"],
+        "late": ["group late-window were late", "version 1 is"],
+        "relative-table": ["is inside the deployment's temporary folder"],
+    }
+    before = {"second-stage": ["good"], "renamed": ["good"], "late": ["late"]}
+    with running_site(tmp_path) as site:
+        errors = side_by_side(lambda name: site.deploy(name, *before.get(name, ()), name), causes)
+    assert {name: error for name, error in errors.items() if not all(c in error for c in causes[name])} == {}
+
+
+def test_good_versions_succeed_and_dead_or_hung_ones_are_reported(tmp_path):
+    good = ["idle", "slow-batches", "slow-loops", "long-task", "own-loop"]
+    restarted, stalled = ["dead-thread", "dead-main-thread"], ["hung-sink", "hung-restart"]
+
+    def run(name):
+        assert site.deploy(name, "good" if name == "idle" else name, is_busy=name != "idle") == "succeeded"
+        site.arm(name)
+        if name in restarted:
+            until(f"{name} is restarted", lambda: site.status(name).restarts, every_s=2)
+            assert "ZeroDivisionError" in site.status(name).last_failure.error
+        elif name in stalled:
+            until(f"{name} is stalled", lambda: site.status(name).state == "stalled", every_s=2)
+        elif name == "own-loop":
+            began = time.monotonic()
+            raftlog.deployments()[name].pause()
+            print(f"the pause took {time.monotonic() - began:.0f} s")
+            assert (tmp_path / "own-loop-flushed").exists()
+
+    with running_site(tmp_path) as site:
+        side_by_side(run, good + restarted + stalled)
+        health = site.nodes.run("raftlog", "health").stdout
+        print(health, site.nodes.raftlog("deployments", "list"))
+        assert {name for name in raftlog.deployments() if f"deployment {name} is" in health} == set(stalled)
+        assert [site.status(name).restarts for name in (*good, "hung-sink")] == [0] * 6
+
+
+def test_a_leaking_program_is_restarted_before_ray_kills_the_broker(tmp_path):
+    # The cluster itself needs about 2 GB. The leak ends near Ray's threshold, even if nothing kills it.
+    memory = measure_node(None)
+    room = 2e9 + 3 * MARGIN * memory.total_bytes
+    if (threshold := (memory.used_bytes + room) / memory.total_bytes) > 0.85:
+        pytest.skip("this machine has too little free memory")
+    (tmp_path / "leak-limit").write_text(str(int(room / 10e6)))
+    with running_site(tmp_path, RAY_memory_usage_threshold=f"{threshold:.3f}") as site:
+        programs = {"leak": "leak", "innocent": "good"}
+        side_by_side(lambda name: site.deploy(name, programs[name], memory="256MiB"), programs)
+
+        def brokers():
+            titles = {pid: Path(f"/proc/{pid}/cmdline") for n in range(3) for pid in site.nodes.processes(n)}
+            return {pid for pid, title in titles.items() if b"ray::Broker" in read_if_there(title)}
+
+        before = brokers()
+        site.arm("leak")
+        until("the leaking program is restarted", lambda: site.status("leak").restarts, every_s=1)
+        assert "its node was nearly out of memory" in site.status("leak").last_failure.error
+        until("it runs again", lambda: site.status("leak").state == "running", every_s=1)
+        assert (site.status("innocent").restarts, brokers(), len(before)) == (0, before, 1)
+
+
+def read_if_there(path):
+    try:
+        return path.read_bytes()
+    except OSError:
+        return b""
