@@ -1,12 +1,13 @@
-"""A deployed pipeline of two stages, which is redeployed, rolled back and restarted during the year."""
+"""A deployed pipeline of two stages, which is redeployed, broken, rolled back and restarted all year."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from raftlog import Output, aio
 from raftlog.client.admin.deployment_problems import deployment_problems
@@ -21,7 +22,7 @@ from raftlog.stateful import KeyState, State
 from simulator.checks.observed_state import Violation
 from simulator.year.incidents import Incident
 from simulator.year.ray_jobs import SimJobs
-from simulator.year.site import Site
+from simulator.year.site import Main, Site
 from simulator.year.workloads.workload import OUTPUTS, Workload
 
 _NAME: Final = "app"
@@ -30,8 +31,9 @@ _REQUESTS: Final = "requests"
 _CLEANED: Final = "cleaned"
 _NUMBERED: Final = "numbered"
 _TIMEOUT_S: Final = 60.0
+_BROKEN_TIMEOUT_S: Final = 10.0
 _REDEPLOY_DAYS: Final = 14
-_TRAFFIC_INTERVAL_S: Final = 0.5
+_TRAFFIC_INTERVAL_S: Final = 2.0
 
 
 async def _clean(record: Record[bytes]) -> bytes | None:
@@ -43,13 +45,47 @@ def _number(record: Record[bytes], state: KeyState) -> Output:
     return Output(b"%s %d" % (record.value, state.value), key=_NUMBERED.encode())
 
 
-async def _pipeline(log: aio.Log) -> None:
-    first = log.process(_REQUESTS, _CLEANED, _CLEANED, _clean)
-    second = log.process(_CLEANED, OUTPUTS, _NUMBERED, _number, state=State())
+async def _pipeline(
+    log: aio.Log,
+    clean: Callable[..., Any] = _clean,
+    number: Callable[..., Any] = _number,
+    group: str = _NUMBERED,
+) -> None:
+    first = log.process(_REQUESTS, _CLEANED, _CLEANED, clean)
+    second = log.process(_CLEANED, OUTPUTS, group, number, state=State())
     await asyncio.gather(first.wait(), second.wait())
 
 
-PROGRAMS: Final = {"pipeline": _pipeline}
+class _MissingModel(Exception):
+    """The error with which a broken version exits."""
+
+
+async def _exit_at_once(_log: aio.Log) -> None:
+    raise _MissingModel
+
+
+def _raise(*_: object) -> None:
+    raise NameError("a typing error")
+
+
+async def _hang(_record: Record[bytes]) -> None:
+    await asyncio.Event().wait()
+
+
+async def _add_source_and_raise(log: aio.Log) -> None:
+    first = log.process(_REQUESTS, _CLEANED, _CLEANED, _raise)
+    second = log.process([_CLEANED, _REQUESTS], OUTPUTS, _NUMBERED, _raise, state=State())
+    await asyncio.gather(first.wait(), second.wait())
+
+
+_BROKEN: Final[dict[str, Main]] = {
+    "second-stage-raises": partial(_pipeline, number=_raise),
+    "adds-a-source-and-raises": _add_source_and_raise,
+    "renames-a-group": partial(_pipeline, group="renamed"),
+    "hangs": partial(_pipeline, clean=_hang),
+    "exits": _exit_at_once,
+}
+PROGRAMS: Final[dict[str, Main]] = {"pipeline": _pipeline, **_BROKEN}
 """The programs that can be deployed, by their command."""
 
 
@@ -70,8 +106,8 @@ class Deployments(Workload):
         site.away.add(_NAME)  # until the first deploy
         self._is_deploy_due = False
         self._last_deploy_day = -_REDEPLOY_DAYS
-        self._may_roll_back = False
         self._kills = 0
+        self._broken = itertools.cycle(_BROKEN)
 
     async def _supervise(self, log: aio.Log) -> None:
         cluster = self.site.cluster
@@ -97,7 +133,7 @@ class Deployments(Workload):
 
     def unfinished(self) -> Iterable[str]:
         """Fail at once if a program has died. The supervisor would restart it, and so hide the fault."""
-        for error in self._jobs.errors:
+        for error in (each for each in self._jobs.errors if not isinstance(each, _MissingModel)):
             raise Violation(f"client died: a deployed program ended with {error!r}") from error
         return ()
 
@@ -105,32 +141,63 @@ class Deployments(Workload):
         if self._is_deploy_due:
             self._is_deploy_due, self._last_deploy_day = False, self.site.day
             self._deploy()
+            if (self.site.counts["deploys"] + self.site.counts["rollbacks"]) % 2 == 0:
+                self._deploy_broken(next(self._broken))
         for status in self._statuses():
             if status.restarts > self._kills:
                 raise Violation(f"client died: the deployment was restarted after {status.last_failure}")
 
     def _deploy(self) -> None:
         """Deploy a new version or roll back, while records keep arriving."""
-        site, supervisor = self.site, self._supervisor
-        options = _TIMEOUT_S, False, False, f"request of day {site.day}"
-        if self._may_roll_back and site.random.random() < 0.25:
-            kind, request = "rollbacks", supervisor.rollback(_NAME, None, *options)
-        else:
-            package = Package(b'{"env_vars": {"DAY": "%03d"}}' % site.day, None)
-            kind, request = "deploys", supervisor.deploy(_NAME, Program(("pipeline",)), package, *options)
-        number = site.run(_SUPERVISOR, request).version
-        site.counts[kind] += 1
-        self._may_roll_back = kind == "deploys" and number > 1
-        site.note(f"version {number} is deployed")
+        site = self.site
+        may_roll_back = any(each.rollback_version for each in self._statuses())
+        is_rollback = may_roll_back and site.random.random() < 0.25
+        site.counts["rollbacks" if is_rollback else "deploys"] += 1
+        self._wait_until_running(self._roll_back() if is_rollback else self._submit("pipeline", _TIMEOUT_S))
+        site.away.discard(_NAME)
 
+    def _deploy_broken(self, program: str) -> None:
+        """Deploy a version that has to fail, and go back if it stays current, as the command advises."""
+        (before,) = self._statuses()
+        number = self._submit(program, _BROKEN_TIMEOUT_S)
+        self.site.counts["broken deploys"] += 1
+        status = self._wait(lambda each: each.new_version is None, f"the deploy of {program} does not end")
+        if status.versions[-1].outcome != "failed":
+            raise Violation(f"deploy: version {number}, whose program {program}, was confirmed")
+        if status.version == number:
+            self._roll_back()
+        self._wait_until_running(before.version)
+
+    def _submit(self, program: str, timeout_s: float) -> int:
+        site = self.site
+        package = Package(b'{"env_vars": {"DAY": "%03d"}}' % site.day, None)
+        options = timeout_s, False, False, f"{program} on day {site.day}"
+        ticket = site.run(_SUPERVISOR, self._supervisor.deploy(_NAME, Program((program,)), package, *options))
+        site.note(f"version {ticket.version} is deployed: {program}")
+        return ticket.version
+
+    def _roll_back(self) -> int:
+        site = self.site
+        request = self._supervisor.rollback(
+            _NAME, None, _TIMEOUT_S, False, False, f"rollback at {site.now_ms}"
+        )
+        number = site.run(_SUPERVISOR, request).version
+        site.note(f"version {number} is deployed again")
+        return number
+
+    def _wait_until_running(self, number: int | None) -> None:
+        wanted = "running", number
+        self._wait(lambda each: (each.state, each.version) == wanted, f"version {number} does not take over")
+
+    def _wait(self, condition: Callable[[DeploymentStatus], bool], problem: str) -> DeploymentStatus:
         def obstacles() -> Iterator[str]:
             (status,) = self._statuses()
-            if (status.state, status.version) != ("running", number):
-                site.run(self.writer, self._send())
-                yield f"version {number} does not take over ({status.state}: {status.detail})"
+            if not condition(status):
+                self.site.run(self.writer, self._send())
+                yield f"{problem} ({status.state}: {status.detail or status.last_failure})"
 
-        site.wait(obstacles, "deploy", _TRAFFIC_INTERVAL_S)
-        site.away.discard(_NAME)
+        self.site.wait(obstacles, "deploy", _TRAFFIC_INTERVAL_S)
+        return self._statuses()[0]
 
     def incidents(self) -> Iterable[Incident]:
         return [Incident("deployed program crashes", self._crash)]
