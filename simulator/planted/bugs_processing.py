@@ -34,7 +34,7 @@ PROCESSING: Final = (
     _in_outage(
         "the success that ends an outage condemns the records that failed in it",
         "failure_policy",
-        "suspect.witnessed, suspect.had_witness = self.ticket(now), True",
+        "suspect.had_witness = suspect.witnessed.number",
         "return True",
         Trouble(outage_s=4.0),
     ),

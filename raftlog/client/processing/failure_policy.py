@@ -157,8 +157,8 @@ class Suspect:
     """The moment at which the first witness succeeded."""
     confirmed: int | None = None
     """The ticket number of the failure after that, which only lacks the second witness."""
-    had_witness: bool = False
-    """Whether there has ever been a witness, even if it has become stale."""
+    had_witness: int = 0
+    """The ticket number of the latest first witness, even if it has become stale, or 0 if there was none."""
     is_in_streak: bool = False
     """Whether no call that could be its witness has succeeded since the first failure."""
     failing_since: float | None = None
@@ -453,7 +453,8 @@ class FailurePolicy:
             is_second = suspect.confirmed is not None and ticket.number > suspect.confirmed
             return is_second and not suspect.is_running
         if ticket.number > suspect.opened.number:
-            suspect.witnessed, suspect.had_witness = self.ticket(now), True
+            suspect.witnessed = self.ticket(now)
+            suspect.had_witness = suspect.witnessed.number
             if suspect.tries >= suspect.quick_tries and self.rules.retry_delay is None:
                 suspect.due_at = now
         return False
@@ -551,6 +552,7 @@ class FailurePolicy:
             for each in self.suspects.values()
             if each.tries >= each.needed_tries
             and not each.is_running
+            and each.tried > each.had_witness  # otherwise its failures may all belong to an outage
             and (each.had_witness or self._has_waited_for_witness(each.failure, doubtful, now))
         ]
         for each in bad:

@@ -18,10 +18,10 @@ from raftlog import EventTime, State, joins, windows
 from tests.client.processing.test_state import StateWorld
 
 KINDS = ("plain", "batch", "filter", "webhooks", "state", "timers", "window", "join", "as of")
-TRAFFIC = {"busy": (0.5, 2), "quiet": (9.0, 1), "bursts": (30.0, 40)}
+TRAFFIC = {"busy": (1.0, 3), "quiet": (9.0, 1), "bursts": (30.0, 40)}
 """The seconds between writes, and the number of records in each."""
 FAILURES = ("bad records", "outage", "both")
-QUICK = {("filter", "quiet", "outage"), ("timers", "quiet", "both"), ("join", "bursts", "bad records")}
+QUICK = {("batch", "quiet", "both"), ("timers", "quiet", "both"), ("join", "bursts", "bad records")}
 SEEDS = int(os.environ.get("POLICY_SEEDS", "1"))
 DURATION_S = 240
 OUTAGE_S = 120
