@@ -108,7 +108,7 @@ def test_the_work_does_not_grow_with_the_number_of_keys_in_state(kind: str, keys
         cluster.loop.run_for(10.0)
         assert not work.done()
         assert cluster.run(cluster.log.describe_group("g")).lag == 0
-        return {"one more key, and timers": cluster.count(add_keys, then_s=2.0)}
+        return {"one more key, and timers": cluster.count(add_keys, then_s=1.0)}
 
     with aging_cluster() as cluster:
         work, producer = cluster.run(start())
