@@ -101,9 +101,7 @@ def leak():
 
 def relative_table():
     for batch in raftlog.stream(name, group=f"{name}-sink"):
-        raftlog.write_parquet(
-            batch, Path("lake").resolve(), commit=(f"{name}-sink", raftlog.offsets_of(batch))
-        )
+        raftlog.write_parquet(batch, lake, commit=(f"{name}-sink", raftlog.offsets_of(batch)))
 
 
 PROGRAMS = {
@@ -128,5 +126,7 @@ PROGRAMS = {
 
 if __name__ == "__main__":
     program, name, folder = sys.argv[1:]
+    # On one machine, the head unpacks the folder again when the program attaches, so this has to come first.
+    lake = Path("lake").resolve()
     log = raftlog.connect()
     PROGRAMS[program]()
