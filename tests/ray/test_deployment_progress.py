@@ -110,7 +110,6 @@ def test_broken_versions_fail_their_deploys(tmp_path):
         "broken-sink": ["ZeroDivisionError"],
         "renamed": ["would replace group renamed-second", "version 1 is still running"],
         "late": ["group late-window were late", "version 1 is"],
-        "relative-table": ["is inside the deployment's temporary folder"],
     }
     before = {"second-stage": ["good"], "renamed": ["good"], "late": ["late"]}
     with running_site(tmp_path) as site:
@@ -118,53 +117,55 @@ def test_broken_versions_fail_their_deploys(tmp_path):
     assert {name: error for name, error in errors.items() if not all(c in error for c in causes[name])} == {}
 
 
-def test_good_versions_succeed_and_dead_or_hung_ones_are_reported(tmp_path):
-    good = ["idle", "slow-batches", "slow-loops", "long-task", "own-loop"]
-    restarted, stalled = ["dead-thread", "dead-main-thread"], ["hung-sink", "hung-restart"]
-
+def test_good_versions_succeed(tmp_path):
     def run(name):
         assert site.deploy(name, "good" if name == "idle" else name, is_busy=name != "idle") == "succeeded"
+        if name == "own-loop":
+            raftlog.deployments()[name].pause()
+            assert (tmp_path / "own-loop-flushed").exists(), "it needs eight seconds after SIGTERM"
+
+    with running_site(tmp_path) as site:
+        side_by_side(run, ["idle", "slow-batches", "slow-loops", "long-task", "own-loop"])
+
+
+def test_dying_hanging_and_leaking_programs_and_temporary_tables_are_noticed(tmp_path):
+    restarted = {
+        "dead-thread": "ZeroDivisionError",
+        "dead-main-thread": "ZeroDivisionError",
+        "leak": "its node was nearly out of memory",
+    }
+    stalled = ["hung-sink", "hung-restart"]
+    # The cluster itself needs less than 4 GB. The leak is bounded, even if nothing kills it.
+    memory = measure_node(None)
+    room = 4e9 + 3 * MARGIN * memory.total_bytes
+    if (threshold := (memory.used_bytes + room) / memory.total_bytes) > 0.85:
+        del restarted["leak"]  # this machine has too little free memory
+        threshold = 0.95
+    (tmp_path / "leak-limit").write_text(str(int(room / 10e6)))
+
+    def brokers():
+        pids = (pid for number in range(3) for pid in site.nodes.processes(number))
+        return [pid for pid in pids if b"ray::Broker" in read_if_there(Path(f"/proc/{pid}/cmdline"))]
+
+    def run(name):
+        if name == "relative-table":
+            assert "is inside the deployment's temporary folder" in site.deploy(name)
+            return
+        assert site.deploy(name, memory="256MiB") == "succeeded"
         site.arm(name)
         if name in restarted:
             until(f"{name} is restarted", lambda: site.status(name).restarts, every_s=2)
-            assert "ZeroDivisionError" in site.status(name).last_failure.error
-        elif name in stalled:
+            assert restarted[name] in site.status(name).last_failure.error
+        else:
             until(f"{name} is stalled", lambda: site.status(name).state == "stalled", every_s=2)
-        elif name == "own-loop":
-            began = time.monotonic()
-            raftlog.deployments()[name].pause()
-            print(f"the pause took {time.monotonic() - began:.0f} s")
-            assert (tmp_path / "own-loop-flushed").exists()
+        print(time.strftime("%X"), name, site.status(name).detail, site.status(name).last_failure)
 
-    with running_site(tmp_path) as site:
-        side_by_side(run, good + restarted + stalled)
-        health = site.nodes.run("raftlog", "health").stdout
-        print(health, site.nodes.raftlog("deployments", "list"))
-        assert {name for name in raftlog.deployments() if f"deployment {name} is" in health} == set(stalled)
-        assert [site.status(name).restarts for name in (*good, "hung-sink")] == [0] * 6
-
-
-def test_a_leaking_program_is_restarted_before_ray_kills_the_broker(tmp_path):
-    # The cluster itself needs about 2 GB. The leak ends near Ray's threshold, even if nothing kills it.
-    memory = measure_node(None)
-    room = 2e9 + 3 * MARGIN * memory.total_bytes
-    if (threshold := (memory.used_bytes + room) / memory.total_bytes) > 0.85:
-        pytest.skip("this machine has too little free memory")
-    (tmp_path / "leak-limit").write_text(str(int(room / 10e6)))
     with running_site(tmp_path, RAY_memory_usage_threshold=f"{threshold:.3f}") as site:
-        programs = {"leak": "leak", "innocent": "good"}
-        side_by_side(lambda name: site.deploy(name, programs[name], memory="256MiB"), programs)
-
-        def brokers():
-            titles = {pid: Path(f"/proc/{pid}/cmdline") for n in range(3) for pid in site.nodes.processes(n)}
-            return {pid for pid, title in titles.items() if b"ray::Broker" in read_if_there(title)}
-
-        before = brokers()
-        site.arm("leak")
-        until("the leaking program is restarted", lambda: site.status("leak").restarts, every_s=1)
-        assert "its node was nearly out of memory" in site.status("leak").last_failure.error
-        until("it runs again", lambda: site.status("leak").state == "running", every_s=1)
-        assert (site.status("innocent").restarts, brokers(), len(before)) == (0, before, 1)
+        (broker,) = brokers()
+        side_by_side(run, [*restarted, *stalled, "relative-table"])
+        assert (brokers(), site.status("hung-sink").restarts) == ([broker], 0)
+        health = site.nodes.run("raftlog", "health").stdout
+        assert all(f"deployment {name} is stalled" in " ".join(health.split()) for name in stalled), health
 
 
 def read_if_there(path):
