@@ -103,7 +103,8 @@ def status_of(
     elif held := verdict.replacement(version, own):
         state, detail = "stalled", held[0]
     elif stalled and sum(job.state == "running" for job in own) == replicas:
-        state, detail = "stalled", "; ".join(each.why_no_progress(limit_s) for each in stalled)
+        state, now_s = "stalled", context.watch.watched_s
+        detail = "; ".join(each.why_no_progress(now_s - each.progress_at_s) for each in stalled)
     elif len(running) < replicas:
         restarts = [run for run in runs if run.backoff_s and run.replica not in running]
         state = "restarting" if restarts else "starting"

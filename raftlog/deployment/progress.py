@@ -51,7 +51,7 @@ class Group(NamedTuple):
         """The latest error of a loop after a colon, or an empty string."""
         return next((f": {storable(each.error)}" for each in self.loops if each.error), "")
 
-    def why_no_progress(self, limit_s: float) -> str:
+    def why_no_progress(self, for_s: float) -> str:
         """Say that the group has shown no progress for this long, and what its loops are doing."""
         states = {each.state for each in self.loops}
         if not states:
@@ -66,7 +66,7 @@ class Group(NamedTuple):
             why = "no record has succeeded; if one may take longer, deploy with a larger --timeout"
         error = self.cause and f" (last error{self.cause})"
         return (
-            f"group {self.id.group} has made no progress for {format_rounded_duration(limit_s)}: {why}{error}"
+            f"group {self.id.group} has made no progress for {format_rounded_duration(for_s)}: {why}{error}"
         )
 
 
