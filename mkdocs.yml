@@ -67,6 +67,7 @@ nav:
       - docs/STATE.md
       - docs/WINDOWS.md
       - docs/JOINS.md
+      - docs/REGROUP.md
       - docs/STATE_TOOLS.md
       - docs/TRANSACTIONS.md
   - Queue tasks:

@@ -84,6 +84,7 @@ if TYPE_CHECKING:
     from raftlog.environment import Transport
     from raftlog.errors import RaftlogError
     from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
+    from raftlog.regrouping import Regrouped, regroup
     from raftlog.schemas.schema_arguments import ArrowSchema, KeySchema, Schema
     from raftlog.stateful import EventTime, KeyState, State
 
@@ -123,6 +124,7 @@ __all__ = [
     "RaftlogError",
     "Record",
     "RecordMetadata",
+    "Regrouped",
     "RetryLater",
     "Run",
     "ScheduleDescription",
@@ -153,6 +155,7 @@ __all__ = [
     "parquet_files",
     "read_topic",
     "ready",
+    "regroup",
     "schemas",
     "serde",
     "serve",
@@ -208,6 +211,8 @@ _MODULE_BY_NAME = {
     "RetryLater": "raftlog.client.processing.retry_later",
     "Record": "raftlog.record.types",
     "RecordMetadata": "raftlog.record.types",
+    "Regrouped": "raftlog.regrouping",
+    "regroup": "raftlog.regrouping",
     "Run": "raftlog.client.runs.sync_run",
     "ScheduleDescription": "raftlog.client.admin.schedules",
     "SecurityDescription": "raftlog.client.admin.security",

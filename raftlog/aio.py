@@ -22,7 +22,7 @@ import contextlib
 import os
 import sys
 import weakref
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, Self, Unpack
@@ -42,7 +42,9 @@ from raftlog.client.cluster.transports import transport_of
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.aio_table import Table
 from raftlog.client.processing.aio_processing import AioProcessing as Processing
-from raftlog.client.processing.arguments import describe_work, warn_if_actor_options
+from raftlog.client.processing.arguments import warn_if_actor_options
+from raftlog.client.processing.pipeline import AioPipelineProcessing
+from raftlog.client.processing.stages import PlannedStage, plan_stages
 from raftlog.client.processing.state_table import AioStateTable, StateFormat
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.client.producer.core import ProducerCore
@@ -64,6 +66,7 @@ from raftlog.config import BrokerConfig, ConsumerConfig, ProducerConfig, QueueCo
 from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
 from raftlog.record.value_types import ReadT, ValueT
+from raftlog.regrouping import Source
 from raftlog.serde import Serde, json
 from raftlog.util.names import flatten_topic_names, validate_topic_name
 from raftlog.util.units import Size, Span, seconds_of
@@ -276,7 +279,7 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
     @documents_settings(ProcessSettings)
     def process(
         self,
-        source: str | Sequence[str],
+        source: Source,
         sink: str | None,
         group: str,
         fn: Callable[..., Any],
@@ -294,9 +297,13 @@ class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, Transaction
                 f"raftlog.aio runs one worker on the caller's event loop, got workers={workers}: use "
                 "raftlog.Log for more"
             )
-        work = describe_work(source, sink, group, fn, until, settings)
-        warn_if_actor_options(work)
-        processing = Processing(self._connected(), work, fn, source_for)
+        stages = plan_stages(source, sink, group, fn, until, settings)
+        warn_if_actor_options(stages[-1].work)
+
+        def start(stage: PlannedStage) -> Processing:
+            return Processing(self._connected(), *stage, source_for)
+
+        processing = start(stages[0]) if len(stages) == 1 else AioPipelineProcessing(stages, start)
         self._loop_state().handles.append(processing)
         return processing
 

@@ -104,12 +104,13 @@ class EventTime:
     Args:
         lateness: How far a record may lag behind the newest one of its partition, such as "10s", before the
             watermark passes it. Late records go to the topic ``<group>.late``. With "upstream", the
-            watermarks come from the previous stage, which must set ``forward``.
+            watermarks come from a stage that was built by hand, and that sets ``forward``.
         timestamp: Returns a record's time in milliseconds since the epoch. By default, the time is
             ``record.timestamp_ms``.
         idle: After a partition has had no records for this long, it no longer holds back other inputs or the
             next stage, and its watermark advances with the clock.
         forward: Write the watermarks to the sink, for a next stage with ``lateness="upstream"``.
+            :func:`raftlog.regroup` builds such stages for you.
         hold: Keep the forwarded watermarks this far behind, because the function writes outputs with
             timestamps that are up to this much older than the record or timer that causes them.
 

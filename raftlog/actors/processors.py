@@ -279,6 +279,20 @@ class ActorProcessing(Processing):
         """Return whether all workers have ended. See :class:`raftlog.Processing`."""
         return self._ended.done()
 
+    @property
+    def has_reached_end(self) -> bool:
+        """Whether the workers have processed everything that ``until`` asked for."""
+        return self.done() and not self._run.cancelled() and self._supervisor.has_reached_end
+
+    def has_ended(self, timeout: float | None) -> bool:
+        """Wait up to ``timeout`` seconds for all workers to end, and return whether they have."""
+        concurrent.futures.wait([self._ended], timeout)
+        return self._ended.done()
+
+    def request_stop(self) -> None:
+        """Ask all workers to end after their current calls, without waiting for them."""
+        self._call_soon(self._supervisor.stop)
+
     def wait(self, timeout: float | None = None) -> ProcessStats:
         """Wait until all workers have ended. See :class:`raftlog.Processing`."""
         with showing_progress(self._work, self._supervisor.stats, self._supervisor.meter):

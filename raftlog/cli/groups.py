@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
@@ -40,6 +41,7 @@ def list_groups(
 ) -> None:
     """List the consumer groups with their members, partitions and lag, and the state of their processors."""
     from raftlog.client.admin.groups import describe_consumer_groups
+    from raftlog.client.admin.stages import by_pipeline, processor_state
 
     with connected(ctx, cluster) as log:
         if quiet:
@@ -62,15 +64,16 @@ def list_groups(
         names=("group",),
         optional=("members", "partitions"),
     )
-    for group in groups:
+    for stages in by_pipeline(groups):
+        group = stages[0]
         rows.add_row(
             group.name,
             group.state,
-            str(len(group.members)),
-            str(len(group.offsets)),
-            str(group.lag),
-            *([group.processor.state if group.processor else "-"] if has_processors else []),
-            group.doubt,
+            str(sum(len(each.members) for each in stages)),
+            str(sum(len(each.offsets) for each in stages)),
+            str(sum(each.lag for each in stages)),
+            *([processor_state(stages) or "-"] if has_processors else []),
+            group.doubt or (f"{len(stages)} stages" if len(stages) > 1 else ""),
         )
     console().print(rows, markup=False)
 
@@ -82,12 +85,20 @@ def describe(
     """Show what a group's processor is doing, the group's dead letters and members, and its committed offset
     and lag in each partition.
     """
+    from raftlog.client.admin.stages import stages_in
+
     with connected(ctx, cluster) as log:
-        described = log.describe_group(group)
+        described = [log.describe_group(group)]
+        for stage in [] if as_json else stages_in(log.topics(), group):
+            with suppress(UnknownGroup):  # the stage has not started yet
+                described.append(log.describe_group(stage))
     if as_json:
-        print_json(described)
-    else:
-        _print_group(described, cluster)
+        print_json(described[0])
+        return
+    for each in described:
+        if each is not described[0]:
+            console().print("\nearlier stage: ", end="")
+        _print_group(each, cluster)
 
 
 def _print_group(group: GroupDescription, cluster: str = "default") -> None:
@@ -211,15 +222,19 @@ def delete(
     yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a group and its committed offsets. The group must have no members."""
+    from raftlog.client.admin.stages import stages_in
+
     with connected(ctx, cluster) as log:
-        described = log.describe_group(group)  # Raise UnknownGroup before prompting the user.
-        if described.protocol == "queue" and group not in log.groups():
+        stages = stages_in(log.topics(), group)
+        # Raise UnknownGroup before prompting the user.
+        if not stages and log.describe_group(group).protocol == "queue" and group not in log.groups():
             raise UnknownGroup(
                 f"group {group!r} is a task queue, not a consumer group",
                 hint="delete it with `raftlog queues delete TOPIC --group GROUP`",
             )
         if not yes:
-            typer.confirm(f"Delete group {group} and all offsets it has committed?", abort=True)
+            more = f", with the stages {', '.join(stages)} and their topics" if stages else ""
+            typer.confirm(f"Delete group {group} and all offsets it has committed{more}?", abort=True)
         log.delete_group(group)
     console().print(f"group {group} is deleted", markup=False)
 

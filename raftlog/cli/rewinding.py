@@ -1,15 +1,23 @@
-"""The steps of ``raftlog groups rewind``: move a pipeline's offsets, and then empty its state."""
+"""The steps of ``raftlog groups rewind``: move a pipeline's offsets, and then empty its state.
+
+A pipeline with ``regroup`` is rewound as a whole. Only the offsets in its original sources move, and its
+internal topics are emptied like its state.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
-from raftlog.client.processing.state.layout import PROGRESS_KEY, STATE_SUFFIX, Progress
-from raftlog.errors import ConfigError, UnknownGroup, UnknownTopic
+from raftlog.client.admin.stages import stages_in
+from raftlog.client.processing.state.layout import PROGRESS_KEY, STATE_SUFFIX, Progress, is_watermark
+from raftlog.errors import ConfigError, GroupNotEmpty, UnknownGroup
+from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of
 from raftlog.record.types import TopicPartition
+from raftlog.stateful import FOREVER
 from raftlog.telemetry.visible import shell_command
 from raftlog.util.names import name_with_suffix
 
@@ -21,75 +29,136 @@ _AUTO_REPLICAS: Final = 3
 
 
 class Rewind:
-    """Finds the sources and the state topic of a pipeline. Nothing changes until :meth:`run` is called.
+    """Finds the stages, sources and state topics of a pipeline. Nothing changes until :meth:`run` is called.
 
     Raises:
-        ConfigError: The group has no state topic.
+        ConfigError: The group has neither state nor stages, or is only one stage of a pipeline.
     """
 
     def __init__(self, log: Log, group: str) -> None:
         self._log = log
         self._group = group
-        name = name_with_suffix(group, STATE_SUFFIX)
-        try:
-            self.state: Final = log.describe_topic(name)
-        except UnknownTopic:
+        self._existing = existing = set(log.topics())
+        if group + REGROUPED_SUFFIX in existing and (pipeline := pipeline_of(group + REGROUPED_SUFFIX)):
+            raise ConfigError(
+                f"group {group!r} is a stage of the pipeline {pipeline!r}, which is only rewound as a whole",
+                hint=f"use {shell_command('raftlog groups rewind', pipeline)}",
+            )
+        self._stages = stages_in(existing, group)
+        if not self._stages and (name := name_with_suffix(group, STATE_SUFFIX)) not in existing:
             raise ConfigError(
                 f"group {group!r} has no state to rewind, because the topic {name!r} does not exist",
                 hint=f"to move only its offsets, use {shell_command('raftlog groups reset')}",
-            ) from None
-        existing = set(log.topics())
-        offsets = self._committed_offsets() or self._stored_offsets()
-        self._offsets = {place: offset for place, offset in offsets.items() if place.topic in existing}
+            )
+        self._running: dict[str, list[str]] = {}
+        """The members of each stage that has any."""
+        self._offsets: dict[str, dict[TopicPartition, int]] = {}
+        for each in (group, *self._stages):
+            offsets = self._committed_offsets(each) or self._stored_offsets(each)
+            self._offsets[each] = {place: at for place, at in offsets.items() if place.topic in existing}
 
-    def _committed_offsets(self) -> dict[TopicPartition, int]:
-        rows = []
-        with suppress(UnknownGroup):
-            rows = self._log.describe_group(self._group).offsets
+    def _committed_offsets(self, group: str) -> dict[TopicPartition, int]:
+        try:
+            described = self._log.describe_group(group)
+        except UnknownGroup:
+            return {}
+        if described.members:
+            self._running[group] = [each.member_id for each in described.members]
         return {
             TopicPartition(row.topic, row.partition): row.committed
-            for row in rows
+            for row in described.offsets
             if row.committed is not None
         }
 
-    def _stored_offsets(self) -> dict[TopicPartition, int]:
-        """Return the offsets that the state includes, for a group whose own offsets have expired."""
-        offsets: dict[TopicPartition, int] = {}
-        with self._log.consumer(self.state.name) as consumer:
+    def _progress_of(self, group: str) -> Iterator[tuple[int, Progress]]:
+        """Yield the progress records in a stage's state, from old to new, each with its partition."""
+        if (name := name_with_suffix(group, STATE_SUFFIX)) not in self._existing:
+            return
+        with self._log.consumer(name) as consumer:
             for record in consumer.records(until="end"):
                 if record.key == PROGRESS_KEY and record.value:
                     with suppress(msgspec.DecodeError):  # damaged state is a reason to rewind
-                        for topic, each in msgspec.json.decode(record.value, type=Progress).inputs.items():
-                            offsets[TopicPartition(topic, record.partition)] = each.offset
-        return offsets
+                        yield record.partition, msgspec.json.decode(record.value, type=Progress)
+
+    def _stored_offsets(self, group: str) -> dict[TopicPartition, int]:
+        """Return the offsets that the state includes, for a group whose own offsets have expired."""
+        return {
+            TopicPartition(topic, index): each.offset
+            for index, progress in self._progress_of(group)
+            for topic, each in progress.inputs.items()
+        }
 
     def run(self, to: ResetTo | Literal["current"]) -> dict[TopicPartition, int]:
-        """Rewind the pipeline, and return its new offsets.
+        """Rewind the pipeline, and return its new offsets in its original sources.
 
         The offsets move first, which fails if a worker is running. If the command is interrupted after that,
         workers stop with StateMismatch, and the command can be repeated.
         """
-        log, state = self._log, self.state
-        found: dict[TopicPartition, int] = {}
-        counts = []
-        for topic in sorted({place.topic for place in self._offsets}):
-            partitions = log.describe_topic(topic).partitions
-            counts.append(len(partitions))
-            target = (
-                to if to != "current" else self._current(topic, [each.start_offset for each in partitions])
-            )
-            found |= log.reset_offsets(self._group, topic, target, create=True)
-        # Recreating the topic here keeps settings such as max_message_bytes, and workers may lack the right.
-        replicas = len(state.partitions[0].replicas)
-        log.delete_topic(state.name)
-        log.create_topic(
-            state.name,
-            max(counts, default=len(state.partitions)),
-            replicas if replicas > _AUTO_REPLICAS else "auto",
-            config=state.config,
-        )
+        if self._stages and self._running:  # check all stages before the first one is changed
+            group, members = next(iter(self._running.items()))
+            raise GroupNotEmpty(f"group {group!r} has members: stop all workers first", members=members)
+        emptied = [
+            stage + REGROUPED_SUFFIX for stage in self._stages if to != "current" or not self._is_due(stage)
+        ]
+        log, found = self._log, dict[TopicPartition, int]()
+        counts: dict[str, int] = {}
+        for group, offsets in self._offsets.items():
+            for topic in sorted({place.topic for place in offsets if not self._is_internal(place.topic)}):
+                starts = [each.start_offset for each in log.describe_topic(topic).partitions]
+                counts[group] = max(counts.get(group, 0), len(starts))
+                target = to if to != "current" else _current(offsets, topic, starts)
+                found |= log.reset_offsets(group, topic, target, create=True)
+        for topic in emptied:
+            readers = [
+                group for group, read in self._offsets.items() if any(each.topic == topic for each in read)
+            ]
+            self._empty(topic, counts.get(readers[0]) if readers else None)
+            for group in readers:
+                log.reset_offsets(group, topic, "earliest", create=True)
+        for group in self._offsets:
+            if (name := name_with_suffix(group, STATE_SUFFIX)) in self._existing:
+                self._empty(name, counts.get(group))
         return found
 
-    def _current(self, topic: str, starts: list[int]) -> ResetTo:
-        places = (TopicPartition(topic, index) for index in range(len(starts)))
-        return {place: max(self._offsets.get(place, 0), starts[place.partition]) for place in places}
+    def _is_due(self, stage: str) -> bool:
+        """Return whether a stage has written records that the next one still has to process.
+
+        Old watermarks alone are not worth keeping, and those of a drain would drain the next stage again. A
+        table is read again from its original topic.
+        """
+        topic = stage + REGROUPED_SUFFIX
+        with self._log.consumer(topic) as consumer:
+            for offsets in self._offsets.values():
+                for place in [each for each in offsets if each.topic == topic]:
+                    consumer.seek(place, offsets[place])
+            if all(map(is_watermark, consumer.records(until="end"))):
+                return False
+        progress = dict(self._progress_of(stage)).values()
+        if any(each.feeds_table for each in progress):
+            return False
+        if any(each.watermark == FOREVER for each in progress):
+            raise ConfigError(
+                f"the drain of group {self._group!r} is unfinished, because {topic!r} still holds records",
+                hint="run the pipeline with until='drain' again, or rewind it to a time",
+            )
+        return True
+
+    def _is_internal(self, topic: str) -> bool:
+        return pipeline_of(topic) == self._group
+
+    def _empty(self, name: str, partitions: int | None) -> None:
+        """Recreate a topic. That keeps settings such as max_message_bytes, and workers may lack the right."""
+        topic = self._log.describe_topic(name)
+        replicas = len(topic.partitions[0].replicas)
+        self._log.delete_topic(name)
+        self._log.create_topic(
+            name,
+            partitions or len(topic.partitions),
+            replicas if replicas > _AUTO_REPLICAS else "auto",
+            config=topic.config,
+        )
+
+
+def _current(offsets: dict[TopicPartition, int], topic: str, starts: list[int]) -> ResetTo:
+    places = (TopicPartition(topic, index) for index in range(len(starts)))
+    return {place: max(offsets.get(place, 0), starts[place.partition]) for place in places}

@@ -4,7 +4,7 @@ transactions."""
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack
 
@@ -34,10 +34,12 @@ from raftlog.errors import Closed
 from raftlog.util.names import flatten_topic_names, validate_topic_name
 
 if TYPE_CHECKING:
+    from raftlog.actors.processors import ActorProcessing
     from raftlog.client.consumer.sync_consumer import Consumer
     from raftlog.client.consumer.sync_table import Table
     from raftlog.client.processing.caller import Caller
     from raftlog.client.processing.outcome import Processing
+    from raftlog.client.processing.stages import PlannedStage
     from raftlog.client.processing.sync_processing import ThreadProcessing
     from raftlog.client.processing.work import Work
     from raftlog.client.producer.sync_producer import Producer
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
     from raftlog.client.runs.sync_run import Run
     from raftlog.config import QueueConfig
     from raftlog.record.value_types import ReadT, ValueT
+    from raftlog.regrouping import Source
     from raftlog.serde import Serde
     from raftlog.util.units import Span
 
@@ -179,7 +182,7 @@ class Log(BlockingMethods):
     @documents_settings(ProcessSettings)
     def process(
         self,
-        source: str | Sequence[str],
+        source: Source,
         sink: str | None,
         group: str,
         fn: Callable[..., Any],
@@ -211,7 +214,7 @@ class Log(BlockingMethods):
         ``record.result``, :meth:`Queue.result` returns that value.
 
         Args:
-            source: The topic or topics to read.
+            source: The topic or topics to read. A :func:`raftlog.regroup` may stand for any of them.
             sink: The default topic for outputs. If it is None, every output must name its topic.
             group: The consumer group. All workers of the group share the source's partitions.
             fn: Called with one :class:`raftlog.Record`, or with a list of them if ``batch_size`` is set. It
@@ -231,11 +234,23 @@ class Log(BlockingMethods):
         Raises:
             ConfigError: Settings are unknown, out of range, or contradict each other.
         """
-        from raftlog.client.processing.arguments import actor_range, describe_work, warn_if_actor_options
-        from raftlog.client.processing.caller import Caller
+        from raftlog.client.processing.arguments import actor_range
+        from raftlog.client.processing.pipeline import PipelineProcessing
+        from raftlog.client.processing.stages import plan_stages
 
         actors, is_pool = actor_range(workers), isinstance(workers, tuple | list)
-        work = describe_work(source, sink, group, fn, until, settings, actors=actors, is_autoscaled=is_pool)
+        stages = plan_stages(source, sink, group, fn, until, settings, actors=actors, is_autoscaled=is_pool)
+        if len(stages) == 1:
+            return self._start_stage(stages[0], actors, is_pool)
+        return PipelineProcessing(stages, lambda stage: self._start_stage(stage, actors, is_pool))
+
+    def _start_stage(
+        self, stage: PlannedStage, actors: tuple[int, int] | None, is_pool: bool
+    ) -> ThreadProcessing | ActorProcessing:
+        from raftlog.client.processing.arguments import warn_if_actor_options
+        from raftlog.client.processing.caller import Caller
+
+        work, fn = stage
         client = self._connected()
         if actors is None:
             warn_if_actor_options(work)

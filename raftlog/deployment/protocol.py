@@ -58,6 +58,15 @@ class LoopId(GrowingStruct, frozen=True):
     kind: LoopKind
     group: str = ""
     topics: tuple[str, ...] = ()
+    pipeline: str = ""
+    """For an earlier stage of a pipeline with ``regroup``, the group that the user has named."""
+
+    _first_fields = 3
+
+    @property
+    def owner(self) -> str:
+        """The group that keeps the loop's position when stages are added, removed or renamed."""
+        return self.pipeline or self.group
 
 
 class LoopReport(GrowingStruct, frozen=True):
@@ -111,7 +120,7 @@ class GroupGuard(GrowingStruct, frozen=True):
 
     def replaced_by(self, loop: LoopId) -> LoopId | None:
         """Return the missing loop whose place this one would take, or None if it may pass the gate."""
-        known = {topic for each in self.known if each.group == loop.group for topic in each.topics}
+        known = {topic for each in self.known if each.owner == loop.owner for topic in each.topics}
         return next((each for each in self.missing if set(each.topics) & (set(loop.topics) - known)), None)
 
 

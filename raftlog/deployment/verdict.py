@@ -14,6 +14,7 @@ from raftlog.deployment.declaration import Version
 from raftlog.deployment.observed import Job, storable
 from raftlog.deployment.progress import Group, Watch
 from raftlog.deployment.protocol import GroupGuard, LoopId
+from raftlog.record.state_records import pipeline_of
 from raftlog.util.units import format_rounded_duration
 
 CONFIRM_S: Final = 30.0
@@ -40,9 +41,11 @@ def guard_of(version: Version, jobs: Iterable[Job]) -> GroupGuard:
         *version.loops,
         *(loop.id for job in jobs if job.version == version.number for loop in job.loops),
     )
-    read = {(loop.group, topic) for loop in loops for topic in loop.topics}
+    read = {(loop.owner, topic) for loop in loops for topic in loop.topics}
+    # Internal topics come and go with the stages of a pipeline.
+    read |= {(pipeline_of(topic) or "", topic) for old in version.inherited for topic in old.topics}
     unread = (
-        replace(old, topics=tuple(topic for topic in old.topics if (old.group, topic) not in read))
+        replace(old, topics=tuple(topic for topic in old.topics if (old.owner, topic) not in read))
         for old in version.inherited
     )
     missing = tuple(each for each in unread if each.topics)

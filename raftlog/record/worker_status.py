@@ -30,6 +30,8 @@ class Activity(msgspec.Struct, frozen=True):
     """The encoded size of these entries, with their keys."""
     has_tried_all: bool = False
     """Whether a waiting worker has tried every record that it can reach, so that those may all be bad."""
+    has_scattered_keys: bool = False
+    """Whether equal keys were seen to arrive in different partitions, which makes results incomplete."""
 
 
 PASS_BAD_RECORDS: Final = (
@@ -84,6 +86,7 @@ class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
     state_entries: int = 0
     state_bytes: int = 0
     has_tried_all: bool = False
+    has_scattered_keys: bool = False
 
     def aged(self, seconds: float) -> WorkerReport:
         """Return the report as it reads ``seconds`` after it was made."""

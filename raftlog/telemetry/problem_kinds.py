@@ -50,6 +50,7 @@ PROBLEM_KINDS: Final = {
     "tombstones": ProblemKind("A reader may miss tombstones, and keep deleted rows."),
     "ids": ProblemKind("A queue forgets task ids early."),
     "partitioner": ProblemKind("Producers send the same key to different partitions."),
+    "keys": ProblemKind("Equal keys do not meet in a window, a join or a function with state."),
     "late": ProblemKind("Many of a processor's recent records were late."),
     # Programs.
     "deployment": ProblemKind(
@@ -63,6 +64,7 @@ PROBLEM_KINDS: Final = {
     "stalled": ProblemKind("A group has stopped making progress.", ("RaftlogGroupStalled",)),
     "watermark": ProblemKind("A processor's watermark is waiting for a quiet partition."),
     "lag": ProblemKind("A group is far behind.", ("RaftlogGroupBehind",)),
+    "backlog": ProblemKind("Records have been waiting between two stages of a pipeline."),
     "table_history": ProblemKind("A table has so many versions that a pipeline's writes are slow."),
     "queue": ProblemKind("A queue has no workers, holds back new tasks, or is not protected from retention."),
     "dead": ProblemKind("A queue or a processor has dead letters.", ("RaftlogDeadLetters",)),

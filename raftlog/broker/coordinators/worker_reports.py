@@ -92,12 +92,15 @@ class Processor:
         self._error: str | None = None
         self._error_at = -math.inf
         self._times: TimeReports | None = None
+        self._has_scattered_keys = False
+        """Whether a worker has said so since the processor was last started."""
 
     def add(self, request: ReportWorkerRequest, client_id: str, now: float) -> None:
         """Record a worker's report."""
         report, is_new = request.report, request.worker not in self.workers
         if not self.workers:
-            self.started_at = now
+            self.started_at, self._has_scattered_keys = now, False
+        self._has_scattered_keys |= report.has_scattered_keys
         self.workers.pop(request.worker, None)
         self.setup, self.reported_at = request.setup, now
         if request.time is None:
@@ -144,6 +147,7 @@ class Processor:
         )
         summary = replace(
             summary,
+            has_scattered_keys=self._has_scattered_keys,
             skipped=self._skipped.at(now),
             skipped_stored=self._skipped_stored.at(now),
             state_entries=min(sum(each.report.state_entries for each in workers), _COUNT_MAX),

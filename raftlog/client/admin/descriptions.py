@@ -249,6 +249,8 @@ class WorkerDescription(Description, frozen=True):
     """The encoded size of those entries, with their keys."""
     has_tried_all: bool = False
     """Whether the worker is waiting although it has tried every record that it can reach."""
+    has_scattered_keys: bool = False
+    """Whether equal keys were seen to arrive in different partitions, which makes results incomplete."""
 
     _first_fields = 8
 
@@ -294,6 +296,8 @@ class ProcessorDescription(Description, frozen=True):
     """Whether the processor is waiting although it has tried every record that it can reach. The records
     themselves may then be bad.
     """
+    has_scattered_keys: bool = False
+    """Whether equal keys were seen to arrive in different partitions, which makes results incomplete."""
 
     _first_fields = 8
 

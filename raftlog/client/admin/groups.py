@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from math import inf
@@ -31,6 +32,8 @@ from raftlog.client.admin.group_status import queue_topic_of, status_of, with_al
 from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.admin.queues import QueueAdmin
+from raftlog.client.admin.stages import stages_in
+from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView
@@ -50,10 +53,12 @@ from raftlog.client.consumer.offsets import (
 )
 from raftlog.errors import (
     ConfigError,
+    GroupNotEmpty,
     OffsetOutOfRange,
     PermissionDenied,
     RaftlogError,
     UnknownGroup,
+    UnknownTopic,
     UnstableOffsets,
 )
 from raftlog.net.rpc import (
@@ -72,8 +77,9 @@ from raftlog.net.rpc import (
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.gap import offsets_between
+from raftlog.record.state_records import REGROUPED_SUFFIX, STATE_SUFFIX
 from raftlog.record.types import TopicPartition
-from raftlog.util.names import validate_topic_name
+from raftlog.util.names import name_with_suffix, validate_topic_name
 
 log = logging.getLogger("raftlog.client")
 
@@ -238,10 +244,39 @@ class GroupMethods(ClusterMethods):
     async def delete_group(self, group: str, timeout: float = CALL_TIMEOUT_S) -> None:
         """Delete a group and its committed offsets.
 
+        If the group is a pipeline with :func:`raftlog.regroup`, its earlier stages are deleted too, with
+        their state and their internal topics.
+
         Raises:
             UnknownGroup, GroupNotEmpty, UnstableOffsets, ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
+        topics = (await self._cluster.metadata(None, timeout=timeout)).topics
+        stages = stages_in((row.name for row in topics), group)
+        for stage in stages:
+            described = await self._describe_consumer_group(stage)
+            if described is not None and described.members:
+                raise GroupNotEmpty(
+                    f"cannot delete group {group!r} while its stage {stage!r} has members: stop its workers",
+                    members=sorted(each.member_id for each in described.members),
+                )
+        try:
+            await self._delete_group(group, timeout)
+        except UnknownGroup:
+            if not stages:  # otherwise an earlier call was interrupted, or the last stage has never started
+                raise
+        for stage in stages:
+            await self._delete_stage(stage, timeout)
+
+    async def _delete_stage(self, stage: str, timeout: float) -> None:
+        """Delete an earlier stage of a pipeline. Its internal topic identifies it, and so goes last."""
+        with suppress(UnknownGroup):
+            await self._delete_group(stage, timeout)
+        for name in (name_with_suffix(stage, STATE_SUFFIX), stage + REGROUPED_SUFFIX):
+            with suppress(UnknownTopic):
+                await remove_topic(self._cluster, name, timeout)
+
+    async def _delete_group(self, group: str, timeout: float) -> None:
         attempts = UncertainAttempts()
         try:
             await self._call(

@@ -31,6 +31,7 @@ from raftlog.client.admin.event_time import has_many_late_records
 from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import WORKERS, QueueAdmin, QueueDescription
+from raftlog.client.admin.stages import backlogs, scattered_keys
 from raftlog.client.admin.topics import Admin
 from raftlog.client.admin.volume_lists import long_volume_lists
 from raftlog.client.admin.wrong_results import find_wrong_results
@@ -184,6 +185,8 @@ def judge(
         *_processors(groups, cluster.name),
         *_stalled_watermarks(groups, cluster.name),
         *_late_records(groups, cluster.name),
+        *(Problem("keys", "attention", *each) for each in scattered_keys(groups, cluster.name)),
+        *(Problem("backlog", "attention", *each) for each in backlogs(groups, cluster.name)),
         *_lags(groups, lag_max, cluster.name),
         *_queues(queues, cluster.name, groups),
         *(Problem("queue", "attention", *each) for each in unprotected_queues(queues, topics)),
@@ -735,8 +738,9 @@ def _stalled_watermarks(groups: Iterable[GroupDescription], cluster: str) -> Ite
                 "attention",
                 f"group {visible(group.name)} receives records, but its watermark has been waiting for "
                 f"{names} for over a minute, so its windows and timers produce no results",
-                "if a partition is quiet, set EventTime(idle=...) in the stage that reads it; if a previous "
-                f"stage writes it, give that stage EventTime(forward=True); {inspect} shows the watermarks",
+                "if a partition is quiet, set EventTime(idle=...); if an earlier stage reads it, check that "
+                "the stage is working, and has EventTime(forward=True) if you have built it by hand; "
+                f"{inspect} shows the watermarks",
             )
 
 

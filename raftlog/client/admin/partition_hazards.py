@@ -80,13 +80,13 @@ async def find_hazard(cluster: ClusterClient, name: str, timeout: float) -> Haza
                 "deleted with `raftlog topics delete-records`",
             )
     states = [row.name for row in topics.values() if row.name.endswith(STATE_SUFFIX) and _is_compacted(row)]
-    reads = await asyncio.gather(*(_holds_state_of(cluster, each, topic, timeout) for each in states))
+    reads = await asyncio.gather(*(holds_state_of(cluster, each, topic, timeout) for each in states))
     if found := sorted(each for each, is_reader in zip(states, reads, strict=True) if is_reader):
         return Hazard(
             f"a pipeline with state reads it, and would stop, because most keys would move away from their "
             f"state in {', '.join(map(repr, found))}",
-            "copy the records by key to a new topic with more partitions, and process that topic with a new "
-            "group; or delete the state topic if its pipeline is no longer used",
+            "let the pipeline read raftlog.regroup(topic) in place of the topic, which needs a rewind; or "
+            "delete the state topic if its pipeline is no longer used",
         )
     return None
 
@@ -101,7 +101,7 @@ async def _has_records(cluster: ClusterClient, name: str, timeout: float) -> boo
     return await finder.find_each(views, OFFSET_EARLIEST) != await finder.find_each(views, OFFSET_LATEST)
 
 
-async def _holds_state_of(cluster: ClusterClient, name: str, source: TopicRow, timeout: float) -> bool:
+async def holds_state_of(cluster: ClusterClient, name: str, source: TopicRow, timeout: float) -> bool:
     """Return whether the topic ``name`` holds the keyed state of a pipeline that reads ``source``."""
     try:
         for view in (await cluster.topic(name, timeout=timeout)).partitions:

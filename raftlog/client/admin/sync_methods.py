@@ -290,6 +290,9 @@ class BlockingMethods(ABC):
     def delete_group(self, group: str, timeout: float = CALL_TIMEOUT_S) -> None:
         """Delete a group and its committed offsets.
 
+        If the group is a pipeline with :func:`raftlog.regroup`, its earlier stages are deleted too, with
+        their state and their internal topics.
+
         Raises:
             UnknownGroup, GroupNotEmpty, UnstableOffsets, ConnectionLost, RequestTimeout.
         """

@@ -29,6 +29,7 @@ from raftlog.client.admin.descriptions import (
 from raftlog.client.admin.losses import describe_losses, parse_loss_ids
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.admin.partition_hazards import find_hazard
+from raftlog.client.admin.topic_changes import change_topic, remove_topic
 from raftlog.client.cluster.arguments import is_offset
 from raftlog.client.cluster.cluster_client import raise_if_denied
 from raftlog.client.cluster.metadata_cache import PartitionView
@@ -57,8 +58,6 @@ from raftlog.net.rpc import (
     BrokerStatusRequest,
     BrokerStatusResponse,
     CreateTopicRequest,
-    DeleteTopicRequest,
-    Request,
     TopicRow,
     UpgradeRequest,
 )
@@ -130,13 +129,13 @@ class TopicMethods(ClusterMethods):
         deadline = asyncio.get_running_loop().time() + timeout
         attempts = UncertainAttempts()
         try:
-            answer = await self._change_topic(request, timeout, attempts)
+            answer = await change_topic(self._cluster, request, timeout, attempts)
         except TopicExists:
             if not attempts.has_any:
                 raise
             # Most likely an earlier attempt created the topic, but its response was lost.
-            answer = await self._change_topic(
-                msgspec.structs.replace(request, exist_ok=True), timeout, attempts
+            answer = await change_topic(
+                self._cluster, msgspec.structs.replace(request, exist_ok=True), timeout, attempts
             )
         if exist_ok and not answer.created:
             self._warn_of_differences(request, answer.topic)
@@ -178,24 +177,6 @@ class TopicMethods(ClusterMethods):
                 "; ".join(differences),
             )
 
-    async def _change_topic(self, request: Request[R], timeout: float, attempts: UncertainAttempts) -> R:
-        """Send a request to create or delete a topic to the metadata leader.
-
-        Raises:
-            RequestTimeout: The leader made the change, but cannot confirm that all brokers know about it.
-            RaftlogError: The error of the last attempt.
-        """
-        view = self._cluster.metadata_view
-        try:
-            answer, _ = await self._cluster.call_leader(
-                view, request, timeout=timeout, retriable=attempts.retriable
-            )
-        except RaftlogError as error:
-            if attempts.reason and error.retriable:
-                raise RequestTimeout(attempts.reason) from error
-            raise
-        return answer
-
     async def topics(self) -> list[str]:
         """Return the sorted names of all topics, except internal ones."""
         answer = await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)
@@ -228,19 +209,7 @@ class TopicMethods(ClusterMethods):
                 and lists the brokers that may not know yet.
         """
         check_timeout(timeout)
-        await self._cluster.metadata([validate_topic_name(name)], timeout=timeout)
-        topic = await self._cluster.topic(name, timeout=timeout)
-        attempts = UncertainAttempts()
-        try:
-            version = (
-                await self._change_topic(DeleteTopicRequest(name, topic.topic_id), timeout, attempts)
-            ).version
-        except UnknownTopic as error:
-            if not attempts.has_any:
-                raise
-            # An earlier attempt deleted the topic, but its response was lost.
-            version = error.details.get("version", topic.version)
-        self._cluster.topic_deleted(name, version)
+        await remove_topic(self._cluster, name, timeout)
 
     async def add_partitions(
         self,

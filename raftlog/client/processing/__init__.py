@@ -6,5 +6,8 @@ calls. ``caller`` chooses the thread for each call, and ``runner``, which queues
 run by ``sync_processing`` for the blocking Log, and by ``aio_processing`` for ``raftlog.aio``. A
 ``supervisor`` manages several workers, which ``raftlog.actors.processors`` runs as Ray actors.
 
+With ``regroup``, ``stages`` plans one such loop for each stage, and ``pipeline`` gives them one handle. Their
+workers prepare the groups and topics in ``reshaping`` and ``internal_topics``.
+
 For keyed state and event time, continue with the package ``state``.
 """

@@ -62,6 +62,15 @@ class AioProcessing:
         """Return whether the worker has ended. See :meth:`raftlog.Processing.done`."""
         return self._run.done()
 
+    @property
+    def has_reached_end(self) -> bool:
+        """Whether the worker has processed everything that ``until`` asked for."""
+        return self._run.done() and self._loop.has_reached_end
+
+    def request_stop(self) -> None:
+        """Ask the worker to end after its current calls, without waiting for it."""
+        self._loop.stop()
+
     async def wait(self, timeout: float | None = None) -> ProcessStats:
         """Wait until the worker has ended. See :meth:`raftlog.Processing.wait`."""
         with showing_progress(self._work, self._loop.stats, self._loop.meter):

@@ -61,6 +61,7 @@ class FailureReport:
         """Those of the skipped records that the metadata has stored as a loss."""
         self.state_size: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """Returns the number of entries in the worker's keyed state, and their size in bytes."""
+        self._has_scattered_keys = False
         self._last_error_at = 0.0
         self._current = Activity()
         self._since: float | None = None
@@ -188,11 +189,15 @@ class FailureReport:
         self._warned_at[activity.state], self._has_warned = now, True
         return True
 
+    def note_scattered_keys(self) -> None:
+        """Note that equal keys arrive in different partitions."""
+        self._has_scattered_keys = True
+
     def activity(self, now: float) -> Activity:
         """Return what the worker is doing."""
         for_s = 0.0 if self._since is None else now - self._since
         counts = self.skipped.at(now), self.skipped_stored.at(now), *self.state_size()
-        details = *counts, self._current.has_tried_all
+        details = *counts, self._current.has_tried_all, self._has_scattered_keys
         if self._last_error is None:
             return Activity(self._current.state, for_s, self._current.record, None, 0.0, *details)
         return Activity(

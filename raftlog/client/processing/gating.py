@@ -49,12 +49,18 @@ def join_gate(
         counts = stats.succeeded, failed_calls, stats.dead_letters
         return Progress(*counts, error or obstacle(), stats.late, stats.timers_fired, idle_checks)
 
-    return gate.join(LoopId("process", work.group, work.source), stop, progress)
+    return gate.join(loop_id_of(work), stop, progress)
+
+
+def loop_id_of(work: Work) -> LoopId:
+    """Return the name under which a deployment knows a processor."""
+    return LoopId("process", work.group, work.source, "" if work.pipeline == work.group else work.pipeline)
 
 
 def topics_of(work: Work) -> tuple[str, ...]:
-    """Return the topics that must exist before a processor can start."""
-    return work.source if work.sink is None else (*work.source, work.sink)
+    """Return the topics that must exist before a processor can start. It creates internal topics itself."""
+    names = work.source if work.sink is None else (*work.source, work.sink)
+    return tuple(name for name in names if name not in work.internal_topics)
 
 
 async def look_up_topics(

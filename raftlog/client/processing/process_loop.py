@@ -35,9 +35,11 @@ from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.dead_letters import DeadLetterTopics
 from raftlog.client.processing.failure_report import LOGGED_DEAD_LETTERS_MAX, WAITING_AFTER_S, reason_of
 from raftlog.client.processing.gating import join_gate, look_up_topics, topics_of
+from raftlog.client.processing.internal_topics import start_trimming
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.meter import Meter, measure_backlog
 from raftlog.client.processing.output_check import FailedResult, OutputCheck
+from raftlog.client.processing.reshaping import prepare_pipeline
 from raftlog.client.processing.sending import MarkerPrompt, send_outputs
 from raftlog.client.processing.source import POLL_S, MakeSource, RejectedOutput
 from raftlog.client.processing.state.source import StateSource
@@ -121,6 +123,8 @@ class ProcessLoop:
         """The total duration of all calls at the time of the last commit."""
         self._marker_prompt = MarkerPrompt(cluster)
         self.gated: GatedLoop | None = None
+        self.has_reached_end = False
+        """Whether the worker has processed everything that ``until`` asked for."""
 
     def join_gate(self, stop: Callable[[], object]) -> None:
         """In a deployment, make the loop wait at the gate. ``stop`` must call :meth:`stop` thread-safely."""
@@ -245,6 +249,9 @@ class ProcessLoop:
     async def _run(self) -> None:
         async with AsyncExitStack() as stack:
             work, cluster = self._work, self._cluster
+            if not await prepare_pipeline(cluster, work, self._stopping.is_set):
+                return
+            await start_trimming(cluster, work, stack)
             if work.sink is not None:
                 await cluster.topic(work.sink, timeout=LOOKUP_TIMEOUT_S)
             producer = await stack.enter_async_context(Producer(cluster, work.producer_config()))
@@ -288,6 +295,7 @@ class ProcessLoop:
                         if calls.is_idle:
                             self._failing_since = None
                     if may_check_end and self._work.until_end and await source.is_over():
+                        self.has_reached_end = not is_stopping
                         break
                     await self._wait_for_change()
             except RaftlogError as error:

@@ -116,6 +116,7 @@ class _Reporter:
                 else:
                     report = WorkerReport(state, error=_wire_text(format_error(error)))
                 report = replace(report, skipped=last.skipped, skipped_stored=last.skipped_stored)
+                report = replace(report, has_scattered_keys=last.has_scattered_keys)
                 await asyncio.gather(*(self._send(each, report) for each in await self._brokers()))
         except (RaftlogError, TimeoutError) as failure:
             log.debug("group %s: a worker cannot report its end: %r", self._work.group, failure)
@@ -159,6 +160,7 @@ class _Reporter:
             now.state_entries,
             now.state_bytes,
             now.has_tried_all,
+            now.has_scattered_keys,
         )
 
     async def _send(self, broker_id: int, report: WorkerReport) -> None:

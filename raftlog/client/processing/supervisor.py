@@ -160,6 +160,11 @@ class Supervisor:
         )
         self._look_up_topics = look_up_topics
 
+    @property
+    def has_reached_end(self) -> bool:
+        """Whether the workers have processed everything that ``until`` asked for."""
+        return self._has_reached_end and not self._is_stopping
+
     def _obstacle(self) -> str | None:
         if self._has_placed:
             return None

@@ -76,6 +76,11 @@ class ThreadProcessing(Processing):
         concurrent.futures.wait([self._run], timeout)
         return self._run.done()
 
+    @property
+    def has_reached_end(self) -> bool:
+        """Whether the worker has processed everything that ``until`` asked for."""
+        return self._run.done() and self._loop.has_reached_end
+
     def report(self) -> Report:
         """Return a consistent snapshot of the worker's progress, for its supervisor."""
 

@@ -5,7 +5,7 @@ may run different releases.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.config import ConsumerConfig, ProcessConfig, ProducerConfig, QueueConfig
@@ -35,6 +35,16 @@ class Output:
     timestamp_ms: int | None = None
 
 
+class Stage(NamedTuple):
+    """One processor of a pipeline with ``regroup``, as the workers of all its stages know it."""
+
+    group: str
+    source: tuple[str, ...]
+    sink: str | None
+    feeds_table: bool = False
+    """Whether the outputs become the table of a join, directly or through further stages."""
+
+
 @pickled_under_original_path
 @dataclass(frozen=True, slots=True)
 class Work:
@@ -53,6 +63,28 @@ class Work:
     """Whether failing records are judged by the success of others, and not by counting their retries."""
     finds_crashes: bool = False
     """Whether the workers look for records that kill the process, even without ``failures_max``."""
+    stages: tuple[Stage, ...] = ()
+    """With ``regroup``, all stages of the pipeline. Each stage follows those that it reads."""
+
+    @property
+    def pipeline(self) -> str:
+        """The group that the user has named, which is that of the last stage."""
+        return self.stages[-1].group if self.stages else self.group
+
+    @property
+    def internal_topics(self) -> tuple[str, ...]:
+        """The topics between the stages of the whole pipeline."""
+        return tuple(str(each.sink) for each in self.stages[:-1])
+
+    @property
+    def regrouped(self) -> tuple[str, ...]:
+        """The sources that an earlier stage of the pipeline writes."""
+        return tuple(name for name in self.source if name in self.internal_topics)
+
+    @property
+    def feeds_table(self) -> bool:
+        """See :attr:`Stage.feeds_table`."""
+        return any(each.feeds_table and each.group == self.group for each in self.stages)
 
     def __setstate__(self, state: list[Any]) -> None:
         """Restore a pickled instance. Fields added after the release that pickled it get their defaults."""

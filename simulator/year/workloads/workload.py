@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import ExitStack
 from functools import cached_property
 from typing import Any, ClassVar, Final
@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Final
 from raftlog import aio
 from raftlog.client.admin.health import Problem
 from raftlog.config import Semantics
+from raftlog.regrouping import Source
 from simulator.year.incidents import Incident
 from simulator.year.results import Results
 from simulator.year.site import Site
@@ -103,7 +104,7 @@ class Workload(ABC):
     def add_processor(
         self,
         name: str,
-        source: str | Sequence[str],
+        source: Source,
         function: Callable[..., Any],
         sink: str = OUTPUTS,
         **settings: Any,

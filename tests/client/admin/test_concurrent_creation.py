@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from raftlog.client.admin.topics import TopicMethods
+from raftlog.client.admin import topics
 from tests.client.processing.test_state import StateWorld
 
 
 def test_a_topic_is_created_although_a_newer_response_overtakes_its_own(monkeypatch):
-    change_topic = TopicMethods._change_topic
+    change_topic = topics.change_topic
 
     async def use(log):
         async def overtaken(self, request, *arguments):
@@ -16,7 +16,7 @@ def test_a_topic_is_created_although_a_newer_response_overtakes_its_own(monkeypa
                 await log.create_topic("second")
             return response
 
-        monkeypatch.setattr(TopicMethods, "_change_topic", overtaken)
+        monkeypatch.setattr(topics, "change_topic", overtaken)
         await log.create_topic("first")
         return await log.topics()
 

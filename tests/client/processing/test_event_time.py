@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+import raftlog
 from raftlog import EventTime, Output, State, joins, serde, windows
 from raftlog.client.processing.arguments import describe_work
 from raftlog.client.processing.state.function import KeyedFunction
@@ -13,7 +14,7 @@ from raftlog.client.processing.state.topic import StateTopic
 from raftlog.errors import ConfigError, NeedsUpgrade, StateMismatch
 from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER
-from tests.client.processing.test_state import COUNT, ON_TIME, StateWorld, count, run_copy_from
+from tests.client.processing.test_state import COUNT, ON_TIME, StateWorld, count
 
 FORWARD = EventTime(0, forward=True)
 UPSTREAM = EventTime("upstream")
@@ -120,7 +121,7 @@ def test_hold_keeps_old_outputs_from_being_late_in_the_next_stage(stages):
     assert [each[3] for each in stages.windows()] == [2] * 30
 
 
-def test_the_advised_copy_makes_no_record_late():
+def test_the_advised_regrouping_makes_no_record_late():
     with StateWorld(partitions=2) as world:
         world.write((b"%d" % (n % 7), b"", n * 100) for n in range(200))
         world.process(COUNT, event_time=ON_TIME)
@@ -128,14 +129,13 @@ def test_the_advised_copy_makes_no_record_late():
         world.write(at(20_000), partition=2)
         with pytest.raises(StateMismatch, match="has 3 partitions") as caught:
             world.process(COUNT, event_time=ON_TIME)
-        assert 'EventTime("upstream")' in caught.value.hint
-        run_copy_from(world, caught.value.hint)
-        stats = world.process(COUNT, names=("in-by-key", "out", "new"), event_time=UPSTREAM)
+        assert 'raftlog.regroup("in")' in caught.value.hint
+        stats = world.process(COUNT, names=(raftlog.regroup("in"), "out", "new"), event_time=ON_TIME)
         assert (stats.records_in, stats.late) == (201, 0)
 
 
 @pytest.mark.slow
-def test_the_advised_copies_keep_the_event_time_settings_of_a_join(world):
+def test_the_advised_regrouping_keeps_the_event_time_settings_of_a_join(world):
     def time_of(record):
         return int(record.value) * 1000
 
@@ -146,11 +146,8 @@ def test_the_advised_copies_keep_the_event_time_settings_of_a_join(world):
     time = EventTime("1m", time_of, idle="1h", forward=True, hold="1s")
     with pytest.raises(ConfigError, match="same number of partitions") as caught:
         world.process(join, names=(["in", "wide"], "out", "g"), event_time=time)
-    hint = caught.value.hint
-    assert hint.count('EventTime("60000ms", timestamp=time_of, idle="3600000ms", forward=True)') == 2
-    assert 'EventTime("upstream", forward=True, hold="1000ms")' in hint
-    run_copy_from(world, hint, time_of=time_of)
-    stats = world.process(join, names=(["in-by-key", "wide-by-key"], "out", "g"), event_time=UPSTREAM)
+    assert 'raftlog.regroup("in")' in caught.value.hint
+    stats = world.process(join, names=([raftlog.regroup("in"), "wide"], "out", "g"), event_time=time)
     assert (stats.records_out, stats.late) == (10, 0)
 
 

@@ -458,28 +458,14 @@ def test_a_source_that_has_lost_records(world: StateWorld) -> None:
     assert world.values() == ["a1", "a1"]
 
 
-def run_copy_from(world: StateWorld, advice: str, **names: Any) -> None:
-    """Run the commands and the calls of ``log.process`` that an error message quotes."""
-    world.follow(advice)
-    copies = re.findall(r"`(log\.process.*?)`", advice)
-    assert copies
-
-    async def run_copies(log: aio.Log) -> None:
-        for copy in copies:
-            async with eval(copy, {"log": log, "raftlog": raftlog, **names}):
-                await asyncio.sleep(3.0)
-
-    world.ask(run_copies)
-
-
 def test_a_join_of_topics_with_different_partition_counts(world: StateWorld) -> None:
     world.ask(lambda log: log.create_topic("wide", 2))
     world.add("abcd")
     world.write([(key.encode(), b"", 0) for key in "abcd"], "wide")
     with pytest.raises(ConfigError, match="same number of partitions") as caught:
         world.count(names=(["in", "wide"], "out", "g"))
-    run_copy_from(world, caught.value.hint)
-    world.count(names=(["in-by-key", "wide"], "out", "g"))
+    assert caught.value.hint == 'pass raftlog.regroup("in") in place of "in"'
+    world.count(names=([raftlog.regroup("in"), "wide"], "out", "g"))
     assert sorted(world.values()) == [f"{key}{n}" for key in "abcd" for n in (1, 2)]
 
 
@@ -496,8 +482,8 @@ def test_a_source_that_gains_partitions(world: StateWorld) -> None:
     world.ask(grow_while_running)
     world.add("abcd")
     advice = mismatch(world, "has 4 partitions, but the state of group g was built for 1")
-    run_copy_from(world, advice)
-    world.count(names=("in-by-key", "out", "new"))
+    assert 'raftlog.regroup("in")' in advice
+    world.count(names=(raftlog.regroup("in"), "out", "new"))
     assert sorted(world.values()[4:]) == [f"{key}{n}" for key in "abcd" for n in (1, 2)]
 
 

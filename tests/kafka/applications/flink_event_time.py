@@ -6,34 +6,39 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftlog import EventTime
+from raftlog import EventTime, Output, regroup
 from raftlog.testing import LocalCluster
-from tests.event_time_cases import CASES, Case, results_in
+from tests.event_time_cases import CASES, HOUR, Case, results_in
 from tests.kafka.kafka_programs import Programs
 
 Results = Counter[tuple[Any, ...]]
 
 
-def run_flink(folder: Path) -> None:
-    """Run all cases in one JVM, and leave the results of each in a file."""
-    for name, case in CASES.items():
+REGROUPED = {name: replace(CASES[name], lateness_ms=24 * HOUR) for name in ("tumbling-hour", "as-of-weather")}
+"""No flight is a day late. Behind a regrouping, timing decides which records are late, in Flink too."""
+
+
+def run_flink(folder: Path, cases: dict[str, Case]) -> None:
+    """Run these cases in one JVM, and leave the results of each in a file."""
+    for name, case in cases.items():
         first = case.kind, case.lateness_ms, *case.spans_ms, case.how or ""
         (folder / name).write_text(
             "".join(f"{' '.join(map(str, each))}\n" for each in (first, *case.events()))
         )
     programs = Programs(folder, "flink_event_time", flink="2.2.1")
-    with programs.start("EventTime", *CASES, java_options=["-Xmx1g"]) as process:
+    with programs.start("EventTime", *cases, java_options=["-Xmx1g"]) as process:
         assert process.wait() == 0, (folder / "EventTime.txt").read_text()
 
 
 @pytest.fixture(scope="module")
 def flink_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    run_flink(folder := tmp_path_factory.mktemp("flink"))
+    run_flink(folder := tmp_path_factory.mktemp("flink"), CASES)
     return folder
 
 
@@ -70,7 +75,8 @@ def results_of_raftlog(case: Case) -> Results:
                 for each in consumer.records(until="end")
             ]
         assert stats.late == len(late)
-        return found + Counter(late)
+        # Flink has no output for rows of a table that come late. Both systems apply them.
+        return found + Counter(row for row in late if (case.kind, row[1]) != ("as_of", 1))
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -82,3 +88,31 @@ def test_results_and_late_records_equal_those_of_flink(name: str, flink_folder: 
     found = results_of_raftlog(CASES[name])
     missing, surplus = list(expected - found), list(found - expected)
     assert (len(missing), len(surplus)) == (0, 0), f"missing: {missing[:5]}, surplus: {surplus[:5]}"
+
+
+@pytest.mark.parametrize("name", REGROUPED)
+def test_regrouped_results_equal_those_of_flink(name: str, tmp_path: Path) -> None:
+    """The flights are keyed by their numbers, and ``regroup`` does what ``keyBy`` does for Flink."""
+    case = REGROUPED[name]
+    run_flink(tmp_path, {name: case})
+    expected = results_of_flink(tmp_path / f"{name}.out", case)
+    with LocalCluster() as cluster:
+        log, topics = cluster.log, case.topics("in")
+        for topic, partitions in zip(("out", *topics), (1, 3, 2), strict=False):
+            log.create_topic(topic, partitions)
+        with log.producer() as producer:
+            for event in case.events():
+                if event.input:
+                    event.send(producer, topics)
+                else:
+                    value = f"{event.key} {event.id}".encode()
+                    producer.send(topics[0], value, key=b"%d" % event.id, timestamp_ms=event.time)
+        flights = regroup(topics[0], lambda record: Output(*reversed(record.value.split())))
+        time = EventTime(f"{case.lateness_ms}ms")
+        work = log.process(
+            [flights, *topics[1:]], "out", "g", case.function(), until="drain", event_time=time
+        )
+        assert work.wait().late == 0
+        print(f"{name}: {len(case.events())} records, {expected.total()} results")
+        assert expected
+        assert results_in(log, "out") == expected

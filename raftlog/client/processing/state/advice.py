@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from raftlog.client.processing.state.layout import Forwarded, forwarded_in
 from raftlog.client.processing.work import Work
 from raftlog.errors import ConfigError, StateMismatch
 from raftlog.record.types import Record, TopicPartition
 from raftlog.telemetry.visible import shell_command
-from raftlog.util.names import name_with_suffix
 
 
 class Advice:
@@ -19,10 +21,16 @@ class Advice:
         self._delete_state = shell_command("raftlog topics delete", state_topic)
 
     def _rewind(self, to: str) -> str:
-        return shell_command("raftlog groups rewind", self._group, to=to)
+        return shell_command("raftlog groups rewind", self._work.pipeline, to=to)
 
     def start_over(self, problem: str, *, is_state_deleted: bool = False) -> StateMismatch:
         """Build the error for state that must be rebuilt."""
+        if self._work.stages:
+            return StateMismatch(
+                f"the state of group {self._group} cannot be used: {problem}",
+                hint=f"to rebuild it from the start of the sources, stop all workers and run "
+                f"{self._rewind('earliest')}",
+            )
         first = "" if is_state_deleted else f"run {self._delete_state}, "
         return StateMismatch(
             f"the state of group {self._group} cannot be used: {problem}",
@@ -74,7 +82,7 @@ class Advice:
 
     def drained(self, record: Record) -> StateMismatch:
         """Build the error for a record that follows a drain."""
-        time = self._work.config.event_time
+        time = None if self._work.stages else self._work.config.event_time  # one rewind covers all stages
         resume, replay = f"run {self._rewind('current')}", f"run {self._rewind('earliest')}"
         if time is not None and time.lateness_ms is None:
             # The source holds the previous stage's final watermarks, so a replay would drain the group again.
@@ -94,11 +102,25 @@ class Advice:
 
     def offsets_behind(self, place: TopicPartition, committed: int, stored: int) -> StateMismatch:
         """Build the error for offsets that were moved back."""
+        if self._work.stages:
+            return self.start_over(f"its offset of {place.topic}[{place.partition}] was moved back")
         return StateMismatch(
             f"group {self._group} is at offset {committed} of {place.topic}[{place.partition}], but its "
             f"state already includes the records below offset {stored}",
             hint=f"stop all workers; then, to continue from the state, run {self._delete_group}; or, to "
             f"replay from the group's offsets with empty state, run {self._delete_state}",
+        )
+
+    def second_writer(self, record: Record, known: Forwarded) -> StateMismatch:
+        """Build the error for a topic into which two stages forward their watermarks."""
+        first, second = (
+            f"the stage that reads {each.source}" + (f" in group {each.group}" if each.group else "")
+            for each in (known, forwarded_in(record))
+        )
+        return StateMismatch(
+            f"topic {record.topic!r} must have one writer, but has watermarks from {first} and from "
+            f"{second}, which would make each other's records late",
+            hint="to combine topics, pass a list of raftlog.regroup(...) as the source of a new group",
         )
 
     def repartitioned(self, counts: dict[str, int], stored: int) -> StateMismatch:
@@ -107,42 +129,17 @@ class Advice:
         return StateMismatch(
             f"topic {source!r} has {counts[source]} partitions, but the state of group {self._group} was "
             f"built for {stored}, so the records of one key are now spread over two partitions",
-            hint=f"{self._copy(list(counts), counts[source])} with a new group",
+            hint=f"{self._regroup(counts)}, and {self._start_afresh()}",
         )
 
     def unequal_sources(self, counts: dict[str, int]) -> ConfigError:
         """Build the error for a join whose sources have different numbers of partitions."""
         most = max(counts.values())
-        # With event time, all inputs need forwarded watermarks if one of them does.
-        copied = [name for name in counts if counts[name] < most or self._work.config.event_time is not None]
-        return ConfigError(
-            f"the sources of a join must have the same number of partitions, got {counts}",
-            hint=f"{self._copy(copied, most)} instead",
-        )
+        problem = f"the sources of a join must have the same number of partitions, got {counts}"
+        if self._work.regrouped:  # the internal topics exist, and have the number that fitted before
+            return ConfigError(problem, hint=f"{self._regroup(counts)}, and {self._start_afresh()}")
+        return ConfigError(problem, hint=self._regroup(name for name in counts if counts[name] < most))
 
-    def _copy(self, sources: list[str], partitions: int) -> str:
-        """Explain how to copy topics by key. A copy mixes partitions, so it must forward their watermarks."""
-        time, setting = self._work.config.event_time, ""
-        if time is not None:
-            lateness = "upstream" if time.lateness_ms is None else f"{time.lateness_ms}ms"
-            timestamp = "" if time.timestamp is None else ", timestamp=time_of"
-            idle = "" if time.idle_ms is None else f', idle="{time.idle_ms}ms"'
-            setting = f', event_time=raftlog.EventTime("{lateness}"{timestamp}{idle}, forward=True)'
-        steps = []
-        for source in sources:
-            copy = name_with_suffix(source, "-by-key")
-            steps.append(
-                f"run {shell_command('raftlog topics create', copy, partitions=partitions)}, copy the "
-                f'records by key with `log.process("{source}", "{copy}", "{copy}", lambda r: '
-                f"raftlog.Output(r.value, r.key, headers=r.headers, timestamp_ms=r.timestamp_ms){setting})`"
-            )
-        text = ", ".join(steps)
-        if time is not None and time.timestamp is not None:
-            text += ", where time_of is your timestamp function"
-            if self._work.config.value_deserializer is not None:
-                text += ", changed so that it deserializes the record's value itself"
-        text += f", and process the {'copy' if len(sources) == 1 else 'copies'}"
-        if time is None:
-            return text
-        hold = f', hold="{time.hold_ms}ms"' if time.hold_ms else ""
-        return f'{text} under EventTime("upstream"{", forward=True" if time.forward else ""}{hold})'
+    def _regroup(self, sources: Iterable[str]) -> str:
+        names = [name for name in sources if name not in self._work.regrouped]
+        return "pass " + " and ".join(f'raftlog.regroup("{name}") in place of "{name}"' for name in names)

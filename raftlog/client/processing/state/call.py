@@ -58,6 +58,7 @@ class StateCall:
         # With event time, an output also needs the timestamp of its record.
         self._keeps_bytes = converter.keeps_bytes and config.event_time is None
         self._event_time = config.event_time
+        self._regrouped = work.regrouped
         self.time_max = FOREVER - 1
         """The highest valid event time."""
         self._bytes_max = 0
@@ -68,7 +69,8 @@ class StateCall:
         if isinstance(function, Operator):
             self.operator = function
         elif config.state is None:
-            self.operator = PlainFunction(function)
+            forwards = config.event_time is not None and config.event_time.forward
+            self.operator = PlainFunction(function, forwards=forwards)
         else:
             has_time = config.event_time is not None
             self.operator = KeyedFunction(function, config.state, has_event_time=has_time)
@@ -84,7 +86,7 @@ class StateCall:
     def time_of(self, record: Record) -> int:
         """Return a record's event time. This may run user code."""
         extract = None if self._event_time is None else self._event_time.timestamp
-        if extract is None:
+        if extract is None or record.topic in self._regrouped:
             return record.timestamp_ms
         given = self._deserialized(record)
         try:
@@ -105,9 +107,10 @@ class StateCall:
         blame(outcome.error, "timestamp", is_proven=is_proven)
         raise outcome.error
 
-    def time_error(self, at: int) -> InvalidRecord | None:
+    def time_error(self, at: int, *, is_regrouped: bool) -> InvalidRecord | None:
         """Return the reason why no record can have this time, or None if the time is valid."""
-        if 0 <= at <= self.time_max:
+        # A drain of an earlier stage closes windows that end in the future.
+        if 0 <= at <= (FOREVER - 1 if is_regrouped else self.time_max):
             return None
         problem = "is negative" if at < 0 else "is more than a minute ahead of the worker's clock"
         return InvalidRecord(f"the record's time {at} {problem}")

@@ -69,6 +69,7 @@ class Commit:
             {index: each.idle_limit for index, each in promises if each.idle_limit is not None},
             [index for index, each in promises if each.has_ended],
             "+".join(work.source),
+            work.group,
         )
         header = WATERMARK_HEADER, msgspec.json.encode(forwarded)
         for view in (await cluster.topic(work.sink, timeout=LOOKUP_TIMEOUT_S)).partitions:

@@ -113,7 +113,7 @@ class StateFailures:
             raise Inconclusive
         if record.offset != TIMER_OFFSET and self._config.event_time is not None:
             at = call.time_of(record)
-            if call.time_error(at) is not None:
+            if call.time_error(at, is_regrouped=record.topic in call.work.regrouped) is not None:
                 raise Inconclusive
             if scene is not None:
                 scene.event_time = at

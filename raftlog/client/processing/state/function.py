@@ -9,6 +9,7 @@ from typing import Any, Final
 from raftlog.client.processing.state import values
 from raftlog.client.processing.state.layout import KEY_PREFIX, MAIN, NEW_FORMAT, OLD_FORMAT
 from raftlog.client.processing.state.operator import LATE, Operator, Scope
+from raftlog.client.processing.work import Output
 from raftlog.record.state_records import NO_STATE as NO_STATE
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER, KeyState, State
@@ -17,19 +18,33 @@ FUNCTION: Final = "function"
 """The identity of a user's function with state. raftlog cannot tell one such function from another."""
 
 
+def unchanged(record: Record) -> Output:
+    """Return a copy of the record. This is the function of a ``regroup`` that keeps the key."""
+    return Output(record.value, record.key, None, record.headers, None, record.timestamp_ms)
+
+
 class PlainFunction(Operator):
-    """Calls a function that has event time but no state."""
+    """Calls a function that has event time but no state.
+
+    Args:
+        forwards: whether a next stage follows. Only that stage knows whether a record is too late for it.
+    """
 
     identity = NO_STATE
     advances_first = True
     timers_have_outputs = False
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., Any], *, forwards: bool) -> None:
         self._function = function
+        self._forwards = forwards
 
     def on_record(self, scope: Scope, record: Record) -> Any:
         """Call the function, unless the record is late."""
-        return LATE if _is_late(scope, record) else self._function(scope.deserialized(record))
+        if self._function is unchanged:  # the deserializer is only there for the timestamp function
+            return unchanged(record)
+        if not self._forwards and _is_late(scope, record):
+            return LATE
+        return self._function(scope.deserialized(record))
 
     def on_timer(self, scope: Scope, slot: bytes, at: int) -> None:
         """Ignore a timer that an earlier function with state has left."""

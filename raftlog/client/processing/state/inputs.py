@@ -22,10 +22,19 @@ def combined(watermarks: Sequence[int], limits: Sequence[int]) -> int:
 
 
 class Input:
-    """One source partition. A join has several for each partition of its state."""
+    """One source partition. A join has several for each partition of its state.
 
-    def __init__(self, place: TopicPartition, saved: InputProgress) -> None:
+    Args:
+        is_regrouped: whether an earlier stage of the same pipeline writes the topic.
+        lateness_ms: how far the watermark stays behind the records, or None if it does not follow them.
+    """
+
+    def __init__(
+        self, place: TopicPartition, saved: InputProgress, *, is_regrouped: bool, lateness_ms: int | None
+    ) -> None:
         self.place: Final = place
+        self.is_regrouped: Final = is_regrouped
+        self.lateness_ms: Final = lateness_ms
         self.waiting: Final[deque[Record]] = deque()
         self.end = 0
         """The high watermark at the latest lookup."""
@@ -43,6 +52,10 @@ class Input:
         self.newest = max(saved.newest, saved.watermark if saved.watermark < FOREVER else NEVER)
         self.quiet_since_ms = saved.quiet_since_ms
         self.idle_ms = saved.idle_ms
+        self.load_until = saved.load_until
+        """If this is not 0, the input is a table that holds the watermark back until it has this offset."""
+        self.found_empty_ms = NEVER
+        """When the input was last found to be idle."""
         self.idle_limit = NEVER
         """How far the partition's watermark may pass this input's own, because the input is idle."""
         self.upstream: Forwarded | None = None
@@ -58,12 +71,30 @@ class Input:
     def progress(self, *, keeps_quiet_time: bool) -> InputProgress:
         """Return what :meth:`restore` needs."""
         quiet = (self.quiet_since_ms, self.idle_ms) if keeps_quiet_time else (None, 0)
-        return InputProgress(self.topic_id, self.offset, self.watermark, self.upstream, self.newest, *quiet)
+        return InputProgress(
+            self.topic_id, self.offset, self.watermark, self.upstream, self.newest, *quiet, self.load_until
+        )
 
     @property
     def limit(self) -> int:
         """The time up to which this input lets the partition's watermark advance."""
-        return max(self.watermark, self.idle_limit)
+        return NEVER if self.load_until else max(self.watermark, self.idle_limit)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether ``idle`` applies to this input. It never does to one that follows an earlier stage."""
+        return self.lateness_ms is not None and self.limit == FOREVER
+
+    @property
+    def promised_limit(self) -> int:
+        """The limit that the next stage may rely on, even if this stage stops now.
+
+        An idle input may receive a record at any moment, so it vouches only for the time at which it was last
+        found empty.
+        """
+        if self.lateness_ms is None or not self.is_idle:
+            return self.limit
+        return max(self.watermark, self.found_empty_ms - self.lateness_ms)
 
     def receive(self, records: Iterable[Record], now_ms: int) -> None:
         """Append records that have been polled."""
@@ -86,12 +117,24 @@ class Input:
         if self.quiet_since_ms is None:
             self.quiet_since_ms = now_ms
         if (quiet_ms := now_ms - self.quiet_since_ms) >= idle_after_ms:
-            self.idle_limit = FOREVER
+            self.idle_limit, self.found_empty_ms = FOREVER, now_ms
             if NEVER < self.watermark < FOREVER and quiet_ms > self.idle_ms:
                 self.watermark += quiet_ms - self.idle_ms
                 self.idle_ms = quiet_ms
 
     # -- watermarks from upstream ----------------------------------------------------------------------------
+
+    def has_other_writer(self, new: Forwarded) -> bool:
+        """Return whether these watermarks show that two stages write to the topic.
+
+        One stage may change its sources, or be replaced by another group that has the same sources.
+        """
+        old = self.upstream
+        if old is None or None in (old.source, new.source):
+            return False
+        if new.group is not None and new.group in (old.group, old.former_group):
+            return new.group != old.group
+        return old.source != new.source
 
     def accept_forwarded(self, new: Forwarded) -> None:
         """Note upstream watermarks, and follow them once every upstream partition has reported."""
@@ -102,6 +145,8 @@ class Input:
             {index: at for index, at in old.idle.items() if index not in new.watermarks} | new.idle,
             [*(index for index in old.ended if index not in new.watermarks), *new.ended],
             new.source,
+            new.group,
+            new.former_group or (old.former_group if old.group == new.group else old.group),
         )
         limits = self.upstream_limits()
         marks = [NEVER if each is None else each for each in self.upstream.watermarks.values()]

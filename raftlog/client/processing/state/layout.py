@@ -45,6 +45,10 @@ class Forwarded(msgspec.Struct, omit_defaults=True):
     """The partitions that a run with ``until="end"`` has finished."""
     source: str | None = None
     """The sources of the upstream stage, for messages. Release 1.1 does not write this field."""
+    group: str | None = None
+    """The group of the upstream stage. Release 1.2 does not write this field."""
+    former_group: str | None = None
+    """In a progress record, the group that wrote watermarks before the current one."""
 
 
 class InputProgress(msgspec.Struct):
@@ -60,6 +64,8 @@ class InputProgress(msgspec.Struct):
     """When the input last had a record, by the workers' clocks. This is only stored with ``idle``."""
     idle_ms: int = 0
     """How far the clock has advanced the watermark since then."""
+    load_until: int = 0
+    """While a table is being loaded, the end offset that it had at the start. Otherwise the value is 0."""
 
 
 class Owner(msgspec.Struct, frozen=True):
@@ -90,6 +96,10 @@ class Progress(msgspec.Struct):
     """Whether the timers follow event time instead of the wall clock, or None if that is not known."""
     has_window_serde: bool | None = None
     """Whether the windows are stored with a serde of the user's, or None if there is no known window."""
+    is_idle: bool = False
+    """Whether all inputs of a forwarding stage's partition are idle."""
+    feeds_table: bool = False
+    """Whether the outputs of this stage become the table of a join."""
     former: Owner | msgspec.UnsetType = msgspec.UNSET
     """The owner before the sources or the operator changed, until a call succeeds in this partition. The
     entries are still that owner's, so it may take the state back after a failed deploy.
@@ -147,3 +157,8 @@ def value_of(entry: bytes | None) -> bytes | None:
 def is_watermark(record: Record) -> bool:
     """Return whether a record holds the watermarks of an upstream stage."""
     return bool(record.headers) and record.headers[0][0] == WATERMARK_HEADER
+
+
+def forwarded_in(record: Record) -> Forwarded:
+    """Return the watermarks of a watermark record, or raise msgspec.DecodeError."""
+    return msgspec.json.decode(record.headers[0][1] or b"", type=Forwarded)

@@ -18,7 +18,9 @@ from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.group_reader import GroupReader
 from raftlog.client.processing.state.inputs import Input
+from raftlog.client.processing.state.key_check import KeyCheck
 from raftlog.client.processing.state.partition import PartitionState
+from raftlog.client.processing.state.peers import Peers
 from raftlog.client.processing.state.table_rebuild import TableRebuilds
 from raftlog.client.processing.state.topic import StateTopic
 from raftlog.client.processing.work import Work
@@ -61,7 +63,13 @@ class OwnedPartitions:
         self._parts = parts
         self._note_revoked = on_revoked
         time = self._event_time = work.config.event_time
-        self._drains_with_upstream = work.drains and time is not None and time.lateness_ms is None
+        # The stages of a pipeline with regroup are drained in order, so only hand-built ones have to wait.
+        follows_upstream = time is not None and time.lateness_ms is None
+        self._drains_with_upstream = (
+            work.drains and follows_upstream and len(work.regrouped) < len(work.source)
+        )
+        self._peers = Peers(work, topic, parts)
+        self._keys = KeyCheck(work, calls.report.note_scattered_keys)
         self._consumer: Consumer
         self._reader: GroupReader
         self._rebuilds: TableRebuilds
@@ -92,6 +100,7 @@ class OwnedPartitions:
         core.on_missed_tombstones = self._on_missed_tombstones
         stack.callback(lambda: self._on_revoked(list(self._assigned)))
         stack.callback(asyncio.create_task(self._keep_looking_up()).cancel)
+        stack.callback(self._peers.close)
 
     # -- the group -------------------------------------------------------------------------------------------
 
@@ -149,13 +158,17 @@ class OwnedPartitions:
     async def _load(self, index: int) -> PartitionState:
         core, places = self._consumer._core, [TopicPartition(name, index) for name in self._work.source]
         if self._work.until_end and not self._work.drains:
-            self._stops = dict(await core.assignment.end_offsets([places])) | self._stops
+            plain = [place for place in places if place.topic not in self._work.regrouped]
+            self._stops = dict(await core.assignment.end_offsets([plain]) if plain else {}) | self._stops
         part = await self._topic.load(index, core.in_group.member)
         for source, (end, _) in (ends := await self._find_ends([part])).items():
             if end < source.offset:
                 raise self._topic.advice.went_back(source.place)
             if self._work.drains and not self._drains_with_upstream:
                 # A drain is final, so it also waits for the records behind an open transaction.
+                self._stops.setdefault(source.place, end)
+            elif self._work.until_end and source.is_regrouped:
+                # The previous stage has ended, but the markers of its last commit may still be in flight.
                 self._stops.setdefault(source.place, end)
             source.end, source.stop = end, self._stops.get(source.place)
         self._ends |= ends
@@ -208,6 +221,7 @@ class OwnedPartitions:
             if source.stop is not None and some[-1].offset >= source.stop:
                 some = [record for record in some if record.offset < source.stop]
             source.receive(some, self._now_ms())
+            self._keys.sample(some, self._topic.partitions, self._clock())
         if records:
             self._calls.changed.set()  # a join may have to poll again before it has work
             self._received_at = self._clock()
@@ -256,6 +270,9 @@ class OwnedPartitions:
                     part, source
                 )
                 source.has_lag = not (is_at_end or self._has_stopped(source))
+                if source.load_until and self._is_loaded(source):
+                    source.load_until, part.is_changed = 0, True
+                    part.follow_inputs()
                 if looked_up_ms is None:
                     continue
                 if is_at_end:
@@ -273,6 +290,13 @@ class OwnedPartitions:
                 part.has_ended = all(self._has_stopped(each) and not each.waiting for each in part.inputs)
             if part.has_ended and self._work.drains:
                 part.drain()
+        self._peers.advance_idle_partitions(self._now_ms())
+
+    def _is_loaded(self, source: Input) -> bool:
+        """Return whether a table has been processed up to the end that it had at the start."""
+        if source.waiting:
+            return source.offset >= source.load_until
+        return self._position(source) >= source.load_until or self._has_stopped(source)
 
     def _has_upstream_ended(self, part: PartitionState, source: Input) -> bool:
         if source.waiting or source.has_lag:

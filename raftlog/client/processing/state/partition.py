@@ -26,6 +26,7 @@ class OperatorTraits(Protocol):
     is_ordered: bool
     output_delay_ms: int
     timers_have_outputs: bool
+    table_input: int | None
 
     def identity_for(self, sources: Sequence[str]) -> str: ...
 
@@ -52,7 +53,18 @@ class PartitionState:
     ) -> None:
         self.index: Final = index
         self.store: Final = store
-        self.inputs: Final = [Input(TopicPartition(name, index), saved.inputs[name]) for name in work.source]
+        lateness_ms = None if work.config.event_time is None else work.config.event_time.lateness_ms
+        self.inputs: Final = [
+            Input(
+                TopicPartition(name, index),
+                saved.inputs[name],
+                is_regrouped=name in work.regrouped,
+                lateness_ms=None if name in work.regrouped else lateness_ms,
+            )
+            for name in work.source
+        ]
+        self.table: Final = None if operator.table_input is None else self.inputs[operator.table_input]
+        """The input that a join keeps as a table, if there is one."""
         self.input_of: Final = {each.place.topic: each for each in self.inputs}.__getitem__
         """Returns the input for a source topic."""
         self.version = saved.version
@@ -65,7 +77,7 @@ class PartitionState:
         self.has_ended = False
         """Whether a run with ``until`` has read all of its records."""
         self.overrun: Record | None = None
-        """A record that cannot be processed, because the partition was drained before it."""
+        """A record that cannot be processed, because it follows a drain or comes from a second writer."""
         self.forwarded: Promise | None = None
         """What this worker has last written to the sink."""
         self.saved = saved
@@ -92,13 +104,13 @@ class PartitionState:
         """The highest event time so far."""
         return max(each.newest for each in self.inputs)
 
-    def note_time(self, source: Input, at: int, lateness_ms: int | None) -> None:
+    def note_time(self, source: Input, at: int) -> None:
         """Advance the watermarks for a record of this input."""
         if at > source.newest:
             source.newest = at
-        if lateness_ms is not None and (mark := at - lateness_ms) > source.watermark:
+        if (lateness_ms := source.lateness_ms) is not None and (mark := at - lateness_ms) > source.watermark:
             source.watermark = mark
-            if len(self.inputs) > 1:
+            if len(self.inputs) > 1 or source.load_until:
                 self.follow_inputs()
             elif mark > self.watermark:
                 self.watermark = mark
@@ -119,10 +131,15 @@ class PartitionState:
             self.watermark = max(self.watermark, now_ms)
         elif self._event_time.idle_ms is not None:
             for each in self.inputs if quiet is None else quiet:
-                if not each.waiting:
+                if not (each.waiting or each.is_regrouped):
                     self.is_changed |= each.quiet_since_ms is None
                     each.note_quiet(now_ms, self._event_time.idle_ms)
             self.follow_inputs()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all inputs are idle."""
+        return all(each.is_idle for each in self.inputs)
 
     def drain(self) -> None:
         """Advance the watermark past all timers, for good."""
@@ -141,12 +158,13 @@ class PartitionState:
         # An idle partition still holds the next stage back for the outputs of its own timers.
         timer = self.store.first_timer(FOREVER) if self._operator.timers_have_outputs else None
         first = FOREVER if timer is None else timer[0]
+        limits = [each.promised_limit for each in self.inputs]
         mark, limit = (
             at - delay_ms if NEVER < at < FOREVER else at
-            for at in (min(self.watermark, first), min(first, *(each.limit for each in self.inputs)))
+            for at in (min(self.watermark, first), min(first, *limits))
         )
-        if (mark, limit) == (NEVER, FOREVER):
-            return Promise(None, None, self.has_ended)
+        if mark == NEVER < limit:
+            return Promise(None, limit, self.has_ended)
         return Promise(mark, limit if limit > mark else None, self.has_ended)
 
     def has_work(self) -> bool:
@@ -156,6 +174,8 @@ class PartitionState:
     def has_next_record(self) -> bool:
         """Return whether a record is waiting, and no other input is about to deliver an older one."""
         inputs = self.inputs
+        if self.table is not None and self.table.load_until:
+            inputs = [self.table]  # the other records would only fill the state
         return (
             self.overrun is None
             and any(each.waiting for each in inputs)
@@ -179,6 +199,7 @@ class PartitionState:
             former=UNSET if self.has_succeeded else self.saved.former,
             is_drained=self.is_drained,
             has_timers=self.store.first_timer(FOREVER) is not None,
+            is_idle=time is not None and time.forward and self.is_idle,
         )
 
     def note_committed(self, progress: Progress) -> None:

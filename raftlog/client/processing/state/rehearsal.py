@@ -22,7 +22,7 @@ import msgspec
 
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.state.call import StateCall
-from raftlog.client.processing.state.layout import Forwarded, is_watermark, split_address, timer_of
+from raftlog.client.processing.state.layout import forwarded_in, is_watermark, split_address, timer_of
 from raftlog.client.processing.state.operator import Effect
 from raftlog.client.processing.state.partition import PartitionState, TimerRecord
 from raftlog.client.processing.state.store import Store
@@ -158,7 +158,7 @@ class _Scratch:
                 heapq.heappush(self._new_timers, (at, address))
         if self._event_time is not None and scene.event_time is not None:
             source = self._part.input_of(record.topic)
-            self._part.note_time(source, scene.event_time, self._event_time.lateness_ms)
+            self._part.note_time(source, scene.event_time)
 
     def _next_timer(self) -> TimerRecord | None:
         # The user's on_timer must not run early, because it may act on the absence of records.
@@ -191,12 +191,13 @@ class _Scratch:
         return None
 
     def _accept_watermarks(self, record: Record) -> None:
-        if self._has_timers and self._event_time is not None and self._event_time.lateness_ms is None:
+        source = self._part.input_of(record.topic)
+        if self._has_timers and self._event_time is not None and source.lateness_ms is None:
             try:
-                forwarded = msgspec.json.decode(record.headers[0][1] or b"", type=Forwarded)
+                forwarded = forwarded_in(record)
             except msgspec.DecodeError:  # the step makes a dead letter of this record
                 return
-            self._part.input_of(record.topic).accept_forwarded(forwarded)
+            source.accept_forwarded(forwarded)
             self._part.follow_inputs()
 
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from raftlog.client.processing.item import Item, place_of
 from raftlog.client.processing.state.inputs import Input
+from raftlog.client.processing.state.layout import timer_of
 from raftlog.client.processing.state.partition import PartitionState
 from raftlog.client.processing.work import Work
 from raftlog.record.time_status import PARTITIONS_MAX, RECENT_S, PartitionTime, TimeStatus
@@ -68,6 +69,8 @@ class TimeReport:
         """The number of each recent period of ``_BUCKET_S`` seconds, its records and its late records."""
         self._standstills: dict[int, _Standstill] = {}
         self._has_warned_at_end = False
+        self._counted_drains: set[int] = set()
+        """The drained partitions whose remaining timers have been counted."""
         self._named: set[str] = set()
         self._stall_warned_at = -math.inf
         self._late_count = 0
@@ -131,7 +134,7 @@ class TimeReport:
         time = self._work.config.event_time
         if watermark == FOREVER:
             return "after a drain had closed all windows: retry dead letters before you drain a pipeline"
-        if self._follows_upstream:
+        if self._follows_upstream and not self._work.stages:
             advice = (
                 "if a partition of the first stage was idle and then received old records, raise its "
                 "EventTime(idle=...); if the previous stage writes outputs with earlier timestamps, set its "
@@ -139,8 +142,10 @@ class TimeReport:
             )
         else:
             advice = "raise EventTime(lateness=...) to wait longer for such records"
-            if time is not None and time.idle_ms is not None:
+            if self._work.regrouped or (time is not None and time.idle_ms is not None):
                 advice += ", or idle=... if the partition was idle before them"
+            if self._work.regrouped:
+                advice += "; if a regrouping function writes earlier timestamps, pass it regroup(hold=...)"
         return f"when the watermark was {watermark}: {advice}"
 
     # -- stalls ----------------------------------------------------------------------------------------------
@@ -170,14 +175,27 @@ class TimeReport:
 
     def _newest_held_back(self, part: PartitionState) -> int:
         """Return the highest event time in the inputs that another partition can hold back."""
-        if self._follows_upstream:
-            return part.newest
         slowest = _slowest_input(part)
-        return max((each.newest for each in part.inputs if each is not slowest), default=NEVER)
+        held = (each for each in part.inputs if each is not slowest or each.lateness_ms is None)
+        return max((each.newest for each in held), default=NEVER)
+
+    def warn_of_timers_left(self, parts: Collection[PartitionState]) -> None:
+        """Warn, at the end of a drain, of the timers that it has not fired."""
+        drained = [part for part in parts if part.is_drained and part.index not in self._counted_drains]
+        self._counted_drains.update(part.index for part in drained)
+        entries = (entry for part in drained for entry in part.store.entries.values())
+        if left := sum(timer_of(entry) is not None for entry in entries):
+            log.warning(
+                "group %s: the drain has left %d %s unfired. So that periodic timers end, a timer that "
+                "on_timer sets during a drain fires only if it is later than the previous one, and not later "
+                "than the newest record. To finish a key's work, write all of its outputs in on_timer when "
+                "state.watermark_ms is 2**62",
+                *(self._work.group, left, "timer" if left == 1 else "timers"),
+            )
 
     def warn_of_missing_watermarks(self, parts: Collection[PartitionState]) -> None:
         """Warn once, at the end of a run, if records have come from upstream but no watermark has."""
-        if self._has_warned_at_end or not self._follows_upstream:
+        if self._has_warned_at_end or not (self._follows_upstream or self._work.regrouped):
             return
         waiting = [part for part in parts if part.watermark == NEVER < part.newest and self._is_awaited(part)]
         if waiting:
@@ -194,13 +212,19 @@ class TimeReport:
     def _is_awaited(self, part: PartitionState) -> bool:
         """Return whether something waits for the partition's watermark, and only new records can move it."""
         time = self._work.config.event_time
-        if time is None or time.idle_ms is not None or part.watermark == FOREVER:
+        if time is None or part.watermark == FOREVER:
             return False
-        if _slowest_input(part).has_lag:
+        slowest = _slowest_input(part)
+        if slowest.has_lag or (time.idle_ms is not None and not slowest.is_regrouped):
             return False
         return time.forward or self._work.drains or part.store.first_timer(FOREVER) is not None
 
     def _stall_advice(self) -> str:
+        if self._work.regrouped:
+            return (
+                "set EventTime(idle=...) to continue without quiet partitions, and check that the earlier "
+                "stages are working"
+            )
         if not self._follows_upstream:
             return "set EventTime(idle=...) to continue without quiet partitions"
         return "run the previous stage with EventTime(forward=True), and " + (

@@ -26,6 +26,7 @@ from raftlog.client.processing.state.call import StateCall
 from raftlog.client.processing.state.commit import Commit
 from raftlog.client.processing.state.drain import GroupDrain
 from raftlog.client.processing.state.failures import StateFailures
+from raftlog.client.processing.state.layout import is_watermark
 from raftlog.client.processing.state.ownership import OwnedPartitions
 from raftlog.client.processing.state.partition import PartitionState, Promise
 from raftlog.client.processing.state.report import TimeReport
@@ -139,6 +140,10 @@ class StateSource:
         for part in parts:
             part.version = max(part.version, self._topic.version)
             if part.overrun is not None:
+                if is_watermark(part.overrun):
+                    known = part.input_of(part.overrun.topic).upstream
+                    assert known is not None, "a second writer follows a first one"
+                    raise self._topic.advice.second_writer(part.overrun, known)
                 raise self._topic.advice.drained(part.overrun)
         for source in [each for part in parts for each in part.inputs if not each.retried]:
             if retried := await self._read_retried(source.place, source.offset):
@@ -299,4 +304,5 @@ class StateSource:
             if part.is_changed or not part.has_ended or part.has_work() or part.overrun is not None:
                 return False
         self.report.warn_of_missing_watermarks(parts)
+        self.report.warn_of_timers_left(parts)
         return not self._work.drains or self._drain.is_complete(parts)

@@ -27,7 +27,7 @@ from raftlog.client.processing.state.layout import (
     KEY_PREFIX,
     LATE_SUFFIX,
     NEW_FORMAT,
-    Forwarded,
+    forwarded_in,
     is_watermark,
 )
 from raftlog.client.processing.state.operator import Effect, Update
@@ -81,10 +81,9 @@ class Step:
         self._operator = call.operator
         self._verdicts = verdicts
         self._reject = reject
-        self._late_topic = name_with_suffix(call.work.group, LATE_SUFFIX)
+        self._late_topic = name_with_suffix(call.work.pipeline, LATE_SUFFIX)
         self._has_state = config.state is not None
         self._event_time = time = config.event_time
-        self._lateness_ms = None if time is None else time.lateness_ms
         self._extracts_time = time is not None and time.timestamp is not None
         self._left = deque(self.items)
         self._room = config.batch_records
@@ -153,7 +152,7 @@ class Step:
                     continue
                 item = self._consume(part, only)
             elif part.has_next_record():
-                item = self._consume(part, min((each for each in inputs if each.waiting), key=self._age))
+                item = self._consume(part, self._next_input(part))
             else:
                 return True
             if item is not None:
@@ -171,8 +170,9 @@ class Step:
             if type(record) is TimerRecord:  # a retried window
                 item.kind = "timer"
                 self._call_timer(part, item)
-            else:
-                self._accept_watermarks(part, source, item)
+            elif not self._accept_watermarks(part, source, item):
+                part.overrun = record
+                return None
         elif record.key is None and self._has_state:
             self._reject(item, InvalidRecord("a record needs a key to have state"))
         elif part.watermark == FOREVER and not source.retried:
@@ -185,10 +185,12 @@ class Step:
                 source.first_time = None
                 self.current, self.failure = item, at
                 raise _Paused
-        elif not 0 <= at <= self._state_call.time_max and (error := self._state_call.time_error(at)):
+        elif not 0 <= at <= self._state_call.time_max and (
+            error := self._state_call.time_error(at, is_regrouped=source.is_regrouped)
+        ):
             self._reject(item, error)
         elif self._operator.advances_first:
-            part.note_time(source, at, self._lateness_ms)
+            part.note_time(source, at)
             if part.store.first_timer(part.watermark) is not None:
                 return None
             self._call(part, item, at)
@@ -196,7 +198,9 @@ class Step:
             if self._converts and KEY_PREFIX + (key := record.key or b"") in part.store.entries:
                 self._convert(part, key)
             self._call(part, item, at)
-            part.note_time(source, at, self._lateness_ms)
+            if source is part.table and not item.is_dead and at < part.watermark:
+                self._report_late_row(part, item, at)
+            part.note_time(source, at)
         source.waiting.popleft()
         source.first_time = None
         if source.retried:
@@ -232,7 +236,7 @@ class Step:
                     self.failure = change
                 raise _Paused
             store.update(change[0], change[1])
-            part.note_time(source, at, self._lateness_ms)
+            part.note_time(source, at)
             waiting.popleft()
             source.first_time, source.offset = None, record.offset + 1
             items.append(item)
@@ -244,25 +248,43 @@ class Step:
 
     def _time_of(self, source: Input) -> int | Raised:
         """Return the time of an input's first record, or the failure to extract it."""
-        if not self._extracts_time:
+        if not self._extracts_time or source.is_regrouped:
             return source.waiting[0].timestamp_ms
         if (at := source.first_time) is None:
             at = source.first_time = self._run(self._state_call.time_of, Item(source.waiting[0]), unconverted)
         return at
+
+    def _next_input(self, part: PartitionState) -> Input:
+        """Choose the input whose first record comes next. A table that has no watermark yet goes first."""
+        table = part.table
+        if table and table.waiting and (table.load_until or (table.is_regrouped and table.limit == NEVER)):
+            return table
+        return min((each for each in part.inputs if each.waiting), key=self._age)
 
     def _age(self, source: Input) -> int:
         """Return the key by which a join orders its inputs. Records without a time come first."""
         at = NEVER if is_watermark(source.waiting[0]) else self._time_of(source)
         return at if isinstance(at, int) else NEVER
 
-    def _accept_watermarks(self, part: PartitionState, source: Input, item: Item[Record]) -> None:
+    def _accept_watermarks(self, part: PartitionState, source: Input, item: Item[Record]) -> bool:
+        """Follow the watermarks in a record. Return False if they come from a second writer."""
         item.kind = "watermark"
-        if self._event_time is not None and self._lateness_ms is None:
+        if self._event_time is not None and source.lateness_ms is None:
             try:
-                source.accept_forwarded(msgspec.json.decode(item.record.headers[0][1] or b"", type=Forwarded))
+                forwarded = forwarded_in(item.record)
             except msgspec.DecodeError as error:
                 self._reject(item, error)
+                return True
+            if source.has_other_writer(forwarded):
+                return False
+            source.accept_forwarded(forwarded)
             part.follow_inputs()
+        return True
+
+    def _report_late_row(self, part: PartitionState, item: Item[Record], at: int) -> None:
+        """Report a row that has been applied behind the watermark, unless no record can have missed it."""
+        if any(each is not part.table and each.newest >= at for each in part.inputs):
+            self._set_aside(part, item)
 
     def _set_aside(self, part: PartitionState, item: Item[Record]) -> None:
         """Send a late record to the topic for late records, with headers that say where it came from."""

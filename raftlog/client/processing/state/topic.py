@@ -114,9 +114,9 @@ class StateTopic:
         self.sources = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in work.source]
         self._check_sources()
         await self._create(self.name, {"cleanup_policy": "compact", "segment_bytes": SEGMENT_BYTES})
-        if work.config.event_time is not None:
+        if work.config.event_time is not None and (work.config.state or work.group == work.pipeline):
             bytes_max = min(max(map(_bytes_max, self.sources)) + EXTRA_BYTES, BATCH_BYTES_LIMIT)
-            await self._create(name_with_suffix(work.group, LATE_SUFFIX), {"max_message_bytes": bytes_max})
+            await self._create(name_with_suffix(work.pipeline, LATE_SUFFIX), {"max_message_bytes": bytes_max})
         self._view = await cluster.topic(self.name, timeout=LOOKUP_TIMEOUT_S)
         if self._view.config.get("cleanup_policy") != "compact":
             raise StateMismatch(
@@ -200,10 +200,11 @@ class StateTopic:
             offset = committed[view].offset if view in committed else None
             inputs[view.topic] = await self._resume(view, offset, stored.inputs.get(view.topic))
         if data is None:
-            self._warn_of_no_state(
-                [(view, each.offset) for view, each in committed.items() if each.offset > 0]
-            )
-        saved = msgspec.structs.replace(stored, partitions=self.partitions, inputs=inputs)
+            streams = [view for view in committed if not self._is_table(view.topic)]
+            self._warn_of_no_state([(view, at) for view in streams if (at := committed[view].offset) > 0])
+        saved = msgspec.structs.replace(
+            stored, partitions=self.partitions, inputs=inputs, feeds_table=self._work.feeds_table
+        )
         if self._work.config.state is not None:
             saved.has_event_time = self._work.config.event_time is not None
             saved.has_window_serde = self.operator.has_window_serde
@@ -223,7 +224,7 @@ class StateTopic:
     def _check_owner(self, stored: Progress, store: Store) -> None:
         """Raise StateMismatch if the state belongs to other sources, or to another window or join."""
         identity = self._identity
-        if not stored.inputs.keys() <= set(self._work.source):
+        if not stored.inputs.keys() <= set(self._work.source) and stored.identity != NO_STATE:
             raise self.advice.foreign(f"the sources {list(stored.inputs)}", f"{list(self._work.source)}")
         if stored.identity is None:  # release 1.1 has written the state
             sample = map(value_of, islice(store.entries.values(), _SAMPLED_ENTRIES))
@@ -272,7 +273,7 @@ class StateTopic:
                 "not include earlier records. Unless you have rewound the pipeline on purpose, its state was "
                 "deleted: to rebuild it, stop all workers and run %s",
                 *(self._work.group, self.name, offset, view.topic, view.index),
-                shell_command("raftlog groups rewind", self._work.group, to="earliest"),
+                shell_command("raftlog groups rewind", self._work.pipeline, to="earliest"),
             )
 
     async def _end_of(self, index: int) -> int:
@@ -345,6 +346,8 @@ class StateTopic:
     ) -> InputProgress:
         """Choose where to continue in a source partition, so that the state receives no record twice."""
         group = self._work.group
+        if stored is None and self._is_table(view.topic):
+            return await self._start_of_table(view)
         if stored is None:
             return InputProgress(
                 view.topic_id.hex(), await self._start_of(view) if committed is None else committed
@@ -364,7 +367,28 @@ class StateTopic:
         )
         return msgspec.structs.replace(stored, offset=committed)
 
+    def _is_table(self, topic: str) -> bool:
+        """Return whether a source is the table of a join, in this stage or in a later one."""
+        index = self.operator.table_input
+        return self._work.feeds_table or (index is not None and topic == self._work.source[index])
+
+    async def _start_of_table(self, view: PartitionView) -> InputProgress:
+        """Begin a table at its first record, whatever the group's offsets are, because the state is empty."""
+        finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
+        start = await finder.find(view, OFFSET_EARLIEST)
+        progress = InputProgress(view.topic_id.hex(), start)
+        if view.topic in self._work.regrouped:
+            # The first stage loads the original topic, and forwards no watermark until it has finished.
+            if start > 0:
+                raise self.advice.start_over(f"it lacks the rows that {view.topic!r} has already delivered")
+        elif self.operator.table_input is not None or self._work.config.state is None:
+            end = await finder.find(view, OFFSET_LATEST)
+            progress.load_until = end if end > start else 0
+        return progress
+
     async def _start_of(self, view: PartitionView) -> int:
+        if view.topic in self._work.regrouped:
+            return await OffsetFinder(self._cluster).find(view, OFFSET_EARLIEST)
         settings = {**self._work.config.consumer, "group": self._work.group}
         reset = RESETS[ConsumerConfig(**settings).auto_offset_reset]
         if reset is None:

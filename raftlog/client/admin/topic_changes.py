@@ -1,0 +1,58 @@
+"""Sends the requests that create and delete topics, for the methods of both topics and groups."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.retry import UncertainAttempts
+from raftlog.errors import (
+    RaftlogError,
+    RequestTimeout,
+    UnknownTopic,
+)
+from raftlog.net.rpc import (
+    DeleteTopicRequest,
+    Request,
+)
+from raftlog.util.names import validate_topic_name
+
+R = TypeVar("R", bound=msgspec.Struct)
+
+
+async def change_topic(
+    cluster: ClusterClient, request: Request[R], timeout: float, attempts: UncertainAttempts
+) -> R:
+    """Send a request to create or delete a topic to the metadata leader.
+
+    Raises:
+        RequestTimeout: The leader made the change, but cannot confirm that all brokers know about it.
+        RaftlogError: The error of the last attempt.
+    """
+    view = cluster.metadata_view
+    try:
+        answer, _ = await cluster.call_leader(view, request, timeout=timeout, retriable=attempts.retriable)
+    except RaftlogError as error:
+        if attempts.reason and error.retriable:
+            raise RequestTimeout(attempts.reason) from error
+        raise
+    return answer
+
+
+async def remove_topic(cluster: ClusterClient, name: str, timeout: float) -> None:
+    """Delete a topic. See :meth:`raftlog.Log.delete_topic`."""
+    await cluster.metadata([validate_topic_name(name)], timeout=timeout)
+    topic = await cluster.topic(name, timeout=timeout)
+    attempts = UncertainAttempts()
+    try:
+        version = (
+            await change_topic(cluster, DeleteTopicRequest(name, topic.topic_id), timeout, attempts)
+        ).version
+    except UnknownTopic as error:
+        if not attempts.has_any:
+            raise
+        # An earlier attempt deleted the topic, but its response was lost.
+        version = error.details.get("version", topic.version)
+    cluster.topic_deleted(name, version)

@@ -1,0 +1,192 @@
+"""Turns the arguments of ``log.process`` into the stages that ``regroup`` asks for. This module does no I/O.
+
+Each stage is an ordinary processor. It forwards its watermarks through its internal topic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from raftlog.client.processing.arguments import describe_work
+from raftlog.client.processing.state.function import unchanged
+from raftlog.client.processing.state.operator import Operator
+from raftlog.client.processing.work import COUNTERS, ProcessStats, Stage, Work
+from raftlog.config import ProcessConfig
+from raftlog.errors import ConfigError, InvalidTopic
+from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of
+from raftlog.regrouping import Regrouped, Source, sources_of
+from raftlog.stateful import EventTime
+from raftlog.util.names import validate_topic_name
+from raftlog.windows import Window
+
+_SHARED: Final = frozenset(
+    {"semantics", "retries", "retry_delay", "time_limit", "on_error", "dead_letters", "failures_max"}
+    | {"batch_records", "batch_bytes", "batch_ms", "transaction_timeout_ms", "consumer", "producer"}
+    | {"value_deserializer", "inherit_metadata", "on_step"}
+)
+"""The settings of ``log.process`` that apply to every stage. The others describe the last function."""
+_OF_LAST_STAGE: Final = ("records_in", "records_out", "succeeded", "timers_fired")
+
+
+class PlannedStage(NamedTuple):
+    """What is needed to start one stage."""
+
+    work: Work
+    function: Callable[..., Any]
+
+
+def plan_stages(
+    source: Source,
+    sink: str | None,
+    group: str,
+    fn: Callable[..., Any],
+    until: str | None,
+    settings: Mapping[str, Any],
+    *,
+    actors: tuple[int, int] | None = None,
+    is_autoscaled: bool = False,
+) -> list[PlannedStage]:
+    """Validate the arguments of ``log.process``, and return its stages. The last one runs ``fn``.
+
+    Raises:
+        ConfigError, InvalidTopic.
+    """
+    describe = partial(describe_work, until=until, actors=actors, is_autoscaled=is_autoscaled)
+    sources = sources_of(source)
+    if len(plain := [each for each in sources if isinstance(each, str)]) == len(sources):
+        return [PlannedStage(describe(plain, sink, group, fn, settings=settings), fn)]
+    given = ProcessConfig._by_field_name(dict(settings))
+    planner = _Planner(group, given, describe, taken=set())
+    planner.check(sources)
+    topics = planner.add_sources(sources, fn, feeds_table=False)
+    if (time := planner.time) is not None:
+        given = {**given, "event_time": _time_for(sources, time, forward=time.forward, hold_ms=time.hold_ms)}
+    planned = [*planner.planned, PlannedStage(describe(topics, sink, group, fn, settings=given), fn)]
+    stages = (*planner.stages, Stage(group, topics, sink))
+    return [PlannedStage(replace(work, stages=stages), function) for work, function in planned]
+
+
+@dataclass(slots=True)
+class _Planner:
+    """Collects the earlier stages of one pipeline, each after those that it reads."""
+
+    group: str
+    settings: Mapping[str, Any]
+    describe: Callable[..., Work]
+    taken: set[str]
+    planned: tuple[PlannedStage, ...] = ()
+    stages: tuple[Stage, ...] = ()
+
+    @property
+    def time(self) -> EventTime | None:
+        time = self.settings.get("event_time")
+        if not (time is None or isinstance(time, EventTime)):
+            raise ConfigError(f"event_time must be a raftlog.EventTime, got {time!r}")
+        return time
+
+    def check(self, sources: Sequence[str | Regrouped]) -> None:
+        """Reject what cannot be combined with ``regroup``, and reserve the names that the user has chosen."""
+        if self.settings.get("order", "partition") != "partition":
+            raise ConfigError(f"regroup requires order='partition', got {self.settings['order']!r}")
+        for each in _walk(sources):
+            if isinstance(each, str):
+                if pipeline_of(each) == self.group:
+                    raise ConfigError(
+                        f"{each!r} is an internal topic of this pipeline, and not a valid source"
+                    )
+            elif each.name in self.taken:
+                raise ConfigError(f"each regroup of a pipeline needs its own name, got {each.name!r} twice")
+            elif each.name is not None:
+                self.taken.add(each.name)
+
+    def add_sources(
+        self, sources: Sequence[str | Regrouped], reader: object, *, feeds_table: bool
+    ) -> tuple[str, ...]:
+        """Add the stages behind the sources of the function ``reader``, and return the topics to read."""
+        table = reader.table_input if isinstance(reader, Operator) else None
+        return tuple(
+            each if isinstance(each, str) else self._add(each, feeds_table=feeds_table or index == table)
+            for index, each in enumerate(sources)
+        )
+
+    def _add(self, node: Regrouped, *, feeds_table: bool) -> str:
+        topics = self.add_sources(node.source, node.fn, feeds_table=feeds_table)
+        group = f"{self.group}.{node.name or self._default_name(node)}"
+        try:
+            sink = validate_topic_name(group + REGROUPED_SUFFIX)
+        except InvalidTopic as error:
+            raise ConfigError(
+                f"regroup names its topic after the group and the stage: {error.message}",
+                hint="choose another group, or pass a shorter name= to regroup",
+            ) from None
+        function = unchanged if node.fn is None else node.fn
+        work = self.describe(topics, sink, group, function, settings=self._settings_of(node, group))
+        self.planned += (PlannedStage(work, function),)
+        self.stages += (Stage(group, topics, sink, feeds_table),)
+        return sink
+
+    def _default_name(self, node: Regrouped) -> str:
+        base = next(each for each in _walk(node.source) if isinstance(each, str)).replace(".", "-")
+        names = (base if number == 1 else f"{base}-{number}" for number in count(1))
+        self.taken.add(name := next(each for each in names if each not in self.taken))
+        return name
+
+    def _settings_of(self, node: Regrouped, group: str) -> dict[str, Any]:
+        given, time = self.settings, self.time
+        settings = {name: value for name, value in given.items() if name in _SHARED}
+        serialize = getattr(given.get("value_deserializer"), "serialize", None)
+        if serialize is not None and node.fn is not None and not isinstance(node.fn, Window):
+            settings["value_serializer"] = partial(_serialized, serialize)
+        if given.get("transactional_id") is not None:
+            settings["transactional_id"] = given["transactional_id"] + group.removeprefix(self.group)
+        if "runtime_env" in (options := given.get("actor_options") or {}):  # but no GPU for each stage
+            settings["actor_options"] = {"runtime_env": options["runtime_env"]}
+        settings |= node.settings
+        if time is not None:
+            settings["event_time"] = _time_for(node.source, time, forward=True, hold_ms=node.hold_ms)
+        elif node.fn is None:
+            settings.pop("value_deserializer", None)
+        else:
+            settings["inherit_metadata"] = True  # without event time, only this keeps the timestamps
+        return settings
+
+
+def _walk(sources: Sequence[str | Regrouped]) -> Iterator[str | Regrouped]:
+    for each in sources:
+        yield each
+        if isinstance(each, Regrouped):
+            yield from _walk(each.source)
+
+
+def _time_for(
+    sources: Sequence[str | Regrouped], time: EventTime, *, forward: bool, hold_ms: int
+) -> EventTime:
+    """Return a stage's event time. The user's lateness and timestamp function apply only to plain topics."""
+    hold = f"{hold_ms}ms"
+    if not any(isinstance(each, str) for each in sources):
+        return EventTime("upstream", forward=forward, hold=hold)
+    lateness = "upstream" if time.lateness_ms is None else f"{time.lateness_ms}ms"
+    idle = None if time.idle_ms is None else f"{time.idle_ms}ms"
+    return EventTime(lateness, time.timestamp, idle, forward, hold)
+
+
+def _serialized(serialize: Callable[[Any], bytes], value: Any) -> bytes:
+    return value if isinstance(value, bytes) else serialize(value)
+
+
+def combined_stats(started: Sequence[ProcessStats], stages: int) -> ProcessStats:
+    """Return the counters of a pipeline with this many stages, given those of the stages that have started.
+
+    The records, their rate and the watermarks are those of the last stage. Everything else is summed.
+    """
+    total = replace(started[-1]) if len(started) == stages else ProcessStats()
+    for name in (*COUNTERS, "workers"):
+        if name not in _OF_LAST_STAGE:
+            setattr(total, name, sum(getattr(each, name) for each in started))
+    lags = [each.lag for each in started if each.lag is not None]
+    total.lag = sum(lags) if len(lags) == len(started) else None
+    return total

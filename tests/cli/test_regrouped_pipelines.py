@@ -1,0 +1,121 @@
+"""The commands for groups treat a pipeline with ``regroup`` as one, and its permissions follow its name."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import raftlog
+from raftlog.cli.rewinding import Rewind
+from raftlog.errors import ConfigError, PermissionDenied, ProcessingFailed, StateMismatch
+from raftlog.testing import LocalCluster
+
+pytestmark = pytest.mark.slow
+
+PASSWORD = "a password for this test"
+TIME = raftlog.EventTime(0)
+COUNT = raftlog.windows.tumbling("1h", lambda n, _: n + 1, 0)
+BY_ITEM = raftlog.regroup("sales", lambda sale: raftlog.Output(sale.value, sale.value))
+
+
+def create_topics(log: raftlog.Log) -> None:
+    for name, partitions in (("sales", 2), ("prices", 3), ("out", 1)):
+        log.create_topic(name, partitions)
+
+
+@pytest.fixture
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster() as cluster:
+        create_topics(cluster.log)
+        yield cluster
+
+
+def send(log: raftlog.Log, topic: str, key: bytes, value: bytes, at: int) -> None:
+    with log.producer() as producer:
+        producer.send(topic, value, key=key, timestamp_ms=at)
+
+
+def drain(log: raftlog.Log, source: Any, function: Any) -> None:
+    log.process(source, "out", "g", function, until="drain", event_time=TIME).wait(600)
+
+
+def outputs(log: raftlog.Log) -> list[bytes]:
+    with log.consumer("out") as consumer:
+        return [each.value for each in consumer.records(until="end")]
+
+
+@pytest.mark.parametrize("table", ["prices", raftlog.regroup("prices")], ids=["plain", "regrouped"])
+def test_one_rewind_covers_all_stages_and_reloads_the_table(cluster: LocalCluster, table: Any) -> None:
+    log, join = cluster.log, raftlog.joins.as_of(lambda sale, price: b"%d" % sale.timestamp_ms + price.value)
+    send(log, "prices", b"tea", b"$", 0)
+    send(log, "sales", b"ada", b"tea", 1)
+    drain(log, [BY_ITEM, table], join)
+    send(log, "sales", b"ada", b"tea", 2)
+    with pytest.raises(StateMismatch, match="groups rewind g --to current"):
+        drain(log, [BY_ITEM, table], join)
+    with pytest.raises(ConfigError, match="only rewound as a whole"):
+        Rewind(log, "g.sales")
+    for to in ("current", "earliest"):
+        Rewind(log, "g").run(to)
+        drain(log, [BY_ITEM, table], join)
+    assert outputs(log) == [b"1$", b"2$", b"1$", b"2$"]
+
+
+def test_after_a_rewind_a_stage_can_be_added_and_removed(cluster: LocalCluster) -> None:
+    log = cluster.log
+    for source in ("sales", BY_ITEM, "sales"):
+        send(log, "sales", b"ada", b"tea", 1)
+        drain(log, source, COUNT)
+        Rewind(log, "g").run("current")
+    assert [json.loads(each)["value"] for each in outputs(log)] == [1, 1, 1]
+    assert log.groups() == ["g"]
+
+
+def test_a_rewind_to_the_current_offsets_keeps_the_records_between_stages(cluster: LocalCluster) -> None:
+    log = cluster.log
+    send(log, "sales", b"ada", b"tea", 1)
+    with pytest.raises(ProcessingFailed):
+        log.process(
+            BY_ITEM, "out", "g", lambda _: 1 / 0, until="end", on_error="raise", event_time=TIME
+        ).wait(600)
+    Rewind(log, "g").run("current")
+    drain(log, BY_ITEM, COUNT)
+    assert [json.loads(each)["value"] for each in outputs(log)] == [1]
+
+
+def test_a_pipeline_has_one_line_of_status_and_is_deleted_as_one(cluster: LocalCluster, run: Any) -> None:
+    def groups(*words: str) -> str:
+        result = run("groups", *words)
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    send(cluster.log, "sales", b"ada", b"tea", 1)
+    drain(cluster.log, BY_ITEM, COUNT)
+    assert "2 stages" in (listed := groups("list"))
+    assert "g.sales" not in listed
+    assert "earlier stage: group g.sales" in groups("describe", "g")
+    groups("delete", "g", "--yes")
+    assert cluster.log.groups() == []
+
+
+def test_permissions_for_the_prefix_of_the_group_suffice() -> None:
+    with LocalCluster(users={"shop": PASSWORD}) as cluster:
+        admin = cluster.log
+        create_topics(admin)
+        send(admin, "sales", b"ada", b"tea", 1)
+        admin.allow("shop", "read", "topic", "sales")
+        admin.allow("shop", "write", "topic", "out")
+        admin.allow("shop", "read", "group", "g")
+        admin.allow("shop", "read", "group", "g.", prefix=True)
+        admin.allow("shop", ["create", "read", "write"], "topic", "g.", prefix=True)
+        for prefix in ("g-", "g."):
+            admin.allow("shop", "write", "transactional-id", prefix, prefix=True)
+        with raftlog.connect(servers=cluster.servers, user="shop", password=PASSWORD) as log:
+            with pytest.raises(PermissionDenied, match=r"g\.sales\.regrouped"):
+                drain(log, BY_ITEM, COUNT)
+            admin.allow("shop", "delete", "topic", "g.", prefix=True)
+            drain(log, BY_ITEM, COUNT)
+        assert len(outputs(admin)) == 1
