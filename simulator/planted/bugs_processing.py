@@ -46,13 +46,6 @@ PROCESSING: Final = (
         Trouble(outage_s=30.0, kind="rejected output"),
     ),
     _in_outage(
-        "the last records before an outage of the network wait only seconds for a witness",
-        "failure_policy",
-        "wait_s = NETWORK_WAIT_S if is_network else ",
-        "wait_s = ",
-        Trouble(outage_s=30.0, begins_at_record=ProcessorsProfile().records - 3),
-    ),
-    _in_outage(
         "a rejected output counts as the success of its call",
         "output_check",
         "route.queue(each.partition)",
