@@ -167,18 +167,13 @@ class FolderBucket:
             return b"".join(parts)
 
     def _walk(self, folder: str, after: str) -> Iterator[ListedObject]:
-        """Yield the objects under a folder, sorted by name.
+        """Yield the objects under a folder, sorted by name unless a folder has more than a page of them.
 
         A subfolder sorts as if its name ended in "/", as in object stores. Hidden files are skipped, because
         file systems create their own. NFS, for example, does so for a file that is removed while it is open.
         """
-        try:
-            with os.scandir(self._path(folder)) as entries:
-                listed = sorted((entry.name + "/" * entry.is_dir(), entry) for entry in entries)
-        except FileNotFoundError:
-            return
         prefix = f"{folder}/" if folder else ""
-        for at, entry in listed:
+        for at, entry in _scan_in_pages(self._path(folder)):
             name = prefix + at
             if at.startswith("."):
                 if at.startswith(_TEMP_PREFIX):
@@ -201,3 +196,14 @@ class FolderBucket:
     def _remove(self, names: Sequence[str]) -> None:
         for name in names:
             self._path(name).unlink(missing_ok=True)
+
+
+def _scan_in_pages(path: Path) -> Iterator[tuple[str, os.DirEntry[str]]]:
+    """Yield the name and the entry of everything in a folder, with "/" after the name of a subfolder.
+
+    Each page is sorted on its own. A partition's folder can have millions of files, and sorting them all
+    would take gigabytes of memory, and hold the interpreter's lock for seconds.
+    """
+    with contextlib.suppress(FileNotFoundError), os.scandir(path) as entries:
+        while page := list(islice(entries, _LIST_PAGE_SIZE)):
+            yield from sorted((entry.name + "/" * entry.is_dir(), entry) for entry in page)

@@ -39,8 +39,6 @@ class Allowance(NamedTuple):
 
 
 ALLOWANCES = (
-    # A partition lists its volumes in memory, and this partition has no retention.
-    Allowance("broker *: memory", 1 * KIB, "volume"),
     # Ray's agent keeps the counters of every worker that has ever reported metrics.
     Allowance("ray::DashboardAgent *: memory", 100 * KIB, "worker"),
     # Ray never deletes the logs of a worker that has ended. raftlog deletes those of its deployments.
@@ -51,6 +49,8 @@ ALLOWANCES = (
     Allowance("logs/events/event_CORE_WORKER_*: files", 1, "worker"),
     Allowance("logs/export_events/event_EXPORT_TASK_*: files", 1, "worker"),
     Allowance("logs/runtime_env_setup-*: files", 1, "deploys"),
+    # Ray leaves an empty lock file for each package that it has unpacked.
+    Allowance("runtime_resources/working_dir_files/: files", 1, "deploys"),
 )
 
 

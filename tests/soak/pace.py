@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 VOLUME_BYTES = 64 << 10
 EXPIRY_MS = 120_000
 LOG_FILE_BYTES = 64 << 10
+OPEN_SEGMENTS_MAX = 32
 ENTRY_CACHE_BYTES = 2 << 20
 
 BROKER_CONFIG = {
@@ -29,6 +30,7 @@ BROKER_CONSTANTS = {
     "raftlog.broker.archiving.volumes.archiver.SEGMENT_BYTES": VOLUME_BYTES,
     # A cut waits while more segments than this are not archived, and seven arrive every second.
     "raftlog.broker.archiving.cuts.cut_participant._UNARCHIVED_SEGMENTS_MAX": 64,
+    "raftlog.storage.volumes.reader._CACHED_BUNDLES_MAX": 8,
     "raftlog.archive.cut_retention.KEPT_MS": EXPIRY_MS,
     "raftlog.broker.archiving.cuts.cut_maker.SCAN_INTERVAL_S": 60.0,
 }
@@ -68,9 +70,10 @@ def override(constants: Mapping[str, float]) -> None:
 
 
 def shrink_entry_cache(broker: Broker) -> None:
-    """Lower the limit of a broker's cache of entries, which small entries would need hours to reach."""
+    """Lower the limits on a broker's cached entries and open segments, which would take hours to reach."""
     # This is not a setting of the cluster, and the parts of the store share one frozen StorageConfig.
     object.__setattr__(broker.store._config, "cache_bytes", ENTRY_CACHE_BYTES)
+    object.__setattr__(broker.store._config, "open_files_max", OPEN_SEGMENTS_MAX)
 
 
 def hurry_broker(actor: BrokerHost) -> None:

@@ -61,7 +61,6 @@ LEVEL = {
     "Ray keeps two logs of each worker": {"worker_logs": lambda minute: Files(10 * minute, KIB)},
     "a peak at the end": {"threads": lambda minute: 30 if minute < 58 else 90},
     "one slow round": {"latency": lambda minute: Latency(0.01, 3 if minute == 55 else 0.05)},
-    "the list of volumes": {"broker_memory": lambda minute: 100 * MIB + 420 * minute * 900},
 }
 FAULTS = {
     "gcs_server (1): memory grew": {"memory": lambda minute: (100 + minute / 2) * MIB},
@@ -69,7 +68,7 @@ FAULTS = {
     "memory grew from 100.0 MiB to": {"memory": lambda minute: (100 + 5 * max(minute - 40, 0)) * MIB},
     "threads grew": {"threads": lambda minute: 30 + minute // 5},
     "open files grew": {"files": lambda minute: 50 + minute // 2},
-    "or 4.0 KiB per volume": {"broker_memory": lambda minute: 100 * MIB + 420 * minute * 4 * KIB},
+    "broker 0 (2): memory grew": {"broker_memory": lambda minute: 100 * MIB + 420 * minute * KIB},
     "short-lived processes: count grew": {"short_lived": lambda minute: int(minute / 8)},
     "or 3 per worker (2 allowed)": {"worker_logs": lambda minute: Files(15 * minute, KIB)},
     "dataset_*: files grew": {"data_logs": lambda minute: Files(int(minute), 0)},
