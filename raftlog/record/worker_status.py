@@ -36,7 +36,7 @@ class Activity(msgspec.Struct, frozen=True):
 
 PASS_BAD_RECORDS: Final = (
     "restart the processor with failures_max=1_000_000, which makes dead letters of them, and remove that "
-    "setting once it is past them"
+    "setting once it is past them, because during an outage it makes dead letters of good records too"
 )
 """The advice for a run of bad records that cannot be told from an outage."""
 REPORT_INTERVAL_S: Final = 5.0

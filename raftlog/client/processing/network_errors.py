@@ -4,6 +4,9 @@ Libraries have no common base class for such errors. ``requests.ConnectionError`
 ``ConnectionError``, and an SDK wraps the errors of its HTTP client in classes of its own. This module imports
 none of those libraries, and instead looks at class names and status codes along the whole chain of causes.
 
+Rejected credentials count too, because an expired key or an exhausted quota fails every call that reaches the
+service, whatever its record.
+
 A false positive only makes the failure policy more patient, so the patterns are generous.
 """
 
@@ -30,7 +33,10 @@ _ERRNOS: Final = frozenset(
     {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL}
 )
 """The network errors for which Python raises a plain OSError."""
-_GRPC_CODES: Final = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
+_GRPC_CODES: Final = frozenset(
+    {"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "UNAUTHENTICATED", "PERMISSION_DENIED"}
+)
+_AWS_CODES: Final = re.compile("Throttl|ExpiredToken|AccessDenied")
 _STATUS_ATTRIBUTES: Final = ("status_code", "status", "http_status_code", "code")
 
 
@@ -58,9 +64,9 @@ def _has_network_name(kind: type) -> bool:
 
 def _says_unavailable(holder: Any) -> bool:
     """Return whether an exception or its response has a status that blames the service."""
-    if isinstance(holder, dict):  # botocore, whose services report throttling with the status 400
+    if isinstance(holder, dict):  # botocore, whose services report some of these with the status 400
         status = holder.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-        return _is_service_fault(status) or "Throttl" in holder.get("Error", {}).get("Code", "")
+        return _is_service_fault(status) or bool(_AWS_CODES.search(holder.get("Error", {}).get("Code", "")))
     for name in _STATUS_ATTRIBUTES:
         if isinstance(status := getattr(holder, name, None), int):
             return _is_service_fault(status)
@@ -69,4 +75,4 @@ def _says_unavailable(holder: Any) -> bool:
 
 
 def _is_service_fault(status: int) -> bool:
-    return status in (408, 429) or 500 <= status <= 599
+    return status in (401, 402, 403, 407, 408, 429) or 500 <= status <= 599
