@@ -34,6 +34,7 @@ _WEB_PATH: Final = re.compile(r"((?:https?|wss?)://[^\s/]{1,300}|\burl: (?=/))(/
 _LONG_SEGMENT: Final = re.compile(r"[^/]{16,}")
 _PLAIN_WORDS: Final = re.compile(r"[a-z]{1,20}([-_.][a-z]{1,20})*[.,:]?")
 _BARE_QUERY: Final = re.compile(r"\?[\w.%-]{1,100}=[^\s'\"]*")
+_LATER_PARAMETER: Final = re.compile(r"&[\w.%\[\]-]{1,100}=[^\s'\"]*")
 _REDACTED_CHARS_MAX: Final = 20_000
 
 
@@ -65,8 +66,12 @@ def shell_command(command: str, /, *arguments: object, **options: object) -> str
         command: The fixed words, such as "raftlog queues delete".
         arguments: The positional values.
         options: ``group="a"`` becomes ``--group a``, and ``from_=1`` becomes ``--from 1``. True becomes a
-            flag, and None is omitted.
+            flag, and None is omitted. A ``cluster`` that consists of addresses becomes ``--servers``.
     """
+    # A client outside Ray knows its cluster only by the brokers' addresses. A real name has no colon.
+    if ":" in str(options.get("cluster")):
+        program, _, subcommand = command.partition(" ")
+        command = f"{program} --servers {shell_word(str(options.pop('cluster')))} {subcommand}"
     values = [str(each) for each in arguments]
     named = []
     for name, value in options.items():
@@ -116,7 +121,9 @@ def redact_secrets(text: str) -> str:
     def shown(segment: re.Match[str]) -> str:
         return segment[0] if _PLAIN_WORDS.fullmatch(segment[0]) else "…"
 
-    text = _BARE_QUERY.sub("?…", redact_error(text))
+    # An unencoded space or quote ends the match of a query, but further parameters may follow it.
+    before, mark, after = _BARE_QUERY.sub("?…", redact_error(text)).partition("?")
+    text = before + mark + _LATER_PARAMETER.sub("&…", after)
     return _WEB_PATH.sub(lambda found: found[1] + _LONG_SEGMENT.sub(shown, found[2]), text)
 
 

@@ -54,6 +54,13 @@ def test_health_mentions_retention_only_if_it_keeps_unfinished_tasks(keeps) -> N
     assert ("retention does not delete unfinished tasks" in str(problem)) == keeps
 
 
+@pytest.mark.parametrize("servers", ["127.0.0.1:9", "[::1]:9,[::1]:10"])
+def test_advice_names_the_brokers_of_a_cluster_that_was_reached_by_address(servers) -> None:
+    (problem,) = _queues([QueueDescription("orders", "ann", 30, 0, 0, 0, 9e5, {}, 9e5, False, [])], servers)
+    words = split_by_bash(str(problem).split("`")[1])
+    assert words == ["raftlog", "--servers", servers, "queues", "delete", "orders", "--group", "ann"]
+
+
 def test_command_arguments_are_quoted_for_the_shell() -> None:
     command = shell_command("raftlog x", "=ls", 2, from_=0, by_key=True, cluster=None)
     assert command == "`raftlog x '=ls' 2 --from 0 --by-key`"
