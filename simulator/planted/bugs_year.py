@@ -39,9 +39,10 @@ YEAR: Final = (
     ),
     Mutation(
         "year: auto_commit does not commit while the consumer waits",
-        "raftlog.client.consumer.core",
-        "return commit_in_s if left_s is None else min(left_s, commit_in_s)",
-        "return left_s",
+        "raftlog.client.consumer.iteration",
+        "    yield from core.commit_processed()\n"
+        "            yield Wait(partial(core.when_arrived, seen), core.wait_s(deadline))",
+        "    pass\n            yield Wait(partial(core.when_arrived, seen), deadline.left())",
         profile=_year("consumers"),
     ),
     Mutation(
