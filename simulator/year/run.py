@@ -21,6 +21,7 @@ from simulator.year.workloads.catalogue import WORKLOADS
 
 AWAKE_S_MIN: Final = 2.0
 """Every visit lasts at least this long, so that the brokers can finish their periodic work."""
+_WAKE_S: Final = 0.5
 _STRIKE_S_MAX: Final = 0.15
 """A brief incident strikes within this time after the input, while transactions are in flight."""
 _BRIEF_S: Final = (0.5, 5.0)
@@ -91,6 +92,13 @@ class Year:
         site.leap_to(visit.day)
         site.counts["visits"] += 1
         began_s = site.loop.time()
+        if visit.begins is not None:
+            # Let everything wake up first. A coordinator that has just been suspended gives all members a new
+            # session, even dead ones, and a join would lose the history for the records that it still holds.
+            site.is_disturbed = False
+            site.wait(self._unfinished, "missing result")
+            site.run_for(_WAKE_S)
+            began_s = site.loop.time()
         site.is_disturbed = any((visit.brief, visit.begins, self._lasting))
         if visit.is_recovery:
             self._end_lasting_incident()
