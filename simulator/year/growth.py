@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from simulator.checks.observed_state import Violation
 from simulator.year.census import Size
+from simulator.year.limits import SEGMENT_BYTES
 
 CENSUSES_MIN: Final = 9
 """With fewer censuses after the warm-up, growth cannot be told from chance, and is not judged."""
@@ -32,18 +33,31 @@ class MayGrow(NamedTuple):
         return is_meant and (self.limit is None or value <= self.limit)
 
 
-MAY_GROW: Final[tuple[MayGrow, ...]] = ()
+MAY_GROW: Final = (
+    MayGrow("DefaultPartitioner._hashes", "A cache, which is emptied at 65,536 keys.", limit=65_536),
+    MayGrow("_Reader._cache", "A process keeps the newest 32 MiB of the task results that it has read."),
+    MayGrow("_Reader._offsets", "A process remembers where 100,000 task results are.", limit=100_000),
+    MayGrow("MixedPartitioners._sampled_ms", "A time for each producer, emptied at 10,000.", limit=10_000),
+    MayGrow("PartitionQueues._markers", "The newest 256 to 512 transaction markers.", limit=512),
+    MayGrow(
+        ".seg bytes",
+        "An internal topic keeps a few segments, which a run with few workloads does not fill.",
+        topic="__*",
+        limit=4 * SEGMENT_BYTES,
+    ),
+)
 
 
 def is_growing(series: Sequence[int]) -> bool:
-    """Return whether a size rises from each third of the series to the next, by more than it fluctuates."""
+    """Return whether each third of the series lies wholly above the one before, and the rise is not small.
+
+    Thousands of sizes are counted, and many follow the retained data or a leadership. With any weaker test,
+    some of them would seem to grow by chance.
+    """
     third = len(series) // 3
     early, middle, late = series[:third], series[third:-third], series[-third:]
-    increase = median(late) - median(early)
-    is_steady = median(early) < median(middle) < median(late) and max(early) < min(late)
-    # State that only a leader keeps rises and falls, so the end must also exceed every earlier peak.
-    is_steady = is_steady and max(*early, *middle) < median(late)
-    return is_steady and increase >= max(_INCREASE_MIN, _FRACTION_MIN * median(early))
+    is_steady = max(early) < min(middle) and max(middle) < min(late)
+    return is_steady and median(late) - median(early) >= max(_INCREASE_MIN, _FRACTION_MIN * median(early))
 
 
 def growing_sizes(censuses: Sequence[Counter[Size]]) -> Iterator[tuple[Size, list[int]]]:

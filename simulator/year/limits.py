@@ -18,6 +18,7 @@ from raftlog.broker.coordinators import transaction_replica
 from raftlog.broker.metadata import metadata_replica
 from raftlog.broker.replication import leader_table
 from raftlog.config import KIB
+from raftlog.deployment import decide, verdict
 from raftlog.state import metadata
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.telemetry import counters
@@ -42,6 +43,9 @@ _CONSTANTS: Final = (
     (cut_maker, "MERGE_AFTER_TAILS", 10),
     (cut_maker, "TAILS_MAX", 30),
     (counters, "SAMPLES_PER_INTERVAL", 2),
+    # Watching each new version for the usual 30 s would triple the time that the year takes.
+    (verdict, "CONFIRM_S", 3.0),
+    (decide, "CONFIRM_S", 3.0),
 )
 
 
