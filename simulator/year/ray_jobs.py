@@ -79,6 +79,7 @@ class SimJobs:
         except Exception as error:  # noqa: BLE001 - a program may raise anything
             self.errors.append(error)
             own.error = describe_error(error)
+            own.note_change()
             reporter.step()
             self.end(job.id, "failed", "the program exited with code 1")
         else:

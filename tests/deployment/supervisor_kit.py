@@ -54,6 +54,7 @@ class FakeJob:
 
     def exit(self, error):
         self.gate.error = error
+        self.gate.note_change()
         if self.gated is not None:
             self.gated.end()
         self.reporter.step()

@@ -69,7 +69,7 @@ def test_a_version_that_fails_after_a_success_stays_and_the_command_says_how_to_
 
 @slow
 def test_a_version_that_hangs_at_its_first_record_is_withdrawn_after_its_timeout(busy):
-    code, output = busy.deploy(pipeline(FIRST | {"fn": hangs}, SECOND))
+    code, output = busy.deploy(pipeline(FIRST | {"fn": hangs}, SECOND | {"fn": hangs}))
     assert (code, busy.kit.declaration().current) == (1, 1)
     assert "group first has made no progress for 1m" in output
     assert "a larger --timeout" in output
