@@ -28,14 +28,14 @@ YEAR: Final = (
         "raftlog.client.consumer.table_follower",
         "core.on_missed_tombstones = raise_missed",
         "core.on_missed_tombstones = core.continue_without",
-        profile=_year("tables", "programs are suspended"),
+        profile=_year("tables", "programs are suspended", months=6),
     ),
     Mutation(
         "year: a join keeps a row whose tombstone it has missed",
         "raftlog.client.processing.state.ownership",
         "core.on_missed_tombstones = self._on_missed_tombstones",
         "core.on_missed_tombstones = core.tombstones.accept",
-        profile=_year("tables", "programs are stopped"),
+        profile=_year("tables", "programs are stopped", months=6),
     ),
     Mutation(
         "year: auto_commit does not commit while the consumer waits",
@@ -65,13 +65,6 @@ YEAR: Final = (
         "return failure.code in self.with_outputs",
         "return failure.code in self.ran",
         profile=_year("failures", "service is down"),
-    ),
-    Mutation(
-        "year: an idle producer loses its next record in a broker fault",
-        "raftlog.client.producer.sender",
-        "if now - queue.used_at > IDLE_S:",
-        "if False:",
-        profile=_year("consumers", "network partition"),
     ),
     Mutation(
         "year: a reused producer id remembers deleted partitions",

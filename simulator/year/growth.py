@@ -39,6 +39,7 @@ MAY_GROW: Final = (
     MayGrow("_Reader._offsets", "A process remembers where 100,000 task results are.", limit=100_000),
     MayGrow("MixedPartitioners._sampled_ms", "A time for each producer, emptied at 10,000.", limit=10_000),
     MayGrow("PartitionQueues._markers", "The newest 256 to 512 transaction markers.", limit=512),
+    MayGrow(".seg bytes", "This topic has no retention, and each election adds an entry.", "*.late", 10_000),
     MayGrow(
         ".seg bytes",
         "An internal topic keeps a few segments, which a run with few workloads does not fill.",
