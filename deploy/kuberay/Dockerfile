@@ -3,8 +3,10 @@
 #     docker build -f deploy/kuberay/Dockerfile -t raftlog:1.2.0 .        # from the top of the repository
 #
 # If you pass another RAY_VERSION with --build-arg, set the chart's value rayVersion to the same version.
+# BASE_IMAGE may be any image that is built on Ray's own, such as rayproject/ray:2.61.0-py311-gpu.
 ARG RAY_VERSION=2.61.0
-FROM rayproject/ray:${RAY_VERSION}-py311
+ARG BASE_IMAGE=rayproject/ray:${RAY_VERSION}-py311
+FROM ${BASE_IMAGE}
 
 ARG RAY_VERSION
 ARG EXTRAS=data,kafka,archive,deployments

@@ -268,7 +268,8 @@ def test_all_pods_have_the_image_with_raftlog() -> None:
     dockerfile = (KUBERAY / "Dockerfile").read_text()
     assert f"-t {image} " in dockerfile
     assert "ARG EXTRAS=data,kafka,archive,deployments\n" in dockerfile
-    assert f"ARG RAY_VERSION={spec.ray_version}\nFROM rayproject/ray:${{RAY_VERSION}}-py311" in dockerfile
+    base = "ARG BASE_IMAGE=rayproject/ray:${RAY_VERSION}-py311\nFROM ${BASE_IMAGE}\n"
+    assert f"ARG RAY_VERSION={spec.ray_version}\n{base}" in dockerfile
 
 
 def test_a_secret_gives_all_pods_access_to_the_archive() -> None:
