@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from raftlog.cli.flags import flag_option
-from raftlog.cli.session import ClusterOption, connected, say, write_out
+from raftlog.cli.session import ClusterOption, connected, outlive_ray_head, say, write_out
 from raftlog.errors import ConfigError
 
 PORT: Final = 8640
@@ -35,6 +35,7 @@ def console(
     """Show topics, records, groups and brokers in the browser, until Ctrl-C."""
     import raftlog
 
+    outlive_ray_head()
     with connected(ctx, cluster, explain=False) as log:
         try:
             served = raftlog.console(log, PORT if port is None else port, write=write)

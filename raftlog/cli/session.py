@@ -38,6 +38,8 @@ slow. A second check follows after the same delay.
 """
 EXPLAIN_TIMEOUT_S: Final = 3.0
 """How long the health check that explains a slow command waits for brokers to respond."""
+HEAD_OUTAGE_MAX_S: Final = 7 * 86_400
+"""How long ``console`` and ``status --watch`` outlive Ray's head. The Helm chart's brokers do the same."""
 PIPE_WIDTH = 200
 """The width of tables written to pipes and files. It is large so that nothing is wrapped or truncated."""
 MUTATING_COMMANDS: Final = frozenset(
@@ -102,6 +104,15 @@ def session(ctx: typer.Context) -> Session:
     return Session(
         connect=_connect, start=_start, shutdown=_shutdown, plan=_plan, origin=_start_report, options=_options
     )
+
+
+def outlive_ray_head() -> None:
+    """Keep this process running while Ray's head is down. Call this before Ray is imported.
+
+    By default, Ray ends an attached process after a minute without its head. A command that watches a cluster
+    needs only the brokers, and matters most during such an outage.
+    """
+    os.environ["RAY_gcs_rpc_server_reconnect_timeout_s"] = str(HEAD_OUTAGE_MAX_S)  # noqa: SIM112
 
 
 def _attach() -> None:

@@ -23,6 +23,7 @@ from raftlog.cli.session import (
     JsonOption,
     connected,
     console,
+    outlive_ray_head,
     print_json,
     silence_library_stderr,
     waiting_for,
@@ -77,6 +78,8 @@ def status(
     """
     if seconds is not None and not watch:
         raise typer.BadParameter("TIME can only be used with --watch")
+    if watch:
+        outlive_ray_head()
     with connected(ctx, cluster, explain=False) as log:
         if watch:
             silence_library_stderr(ctx)
