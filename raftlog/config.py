@@ -928,6 +928,10 @@ class BrokerConfig(Settings):
     """The address to which ``kafka_port`` is bound. "0.0.0.0" binds all addresses of the node. Unless clients
     are required to log in, any client that can reach the port may read, write and delete everything.
     """
+    kafka_login: environment.KafkaLogin = "optional"
+    """With "required", Kafka clients must log in even if the cluster's security settings do not require it.
+    Unlike those settings, this one also protects a new or restored cluster from its first moment.
+    """
     kafka_advertised: Annotated[str, Field(min_length=1)] | None = None
     """The address that brokers advertise to Kafka clients, if it differs from the bound address. Write
     "host:port", or "host" to keep the port. {broker_id} is replaced with the broker's id.
@@ -1035,6 +1039,7 @@ class Environment(Settings):
     ca_file: Path | None = None
     log_level: LogLevel = "INFO"
     log_format: LogFormat = "text"
+    kafka_login: environment.KafkaLogin = "optional"
 
     @classmethod
     def read(cls, environ: Mapping[str, str] | None = None) -> Environment:

@@ -21,12 +21,14 @@ from raftlog.telemetry.visible import redact_address
 Transport: TypeAlias = Literal["streams", "actor", "auto"]
 LogFormat: TypeAlias = Literal["text", "logfmt", "json"]
 LogLevel: TypeAlias = Literal["DEBUG", "INFO", "WARNING", "ERROR"]
+KafkaLogin: TypeAlias = Literal["optional", "required"]
 
 CLUSTER_PATTERN: Final = "^[a-zA-Z0-9._-]{1,100}$"
 _CHOICES: Final = {
     "transport": get_args(Transport),
     "log_level": get_args(LogLevel),
     "log_format": get_args(LogFormat),
+    "kafka_login": get_args(KafkaLogin),
 }
 _PATH_FIELDS: Final = ("data_dir", "state_dir", "ca_file", "options")
 
@@ -71,6 +73,10 @@ class Environment:
     log_format: LogFormat = "text"
     """RAFTLOG_LOG_FORMAT: the format of the brokers' log files. Set it in the process that starts the
     cluster.
+    """
+    kafka_login: KafkaLogin = "optional"
+    """RAFTLOG_KAFKA_LOGIN: with "required" in the environment of a Ray node, that node's brokers reject Kafka
+    clients that have not logged in, whatever the cluster's options and security settings say.
     """
 
     def __post_init__(self) -> None:

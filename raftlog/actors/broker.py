@@ -47,6 +47,7 @@ from raftlog.broker.tuning import open_files
 from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
 from raftlog.broker.tuning.malloc_tuning import keep_freed_memory
 from raftlog.config import BrokerConfig
+from raftlog.environment import Environment
 from raftlog.errors import DamagedData, ForeignDataDir, NotRunning, RaftlogError
 from raftlog.kafka import check_installed
 from raftlog.net.network import ignore_exception, real_runtime
@@ -387,7 +388,9 @@ class BrokerHost:
         open_files.raise_open_file_limit()
         raise_gc_thresholds()
         keep_freed_memory()
-        config = BrokerConfig.model_validate(launch.config)
+        # The node's requirement is not one of the cluster's options, so that no start can leave it out.
+        of_node = {"kafka_login": "required"} if Environment.read().kafka_login == "required" else {}
+        config = BrokerConfig.model_validate(launch.config | of_node)
         log_to_file(broker_name(launch.cluster, launch.broker_id), config)
         enter_own_session()
         loading = None

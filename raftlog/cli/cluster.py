@@ -173,8 +173,11 @@ def warn_if_kafka_port_is_open(log: Log, described: ClusterDescription) -> None:
 
 
 def is_kafka_port_exposed(described: ClusterDescription) -> bool:
-    """Return whether any broker's Kafka port is bound to an address that other machines may reach."""
-    hosts = {str((each.settings or {}).get("kafka_host", "localhost")) for each in described.brokers}
+    """Return whether other machines may reach the Kafka port of a broker that does not insist on logins."""
+    settings = [each.settings or {} for each in described.brokers]
+    hosts = {
+        str(each.get("kafka_host", "localhost")) for each in settings if each.get("kafka_login") != "required"
+    }
     return any(host not in ("localhost", "::1") and not host.startswith("127.") for host in hosts)
 
 

@@ -141,3 +141,13 @@ def test_a_running_cluster_keeps_its_port() -> None:
     assert spec(kafka_port=9093).differing_settings(spec(kafka_port=9092), "/usual") == {"kafka_port": 9092}
     assert spec(kafka_port=9092).differing_settings(spec(), "/usual") == {"kafka_port": None}
     assert spec().differing_settings(spec(kafka_port=9092), "/usual") == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("by_node", [False, True], ids=["setting", "variable"])
+def test_a_new_cluster_rejects_anonymous_kafka_clients_if_logins_were_promised(
+    launch: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, by_node: bool
+) -> None:
+    monkeypatch.setenv("RAFTLOG_KAFKA_LOGIN", "required" if by_node else "optional")
+    asyncio.run(serve(launch(kafka_port=0, kafka_login="optional" if by_node else "required")))
+    assert "does not accept anonymous clients" in caplog.text

@@ -23,6 +23,7 @@ class AccessControl:
 
     Args:
         get_image: Returns the applied metadata.
+        requires_login: Reject anonymous clients even if the metadata allows them.
 
     Attributes:
         audit: The audit log, which records denied requests.
@@ -30,10 +31,11 @@ class AccessControl:
             restarted. Until then, every check raises Busy.
     """
 
-    def __init__(self, get_image: Callable[[], MetadataState]) -> None:
+    def __init__(self, get_image: Callable[[], MetadataState], *, requires_login: bool = False) -> None:
         self.audit: Final = Audit()
         self.is_current = False
         self._get_image: Final = get_image
+        self._requires_login: Final = requires_login
         self._revision = -1
         self._settings = SecurityConfig()
         self._authorizer = Authorizer()
@@ -57,8 +59,8 @@ class AccessControl:
         return self._get_image().access_revision
 
     def must_log_in(self, client: Client) -> bool:
-        """Return True if the client has not logged in and the cluster requires a login."""
-        return client.principal == ANONYMOUS and self.settings.login == "required"
+        """Return True if the client has not logged in and the cluster or this broker requires a login."""
+        return client.principal == ANONYMOUS and (self._requires_login or self.settings.login == "required")
 
     def is_unrestricted(self, client: Client) -> bool:
         """Return True if the client may do everything, so that the caller can skip individual checks."""
