@@ -34,7 +34,7 @@ from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.log import Log
 from raftlog.config import BrokerConfig
 from raftlog.errors import Busy, ConfigError, NotRunning, RaftlogError, RequestTimeout
-from raftlog.telemetry.visible import shell_command
+from raftlog.telemetry.visible import redact_address, shell_command
 
 _POLL_S: Final = 0.5
 _DESCRIBE_TIMEOUT_S: Final = 10.0
@@ -135,7 +135,10 @@ class RollingRestart:
             previous = launch.spec_of(launch.metadata_actor(self._name))
             described, _ = look_at(self._log, _DESCRIBE_TIMEOUT_S)
             archive = max(broker.archive for broker in described.brokers)
-            spec = restarted_spec(previous, launch.cluster_spec(options)[0], archive)
+            requested, _ = launch.cluster_spec(options)
+            spec = restarted_spec(previous, requested, archive)
+            if archive and options.options_file is not None and "archive" not in requested.config:
+                self._report_removed_archive(archive, is_error=if_changed)
             self._check_nodes_match(spec, described)
             has_changed = spec.all_settings() != previous.all_settings()
             brokers = [
@@ -160,6 +163,22 @@ class RollingRestart:
                 self._wait_until_in_sync()
                 self._report(f"broker {broker_id} has restarted and is ready")
             return brokers
+
+    def _report_removed_archive(self, archive: str, *, is_error: bool) -> None:
+        """Report that the options file lacks the cluster's archive, which a restart cannot turn off.
+
+        Raises:
+            ConfigError: With ``is_error``. Tools that pass ``--if-changed`` take success to mean that the
+                cluster matches the file.
+        """
+        error = ConfigError(
+            f"the options name no archive, but the cluster still depends on {redact_address(archive)}",
+            hint="name the archive in the options again, or first turn it off as "
+            "docs/runbooks/move-archive.md describes",
+        )
+        if is_error:
+            raise error
+        self._report(f"warning: {error}")
 
     def _check_nodes_match(self, spec: ClusterSpec, described: ClusterDescription) -> None:
         excluded = excluded_node_ids(spec.label_selector)

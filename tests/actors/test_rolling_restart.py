@@ -142,3 +142,17 @@ def test_the_previous_options_return_if_a_broker_does_not_start(cluster):
         cluster.restart(num_partitions=6)
     assert cluster.stopped == [1, 2]
     assert cluster.spec.config == RUNNING.config
+
+
+def test_an_archive_that_was_removed_from_the_options_file_is_never_ignored(cluster):
+    said = []
+    restart = RollingRestart(SimpleNamespace(name="c"), 0, said.append)
+    without = StartOptions(config={}, options_file="raftlog.yaml")
+    with pytest.raises(ConfigError, match=r"still depends on s3://a/c.*move-archive\.md"):
+        restart.run(without, if_changed=True)
+    assert (
+        restart.run(StartOptions(config=RUNNING.config, options_file="raftlog.yaml"), if_changed=True) == []
+    )
+    assert (cluster.stopped, said) == ([], [])
+    restart.run(without, if_changed=False)
+    assert said[0].startswith("warning: the options name no archive")
