@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from raftlog.actors import launch
+from raftlog.actors import awaited_clusters, launch
 from raftlog.actors.broker_processes import alive_nodes
 from raftlog.actors.label_selectors import excluded_node_ids
 from raftlog.actors.waiting import waiting_for
@@ -45,7 +45,9 @@ def start_when_ready(options: StartOptions) -> bool:
     Returns:
         False if the cluster already has a metadata actor, which is then left as it is.
     """
-    spec, _ = launch.cluster_spec(msgspec.structs.replace(options, recover_only=True))
+    spec, _ = launch.cluster_spec(msgspec.structs.replace(options, recover_only=True), wait_for_ray)
+    # A program may have begun a start of its own just before. That start must not restore the cluster either.
+    awaited_clusters.add(spec, overwrite=True)
     actor = launch.create_metadata_actor(msgspec.structs.replace(spec, is_automatic=True))
     with waiting_for("Ray to start the metadata actor"):
         # The actor must exist before this process exits, or Ray would give up on creating it.
@@ -65,7 +67,7 @@ def create_or_recover(options: StartOptions, nodes: int) -> bool:
     Raises:
         NotRunning: There is data, but the cluster cannot be recovered from it, or was shut down on purpose.
     """
-    spec, _ = launch.cluster_spec(options)
+    spec, _ = launch.cluster_spec(options, wait_for_ray)
 
     def joined() -> int:
         return len(alive_nodes().keys() - excluded_node_ids(spec.label_selector))

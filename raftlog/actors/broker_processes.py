@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -53,6 +53,7 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
+from raftlog.net.rpc import FormerDataRow
 from raftlog.telemetry.logs import log_event
 from raftlog.version import software_version
 
@@ -126,6 +127,7 @@ class ClusterSpec(GrowingStruct, frozen=True):
         broker_memory: The bytes of memory to reserve for each broker.
         overrides_brokers: Start brokers with ``config`` even if the running ones have other settings. A
             rolling restart sets this.
+        restores: The user has confirmed with ``raftlog archive restore --yes`` that the disks are lost.
     """
 
     name: str
@@ -149,16 +151,22 @@ class ClusterSpec(GrowingStruct, frozen=True):
     broker_cpus: float = 0
     broker_memory: int = 0
     overrides_brokers: bool = False
+    restores: bool = False
 
     _first_fields = 12
 
-    def without_one_time_options(self) -> ClusterSpec:
-        """Return a copy without ``take_over``, ``cut`` and ``moves_archive``, for use in automatic restarts.
+    @property
+    def accepts_lost_disks(self) -> bool:
+        """Whether the user has asked for a cluster that does without the disks of the previous one."""
+        return bool(self.new_id or self.restores)
 
-        Those options apply only to the start that the user requested. ``new_id`` is kept: an automatic
-        restart never bootstraps, so there the id only says which cluster to expect.
+    def without_one_time_options(self) -> ClusterSpec:
+        """Return a copy without the options that apply only to the start that the user requested.
+
+        ``new_id`` is kept: an automatic restart never bootstraps, so there the id only says which cluster to
+        expect.
         """
-        return msgspec.structs.replace(self, take_over=False, cut=None, moves_archive=False)
+        return msgspec.structs.replace(self, take_over=False, cut=None, moves_archive=False, restores=False)
 
     def differing_settings(self, running: ClusterSpec, default_dir: str) -> dict[str, object]:
         """Return the requested settings that conflict with the running cluster, each with its running value.
@@ -261,6 +269,7 @@ class RayBrokerProcesses:
         gone: The ids of the brokers that have lost their data.
         predecessor: The id of the old cluster that this one has replaced at the user's request, or empty. If
             a node comes back with broker folders of the old cluster, they are renamed out of the way.
+        former_data: The records that earlier clusters have left on the nodes, for the health check.
     """
 
     def __init__(self, spec: ClusterSpec, wake: Callable[[], None]) -> None:
@@ -280,6 +289,9 @@ class RayBrokerProcesses:
         self._unusable_reasons: dict[str, str] = {}
         """Maps a node id to the reason why no broker may join on that node."""
         self.predecessor = ""
+        self.former_data: list[FormerDataRow] = []
+        self._foreign_node_ids: set[str] = set()
+        """The nodes that are unusable because they hold data of another cluster."""
         self.gone: set[int] = set()
         self._brokers_that_failed_to_start: set[int] = set()
         """The ids of the brokers whose last start failed."""
@@ -338,6 +350,7 @@ class RayBrokerProcesses:
         for known in (self._brokers_on_node, self._unusable_reasons):
             for node_id in known.keys() - self._nodes.keys():
                 del known[node_id]
+        self._foreign_node_ids &= self._unusable_reasons.keys()
         busy = {each.broker_id for each in self._activities if each.kind == "start"}
         # A broker that joins on a temporary node keeps that node for good. While the groups are uncertain,
         # the controller therefore acts as during a join: it restarts brokers, but adds and drains none.
@@ -356,6 +369,7 @@ class RayBrokerProcesses:
             | dict.fromkeys(without_cpus, "the node offers no CPUs")
             | dict.fromkeys(self.excluded_node_ids, "the node does not match the cluster's label selector")
             | self._unusable_reasons,
+            tuple(self.former_data),
         )
 
     async def list_nodes(self) -> dict[str, RayNode]:
@@ -430,8 +444,11 @@ class RayBrokerProcesses:
 
     # -- nodes -----------------------------------------------------------------------------------------------
 
-    async def set_aside(self, node_ids: Iterable[str], cluster_id: str) -> None:
+    async def set_aside(self, node_ids: Collection[str], cluster_id: str) -> dict[str, list[str]]:
         """Rename the broker folders that an old cluster has left in the data directories of these nodes.
+
+        Returns:
+            The new paths of the folders, by node id.
 
         Raises:
             RequestTimeout: A node did not respond.
@@ -451,6 +468,7 @@ class RayBrokerProcesses:
             raise DataDirError(f"cannot rename the previous cluster's data folders: {error}") from error
         for path in (path for paths in renamed for path in paths):
             logger.warning("%s holds data of the previous cluster, and is no longer used", path)
+        return dict(zip(node_ids, renamed, strict=True))
 
     async def probe(self, node_ids: Iterable[str]) -> list[NodeProbe]:
         """Ask these nodes for their raftlog version and for the broker data that they hold.
@@ -552,6 +570,8 @@ class RayBrokerProcesses:
                     "node %s cannot run a broker of cluster %s: %s", node_id, self.spec.name, error
                 )
             self._unusable_reasons[node_id] = error.message
+            if isinstance(error, ForeignDataDir):
+                self._foreign_node_ids.add(node_id)
             # Frequent probes would keep an autoscaled node from ever being idle.
             is_autoscaled = node_id in self._nodes and self._nodes[node_id].group is not None
             is_persistent = is_autoscaled and not isinstance(error, RequestTimeout)
@@ -586,6 +606,11 @@ class RayBrokerProcesses:
     def nodes_with_data(self) -> dict[str, set[int]]:
         """Return the brokers whose data each live node holds, by node id, without nodes that hold none."""
         return {node_id: brokers for node_id, brokers in self._brokers_on_node.items() if brokers}
+
+    def probed_hosts(self) -> dict[str, str]:
+        """Return the address of each live node whose data directory has been probed, by node id."""
+        probed = self._brokers_on_node.keys() | self._foreign_node_ids
+        return {node_id: node.host for node_id, node in self._nodes.items() if node_id in probed}
 
     def record_broker_data(self, broker_id: int, node_id: str) -> None:
         """Record that the node has the broker's data."""

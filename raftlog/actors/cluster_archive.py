@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping
 
 from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProcesses, RayNode, cancel
+from raftlog.actors.late_disks import RestoreSite
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
@@ -60,13 +61,14 @@ class ClusterArchive:
         """
         return self._open_folder(self._url) if self._url else None
 
-    async def found(self, cluster_id: str, where: Mapping[int, RayNode]) -> None:
+    async def found(self, cluster_id: str, where: Mapping[int, RayNode], site: RestoreSite) -> None:
         """Bootstrap the cluster, and restore it from the archive if the archive contains a cut (cluster
         snapshot).
 
         Args:
             cluster_id: The id of the new cluster.
             where: The node of each broker, by broker id.
+            site: Prepares the disks for a restore.
 
         Raises:
             RaftlogError: An archive operation or a broker failed.
@@ -93,7 +95,10 @@ class ClusterArchive:
             return
         takeover = Takeover(bucket, cluster_id, newest, spec.cut)
         await takeover.prepare()
-        await processes.found(where, is_restored=True)
+        if newest.cluster_id == cluster_id:  # An interrupted restore has already taken the archive over.
+            await processes.found(where, is_restored=True)
+        else:
+            await site.prepare(cluster_id, where)
         cut = await takeover.take(now_ms(), take_over=take_over)
         await processes.restore(where, self._url, cut)
         self.is_restored, self.predecessor = True, newest.cluster_id

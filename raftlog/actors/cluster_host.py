@@ -9,7 +9,8 @@ Decisions that may discard data are therefore allowed only in the very first att
 which a user has just requested. Every later attempt only adopts running brokers or recovers them from a
 majority of their disks. It never bootstraps a cluster, restores one from the archive, takes an archive over,
 or renames data. It also leaves a cluster down that was shut down on purpose. An automatic start, which runs
-whenever Ray's head starts, follows these rules from its first attempt.
+whenever Ray's head starts, follows these rules from its first attempt. While either kind of actor is waiting
+for its nodes, the rules also apply to the starts of users (see ``awaited_clusters``).
 """
 
 from __future__ import annotations
@@ -20,9 +21,11 @@ import os
 import warnings
 from typing import Final
 
+import msgspec
 import ray
 from ray.exceptions import RayError
 
+from raftlog.actors import awaited_clusters
 from raftlog.actors.broker import (
     BrokerInfo,
     BrokerLaunch,
@@ -43,16 +46,19 @@ from raftlog.actors.broker_processes import (
     cancel,
 )
 from raftlog.actors.cluster_archive import ClusterArchive, now_ms
-from raftlog.actors.cluster_plan import ClusterPlan, MajorityLost, plan_cluster
+from raftlog.actors.cluster_plan import ClusterPlan, MajorityLost, data_not_arrived, plan_cluster
 from raftlog.actors.data_dirs import (
     Known,
     check_explicit_data_dir,
     choose_data_dir,
     last_archive_url,
     other_clusters_data_dirs,
+    restore_command,
 )
 from raftlog.actors.deployment_keeper import DeploymentKeeper
+from raftlog.actors.former_data import FormerData
 from raftlog.actors.label_selectors import format_selector
+from raftlog.actors.late_disks import RestoreSite
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
 from raftlog.actors.node_drain import sigterm_warning
@@ -65,7 +71,6 @@ from raftlog.archive.cuts import list_cuts, newest_readable_cut
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.ownership import save, take
 from raftlog.broker.archiving.restore.archive_restore import is_complete
-from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.client.admin.health_monitor import HealthMonitor
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.config import BrokerConfig
@@ -86,7 +91,6 @@ from raftlog.errors import (
 )
 from raftlog.net.network import real_runtime
 from raftlog.telemetry.logs import log_event
-from raftlog.telemetry.visible import shell_command
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -132,6 +136,7 @@ class ClusterHost:
         """True only during the attempt to start the cluster that a user has just requested."""
         self._broker_nodes = BrokerNodes(self._processes)
         self._nodes_task: asyncio.Task[None] | None = None
+        self._former_data_task: asyncio.Task[None] | None = None
         self._last_start_error = ""
         self._try_to_start()
         self._controller_task: asyncio.Task[None] | None = None
@@ -275,10 +280,12 @@ class ClusterHost:
             for task in (self._controller_task, self._export_task, self._admission_task, self._started)
             if task is not None
         )
-        await cancel(filter(None, [self._nodes_task]))
+        await cancel(filter(None, [self._former_data_task, self._nodes_task]))
         await self._processes.stop()
         await self._broker_nodes.after_shutdown()
         spec = self._processes.spec
+        if self._controller is not None and not spec.ephemeral:
+            awaited_clusters.remove(spec.name)  # `raftlog autostart` may have run while the cluster was up.
         if spec.ephemeral:
             removals = [
                 remove_data.options(**probe_options(node_id)).remote(spec.data_dir)
@@ -366,25 +373,31 @@ class ClusterHost:
                 if info.node_id in nodes
             }
         else:
+            if self._current_attempt().waits_for_nodes and not processes.spec.ephemeral:
+                awaited_clusters.add(processes.spec)
             probes = await self._probe_data_dirs(nodes)
             known = [each for probe in probes for each in probe.known]
+            minority_of = ""
             try:
                 plan = await self._plan(nodes, probes)
             except MajorityLost as lost:
-                await self._set_aside_minority_data(lost, nodes, known)
-                plan = await self._plan(nodes, await self._probe_data_dirs(nodes))
+                await self._check_may_set_aside_minority(lost, known)
+                minority_of = lost.cluster_id
+                emptied = [msgspec.structs.replace(probe, identities={}) for probe in probes]
+                plan = await self._plan(nodes, emptied)
             if plan.needs_bootstrap:
                 await self._check_no_data_on_excluded_nodes()
             else:
                 user_warnings += await self._compare_with_last_start(plan)
             processes.plan, self._node_of_broker, self._is_bootstrapping, _ = plan
-            for broker_id, node in self._node_of_broker.items():
-                processes.record_broker_data(broker_id, node.node_id)
             if plan.needs_bootstrap:
-                await archive.found(plan.founding.cluster_id, plan.nodes)
+                site = RestoreSite(processes, probes, self._probe_before_takeover, minority_of)
+                await archive.found(plan.founding.cluster_id, plan.nodes, site)
                 processes.predecessor = archive.predecessor
             else:
                 await archive.claim(plan.founding.cluster_id, plan.log)
+            for broker_id, node in self._node_of_broker.items():
+                processes.record_broker_data(broker_id, node.node_id)
         await processes.start_all(
             StartBroker(broker_id, node.node_id) for broker_id, node in self._node_of_broker.items()
         )
@@ -402,6 +415,8 @@ class ClusterHost:
             await client.close()
             await processes.stop()
             raise
+        if not processes.spec.ephemeral:
+            awaited_clusters.remove(processes.spec.name)
         user_warnings += archive.warnings + await self._broker_nodes.after_start()
         # ``host`` is set if the program has started its own Ray, which has no node to drain.
         if processes.spec.host is None and (old_ray := sigterm_warning(ray.__version__)):
@@ -432,12 +447,40 @@ class ClusterHost:
         self._export_task = asyncio.get_running_loop().create_task(self._export_metrics(self._controller))
         self._nodes_task = asyncio.get_running_loop().create_task(self._broker_nodes.run())
         self._nodes_task.add_done_callback(_exit_on_bug)
+        if not processes.spec.ephemeral:
+            former_data = FormerData(processes, self._observed_archive_url)
+            self._former_data_task = asyncio.get_running_loop().create_task(former_data.run())
+            self._former_data_task.add_done_callback(_log_bug)
         if running:
             self._admission_task = asyncio.get_running_loop().create_task(self._readmit_clients())
 
+    def _observed_archive_url(self) -> str | None:
+        view = None if self._controller is None else self._controller.view
+        return None if view is None else view.image.archive
+
+    def _allows_empty_disks(self) -> bool:
+        """Return whether this attempt may create a cluster, or restore one from the archive."""
+        return self._is_user_requested_start and awaited_clusters.allows_empty_disks(self._processes.spec)
+
+    async def _probe_before_takeover(self) -> list[NodeProbe]:
+        """Probe the nodes again for a restore, including those that join during the probe.
+
+        Raises:
+            DataNotFound: An automatic start has been requested in the meantime.
+        """
+        probes: list[NodeProbe] = []
+        probed: set[str] = set()
+        while not probed.issuperset(nodes := await self._processes.list_nodes()):
+            probed.update(nodes)
+            await self._check_no_data_on_excluded_nodes()
+            probes = await self._probe_data_dirs(nodes)
+        if not self._allows_empty_disks():
+            raise data_not_arrived(self._processes.spec)
+        return probes
+
     async def _plan(self, nodes: dict[str, RayNode], probes: list[NodeProbe]) -> ClusterPlan:
         logs = await self._processes.read_logs(probes)
-        may_bootstrap = self._is_user_requested_start and not self._processes.spec.recover_only
+        may_bootstrap = self._allows_empty_disks()
         if may_bootstrap and not any(probe.identities for probe in probes):
             nodes = await self._processes.with_certain_groups(nodes)  # only a bootstrap chooses nodes
         nodes = {probe.node_id: nodes[probe.node_id] for probe in probes}  # drop nodes that have died
@@ -568,36 +611,27 @@ class ClusterHost:
             processes.adopt_settings(launch, info.node_id)
         return running
 
-    async def _set_aside_minority_data(
-        self, lost: MajorityLost, nodes: dict[str, RayNode], known: list[Known]
-    ) -> None:
-        """Rename the remaining broker folders after most disks were lost, to make way for a restore from the
-        archive.
-
-        This requires a usable archive, and the user must have passed ``take_over``.
+    async def _check_may_set_aside_minority(self, lost: MajorityLost, known: list[Known]) -> None:
+        """Check that a restore from the archive may replace the minority of the disks that is present.
 
         Raises:
-            DataDirError: There is no usable archive, or ``take_over`` was not set.
+            DataDirError: There is no usable archive, or the user has not asked for such a restore.
         """
-        bucket = self._find_archive()
+        spec, bucket = self._processes.spec, self._find_archive()
         cut = None if bucket is None else await newest_readable_cut(bucket, lost.cluster_id)
         if bucket is None and (url := last_archive_url(lost.cluster_id, known)):
-            name = self._processes.spec.name
-            restore = shell_command(
-                "raftlog archive restore", archive=url, cluster=None if name == "default" else name
-            )
             raise DataDirError(
-                f"{lost.message}; alternatively, {restore} restores the cluster from its archive"
+                f"{lost.message}; alternatively, {restore_command(spec.name, url)} restores the cluster from "
+                "its archive"
             ) from None
         if bucket is None or cut is None or not cut.tails:
             raise DataDirError(lost.message) from None
-        if not self._processes.spec.take_over:
+        is_allowed = self._allows_empty_disks()
+        if not (is_allowed and spec.take_over):
+            how = "take_over=True (--take-over)" if is_allowed else restore_command(spec.name)
             raise DataDirError(
-                f"{lost.message}; take_over=True (--take-over) restores the cluster from its archive as "
-                f"of {cut.time}"
+                f"{lost.message}; {how} restores the cluster from its archive as of {cut.time}"
             ) from lost
-        await Takeover(bucket, "", cut, self._processes.spec.cut).prepare(repair=False)
-        await self._processes.set_aside(nodes, lost.cluster_id)
 
     def _find_archive(self) -> Bucket | None:
         """Return the cluster's folder in the archive that the start arguments name, or None if they name no
@@ -644,6 +678,12 @@ def _was_restarted() -> bool:
 
 def _kill_current_actor() -> None:
     ray.kill(ray.get_runtime_context().current_actor)
+
+
+def _log_bug(task: asyncio.Task[None]) -> None:
+    """Log the unexpected end of a task without which the cluster still works."""
+    if not task.cancelled() and task.exception() is not None:
+        logger.error("a background task of the metadata actor has failed", exc_info=task.exception())
 
 
 def _exit_on_bug(task: asyncio.Task[None]) -> None:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from raftlog.actors.broker import NodeProbe
 from raftlog.actors.broker_processes import ClusterSpec, RayNode
+from raftlog.actors.data_dirs import restore_command
 from raftlog.actors.label_selectors import format_selector
 from raftlog.broker.bootstrap.founding import (
     FoundingPlan,
@@ -111,7 +112,7 @@ def plan_cluster(
     if interrupted is not None and not has_archive:
         raise DataDirError(
             f"cannot start cluster {spec.name!r}: an earlier restore from its archive was interrupted; "
-            "start the cluster with the same archive to finish the restore"
+            f"finish it with {restore_command(spec.name)} and the same archive"
         )
     plan = interrupted or choose_plan(spec.name, found)
     if spec.new_id and plan.cluster_id != spec.new_id:
@@ -128,12 +129,7 @@ def plan_cluster(
     }
     needs_bootstrap |= interrupted is not None
     if needs_bootstrap and not may_bootstrap:
-        raise DataNotFound(
-            f"no node of the Ray cluster has the data of cluster {spec.name!r} in {spec.data_dir}",
-            path=spec.data_dir,
-            hint="bring back its nodes; if their disks are lost, restore it from its archive with `raftlog "
-            "start`, or create an empty cluster with new=True (--new)",
-        )
+        raise data_not_arrived(spec)
     newest_log = newest(logs.values())
     left = (
         () if newest_log is None else newest_log.left
@@ -158,6 +154,16 @@ def plan_cluster(
     ):
         raise ConfigError(unsafe[0], hint="specify an absolute path on a disk that outlives the job")
     return ClusterPlan(plan, assigned, needs_bootstrap, newest_log)
+
+
+def data_not_arrived(spec: ClusterSpec) -> DataNotFound:
+    """Return the error for a start that finds only empty disks, and may do nothing but recover."""
+    return DataNotFound(
+        f"no node of the Ray cluster has the data of cluster {spec.name!r} in {spec.data_dir}",
+        path=spec.data_dir,
+        hint="bring back its nodes; only if their disks are permanently lost, restore it with "
+        f"{restore_command(spec.name)}, or create an empty cluster with new=True (--new)",
+    )
 
 
 def _check_majority(

@@ -262,6 +262,12 @@ def last_archive_url(cluster_id: str, known: Collection[Known]) -> str:
     return max(places, key=lambda place: place.used_ms).archive if places else ""
 
 
+def restore_command(cluster: str, archive: str | None = None) -> str:
+    """Return the command that describes a restore from the archive, and performs it once confirmed."""
+    name = None if cluster == "default" else cluster
+    return shell_command("raftlog archive restore", archive=archive, cluster=name)
+
+
 def _data_not_found_error(cluster: str, known: Known, others: list[str]) -> DataNotFound:
     place = known.place
     had = f"cluster {cluster!r} has run here before, with its data in {place.path}"
@@ -271,7 +277,6 @@ def _data_not_found_error(cluster: str, known: Known, others: list[str]) -> Data
     }.get(known.state, "but the data is no longer there")
     also = f"; another cluster with that name has its data in {', '.join(others)}" if others else ""
     if place.archive and known.state is State.GONE:
-        name = None if cluster == "default" else cluster
-        start = shell_command("raftlog start", archive=place.archive, cluster=name)
-        also += f"; if the data is lost, {start} restores the cluster from its archive"
+        restore = restore_command(cluster, place.archive)
+        also += f"; if the data is lost, {restore} restores the cluster from its archive"
     return DataNotFound(f"{had}, {what}{also}", path=place.path)

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import time
 import uuid
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -19,6 +20,7 @@ from ray.exceptions import (
     RayTaskError,
 )
 
+from raftlog.actors import awaited_clusters
 from raftlog.actors.label_selectors import check_selector
 from raftlog.actors.metadata import MetadataActor
 from raftlog.actors.options import NAMESPACE, Actor, metadata_name, metadata_options
@@ -39,7 +41,6 @@ from raftlog.errors import (
     AlreadyRunning,
     ConfigError,
     DataDirLocked,
-    DataNotFound,
     NotRunning,
     RaftlogError,
     RequestTimeout,
@@ -119,8 +120,12 @@ def start(options: StartOptions) -> Bootstrap:
     return bootstrap
 
 
-def cluster_spec(options: StartOptions) -> tuple[ClusterSpec, str]:
-    """Check the options, attach to Ray or start it, and return the arguments for a metadata actor.
+def cluster_spec(options: StartOptions, attach: Callable[[], None] | None = None) -> tuple[ClusterSpec, str]:
+    """Check the options, attach to Ray, and return the arguments for a metadata actor.
+
+    Args:
+        options: The options of the start.
+        attach: Attaches to Ray. By default, a local Ray is started if there is none.
 
     Returns:
         The arguments, and the data directory that a start without ``data_dir`` would use.
@@ -141,7 +146,7 @@ def cluster_spec(options: StartOptions) -> tuple[ClusterSpec, str]:
     selector = check_selector(options.label_selector or {})
     cpus, memory = _check_reservation(options)
     if not ray.is_initialized():
-        attach_or_start_ray()
+        (attach or attach_or_start_ray)()
     data_dir, default_dir, is_usual = choose_directory(options, environment)
     spec = ClusterSpec(
         name=options.name,
@@ -162,6 +167,7 @@ def cluster_spec(options: StartOptions) -> tuple[ClusterSpec, str]:
         label_selector=selector,
         broker_cpus=cpus,
         broker_memory=memory,
+        restores=options.restores,
     )
     return spec, default_dir
 
@@ -210,8 +216,7 @@ def _run_despite_other_starts(spec: ClusterSpec, default_dir: str) -> tuple[Boot
 def _run(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, Origin]:
     """Find or create the metadata actor, and wait until its cluster is running.
 
-    An existing actor whose cluster is not running can only recover it. Such an actor is replaced if this
-    call may do more than that.
+    An existing actor whose cluster is not running is replaced, so that this call gets an attempt of its own.
 
     Returns:
         The connection information, the actor's own start arguments, and its report of how it started the
@@ -224,22 +229,15 @@ def _run(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, O
         attempt = FailedAttempt.of(error)
         if attempt is FailedAttempt.REQUESTED:
             raise
-        is_automatic = attempt is FailedAttempt.AUTOMATIC
-        waiting = spec_of(actor) if attempt.waits_for_nodes else None
-        if waiting is not None and is_automatic:
-            spec = _continuing_automatic_start(spec, waiting, default_dir, error)
-        elif waiting is not None and not _should_replace_actor(spec, waiting, default_dir, error):
-            raise  # the actor stays, and starts the cluster as soon as enough nodes are back
+    if attempt.waits_for_nodes:
+        waiting = spec_of(actor)
+        # The ids are equal if Ray has restarted the actor during this very call.
+        if waiting.asked_by != spec.asked_by and not waiting.ephemeral:
+            awaited_clusters.add(waiting)  # An actor of an earlier release has not done this.
+            spec = _continuing_wait(spec, waiting, default_dir)
     ray.kill(actor)
     wait_until_name_is_free(spec.name)
-    try:
-        return _wait_for_cluster(create_metadata_actor(spec), spec)
-    except RaftlogError as error:
-        if waiting is not None and is_automatic and not isinstance(error, RequestTimeout):
-            # A failed attempt by a user must not keep the cluster from returning by itself later.
-            wait_until_name_is_free(spec.name)
-            spec_of(create_metadata_actor(waiting))
-        raise
+    return _wait_for_cluster(create_metadata_actor(spec), spec)
 
 
 def _wait_for_cluster(actor: Actor, spec: ClusterSpec) -> tuple[Bootstrap, ClusterSpec, Origin]:
@@ -260,6 +258,7 @@ def _wait_for_cluster(actor: Actor, spec: ClusterSpec) -> tuple[Bootstrap, Clust
     except RaftlogError as error:
         if FailedAttempt.of(error) is FailedAttempt.REQUESTED:
             ray.kill(actor)
+            _resume_wait(spec)
         if isinstance(error, DataDirLocked):  # for example, two scripts are running at once
             hint = (
                 "ephemeral=True (--ephemeral) uses a separate directory, which is deleted when the "
@@ -277,56 +276,43 @@ def _wait_for_cluster(actor: Actor, spec: ClusterSpec) -> tuple[Bootstrap, Clust
         ) from None
 
 
-def _continuing_automatic_start(
-    spec: ClusterSpec, waiting: ClusterSpec, default_dir: str, error: RaftlogError
-) -> ClusterSpec:
-    """Return the arguments for a user's start that finds an automatic start waiting.
+def _resume_wait(failed: ClusterSpec) -> None:
+    """Let an awaited cluster return by itself later, although a user's start of it has failed."""
+    awaited = awaited_clusters.find(failed.name)
+    if awaited is None:
+        return
+    if awaited.asked_by == failed.asked_by:  # Only the failed start itself was waiting.
+        awaited_clusters.remove(failed.name)
+        return
+    wait_until_name_is_free(failed.name)
+    with contextlib.suppress(ActorDiedError):  # Another start has replaced the actor, and will do the same.
+        spec_of(create_metadata_actor(awaited))
 
-    The nodes with the data may still be on their way, so the start creates an empty cluster only if the user
-    has asked for one, or has named another directory. A start without options of its own takes those of the
-    automatic start.
+
+def _continuing_wait(spec: ClusterSpec, waiting: ClusterSpec, default_dir: str) -> ClusterSpec:
+    """Return the arguments for a user's start that finds the cluster waiting for its nodes.
+
+    The nodes with the data may still be on their way, so the start only recovers the cluster, unless the user
+    has asked for an empty or a restored one. A start without options of its own takes those of the waiting
+    actor.
     """
-    differing = spec.differing_settings(waiting, default_dir)
-    if spec.ephemeral or "data_dir" in differing:
+    if spec.ephemeral:
         return spec
-    may_restore = isinstance(error, DataNotFound) and (
-        spec.config.get("archive") or "archive" in waiting.config
-    )
-    asks_for_more = spec.new_id or spec.take_over or spec.cut is not None or spec.moves_archive or may_restore
+    recover_only = spec.recover_only or not spec.accepts_lost_disks
+    differing = spec.differing_settings(waiting, default_dir)
+    if "data_dir" in differing:
+        return msgspec.structs.replace(spec, recover_only=recover_only)
     return msgspec.structs.replace(
         spec if differing or spec.lasting_options() or spec.moves_archive else waiting,
         data_dir=waiting.data_dir,
         is_usual=waiting.is_usual,
         is_automatic=False,
-        recover_only=spec.recover_only or not asks_for_more,
+        recover_only=recover_only,
         new_id=spec.new_id,
         take_over=spec.take_over,
         cut=spec.cut,
+        restores=spec.restores,
         asked_by=spec.asked_by,
-    )
-
-
-def _should_replace_actor(
-    spec: ClusterSpec, waiting: ClusterSpec, default_dir: str, error: RaftlogError
-) -> bool:
-    """Return whether to kill an existing metadata actor that is waiting for nodes with its cluster's data.
-
-    A ``raftlog.start`` call with the same settings leaves the actor in place. Otherwise, a job that is
-    submitted while the nodes are still returning could bootstrap an empty cluster on the first new node.
-
-    The actor is replaced only if the call asks for something that the actor may not do by itself. Examples
-    are taking over an archive, and restoring from the archive when no node has any data.
-    """
-    return bool(
-        spec.asked_by == waiting.asked_by  # the actor died during this very call
-        or spec.new_id
-        or spec.take_over
-        or spec.cut is not None
-        or spec.moves_archive
-        or waiting.ephemeral
-        or error.details.get("is_shut_down")
-        or spec.differing_settings(waiting, default_dir)
-        or (isinstance(error, DataNotFound) and spec.config.get("archive"))
     )
 
 

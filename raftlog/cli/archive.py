@@ -24,6 +24,7 @@ from raftlog.errors import (
     AlreadyRunning,
     ConfigError,
     ConnectionLost,
+    DataDirError,
     DataNotFound,
     NotRunning,
     RequestTimeout,
@@ -207,21 +208,22 @@ def restore(
     """Restore a cluster from its archive after most of its disks are permanently lost. The data on the
     remaining disks is set aside.
 
-    If part of the cluster is still running, it is stopped and its settings are kept. Otherwise the default
-    settings are used; to restore with other settings, use `raftlog start --take-over`.
+    If part of the cluster is still running, it is stopped. A cluster that is running or waiting for its disks
+    keeps its options. Otherwise the options come from the file in RAFTLOG_OPTIONS, or are the defaults.
     """
     import asyncio
 
     import msgspec
 
     from raftlog.archive.open_bucket import open_bucket
+    from raftlog.client.cluster.options_file import with_options_file
     from raftlog.client.cluster.start_options import StartOptions
 
     running_id, options = _find_minority_cluster_id(ctx, cluster), StartOptions(name=cluster)
     find_options = session(ctx).options
-    if running_id and find_options is not None:
+    if running_id is not None and find_options is not None:
         options = find_options(cluster)
-    url = archive or dict(options.config or {}).get("archive")
+    url = archive or dict(with_options_file(options).config or {}).get("archive")
     if url is None:
         raise ConfigError(
             "cannot restore the cluster: the location of the archive is unknown",
@@ -229,7 +231,7 @@ def restore(
         )
     bucket = open_bucket(f"{str(url).rstrip('/')}/{cluster}")
     with waiting_for(f"{bucket.url} to be read"):
-        lines = asyncio.run(_describe_restore(bucket, running_id, cut))
+        lines = asyncio.run(_describe_restore(bucket, running_id or "", cut))
     for line in lines:
         say(line)
     if not yes:
@@ -238,13 +240,15 @@ def restore(
     if running_id:
         with contextlib.suppress(NotRunning):
             session(ctx).shutdown(cluster, True)
-    session(ctx).start(msgspec.structs.replace(options, archive=url, take_over=True, cut=cut)).close()
-    say(f"cluster {cluster} is running")
+    options = msgspec.structs.replace(options, archive=url, take_over=True, cut=cut, restores=True)
+    session(ctx).start(options).close()
+    say(f"cluster {cluster} is running: {session(ctx).origin(cluster)}")
 
 
-def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str:
-    """Return the id of a running cluster that has lost the majority of its brokers. Return "" if the cluster
-    is not running at all.
+def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str | None:
+    """Return the id of a running cluster that has lost the majority of its brokers.
+
+    The result is "" if the cluster is waiting for its disks, and None if nothing of it is running.
 
     Raises:
         AlreadyRunning: The cluster is running and has a majority.
@@ -252,8 +256,10 @@ def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str:
     try:
         with connected(ctx, cluster, explain=False) as log:
             described = log.describe_cluster()
-    except (NotRunning, ConnectionLost, RequestTimeout):
+    except DataDirError:  # Ray has restarted the metadata actor, which has not found enough disks.
         return ""
+    except (NotRunning, ConnectionLost, RequestTimeout) as error:
+        return "" if error.details.get("is_waiting") else None
     if described.metadata is not None and described.metadata.leader is not None:
         raise AlreadyRunning(
             f"cannot restore cluster {cluster!r}: it is running with a majority of its brokers, whose "

@@ -39,7 +39,7 @@ from raftlog.controller.reconcile import (
 )
 from raftlog.controller.sampling import ClusterView, log_changes
 from raftlog.errors import RaftlogError, StaleController
-from raftlog.net.rpc import MetadataCommandRequest
+from raftlog.net.rpc import FormerDataRow, MetadataCommandRequest
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (
     AlterPartition,
@@ -82,6 +82,8 @@ class ObservedProcesses:
     """The ids of the brokers whose process is starting, except those whose previous start failed."""
     unusable: Mapping[str, str] = field(default_factory=dict)
     """The reason why a node cannot run a broker, by node id, for live nodes that are not in ``nodes``."""
+    former_data: tuple[FormerDataRow, ...] = ()
+    """The records that earlier clusters have left on the nodes, and that this cluster lacks."""
 
 
 class BrokerProcesses(Protocol):
@@ -182,6 +184,7 @@ class Controller:
                 )  # start brokers first, because the metadata cannot be read without them
             # observe again, to see the brokers that were just started
             processes = await self._processes.observe()
+        self._observer.former_data = list(processes.former_data)
         image, observed = await self._observe(self._observer, processes)
         self._away_since_ms = observed.away_since_ms
         self._restarting_since_ms = {each: self._restarting_since_ms[each] for each in observed.restarting}

@@ -12,7 +12,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.controller.sizing import Load
 from raftlog.controller.work_tracker import WorkTracker
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import MetadataRequest
+from raftlog.net.rpc import FormerDataRow, MetadataRequest
 from raftlog.net.rpc_cluster import ImageRequest, ImageResponse, ReportRequest, ReportResponse
 from raftlog.raft.types import Entry
 from raftlog.state.metadata import MetadataState
@@ -82,6 +82,8 @@ class Observer:
         """
         self._round_robin_offset = 0
         self._nodes_without_brokers: dict[str, list[str]] = {}
+        self.former_data: list[FormerDataRow] = []
+        """What earlier clusters have left on the nodes. The polls pass it to the brokers, for clients."""
 
     def set_no_broker_reasons(self, reasons: Mapping[str, str]) -> None:
         """Set the reasons why nodes have no broker. The next polls send them to the brokers, which report
@@ -175,7 +177,9 @@ class Observer:
         return min(1.0, (now[2] - before_ms) / 1000 / (now[1] - since_s)) if incarnation == now[0] else 0.0
 
     async def _report(self, broker_id: int) -> ReportResponse | None:
-        request = ReportRequest(self._digests.get(broker_id, b""), self._nodes_without_brokers)
+        request = ReportRequest(
+            self._digests.get(broker_id, b""), self._nodes_without_brokers, self.former_data
+        )
         is_reachable = broker_id in self._heard_broker_ids or broker_id in self._digests
         try:
             async with asyncio.timeout(REPORT_TIMEOUT_S if is_reachable else _AWAY_TIMEOUT_S):

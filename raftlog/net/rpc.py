@@ -573,6 +573,16 @@ class ReplicaRow(Struct, frozen=True):
     """The number of entries in the partition's list of volumes. A bundle of volumes is one entry."""
 
 
+class FormerDataRow(Struct, frozen=True):
+    """The records that only the disks of an earlier cluster have. See ``FormerDataDescription``."""
+
+    cluster_id: str
+    folders: list[str]
+    partitions: int
+    ranges: list[tuple[str, int, int, int]]
+    doubt: str = ""
+
+
 class BrokerStatusResponse(Struct, frozen=True):
     broker: BrokerRow
     replicas: list[ReplicaRow]
@@ -645,6 +655,8 @@ class BrokerStatusResponse(Struct, frozen=True):
     """The certificates that clients have recently presented, as (user, expiry time, whether a connection
     that has presented it is still open).
     """
+    former_data: list[FormerDataRow] = []
+    """What earlier clusters have left on the nodes, as the controller last reported it."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

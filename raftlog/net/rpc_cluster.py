@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.net.rpc import BrokerRow, Request, Struct
+from raftlog.net.rpc import BrokerRow, FormerDataRow, Request, Struct
 
 
 class ImageResponse(Struct, frozen=True):
@@ -168,6 +168,8 @@ class ReportRequest(Request[ReportResponse], frozen=True):
 
     The broker passes this on to clients that request its status.
     """
+    former_data: list[FormerDataRow] = msgspec.field(default_factory=list)
+    """What earlier clusters have left on the nodes. The broker passes this on too."""
 
     api = 24
     response = ReportResponse

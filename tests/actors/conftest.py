@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.actors import broker_processes, cluster_host, reservations, start_records
+from raftlog.actors import awaited_clusters, broker_processes, cluster_host, reservations, start_records
 
 
 class NoAutoscaler:
@@ -14,12 +14,25 @@ class NoAutoscaler:
         return dict.fromkeys(hosts)
 
 
+class KeyValueStore(dict):
+    def _internal_kv_put(self, key, value, overwrite, namespace):
+        if overwrite or key not in self:
+            self[key] = value
+
+    def _internal_kv_get(self, key, namespace):
+        return self.get(key)
+
+    def _internal_kv_del(self, key, namespace):
+        self.pop(key, None)
+
+
 async def run_on_this_machine(node_ids, function, *arguments):
     return {node_id: function(*arguments) for node_id in node_ids}
 
 
 @pytest.fixture(autouse=True)
 def first_process_without_autoscaler(monkeypatch):
+    monkeypatch.setattr(awaited_clusters, "internal_kv", KeyValueStore())
     monkeypatch.setattr(broker_processes, "WorkerGroups", NoAutoscaler)
     monkeypatch.setattr(start_records, "_run_on_nodes", run_on_this_machine)
     monkeypatch.setattr(reservations.Reservations, "_find_groups", lambda _: {})

@@ -116,9 +116,8 @@ WAITING = ClusterSpec("c", None, "/data", config={"kafka_port": 9092}, asked_by=
 BARE = ClusterSpec("c", None, "/usual", is_usual=True, asked_by="user")
 
 
-def continued(error=DataNotFound, waiting=WAITING, **changes):
-    spec = msgspec.structs.replace(BARE, **changes)
-    return launch._continuing_automatic_start(spec, waiting, "/usual", error())
+def continued(waiting=WAITING, **changes):
+    return launch._continuing_wait(msgspec.structs.replace(BARE, **changes), waiting, "/usual")
 
 
 def test_a_users_start_creates_no_cluster_while_an_automatic_start_waits_for_its_nodes():
@@ -131,11 +130,26 @@ def test_a_users_start_creates_no_cluster_while_an_automatic_start_waits_for_its
 def test_a_user_can_still_create_or_restore_a_cluster_while_an_automatic_start_waits():
     new = continued(new_id="id")
     assert (new.recover_only, new.data_dir, new.config) == (False, "/data", WAITING.config)
-    assert not continued(data_dir="/elsewhere", is_usual=False).recover_only
     archived = msgspec.structs.replace(WAITING, config={"archive": "s3://a"})
-    assert not continued(waiting=archived).recover_only
-    assert continued(MajorityLost, archived).recover_only
-    assert continued(waiting=archived, recover_only=True).recover_only
+    restore = continued(archived, restores=True, take_over=True)
+    assert (restore.recover_only, restore.restores, restore.config) == (False, True, archived.config)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"config": {"archive": "s3://a"}},
+        {"take_over": True},
+        {"cut": 7},
+        {"moves_archive": True},
+        {"data_dir": "/elsewhere", "is_usual": False},
+    ],
+    ids=str,
+)
+def test_no_option_of_start_restores_while_an_automatic_start_waits(options):
+    archived = msgspec.structs.replace(WAITING, config={"archive": "s3://a"})
+    assert continued(archived, **options).recover_only
 
 
 def test_the_automatic_start_resumes_after_a_users_start_has_failed(monkeypatch):
@@ -148,7 +162,7 @@ def test_the_automatic_start_resumes_after_a_users_start_has_failed(monkeypatch)
     def call(actor, method, timeout):
         if method == "spec":
             return actor
-        if actor is WAITING:
+        if actor.is_automatic:
             raise MajorityLost("too few disks", only_recovers=True, was_restarted=True, is_automatic=True)
         raise DataNotNew("there is data", only_recovers=False)
 

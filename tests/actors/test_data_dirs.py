@@ -108,7 +108,7 @@ def test_the_error_for_missing_data_points_to_the_archive(node: Path) -> None:
     with pytest.raises(DataNotFound) as caught:
         chosen()
     assert re.search(
-        r"if the data is lost, `raftlog start --archive \S*bucket/folder",
+        r"if the data is lost, `raftlog archive restore --archive \S*bucket/folder",
         format_error_for_shell(caught.value),
     )
     assert "secret" not in str(caught.value)

@@ -5,15 +5,13 @@ that would run on the nodes run in this process, without Ray.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
-from raftlog.actors import broker, broker_processes, cluster_host, launch
+from raftlog.actors import awaited_clusters, broker, broker_processes, cluster_host, launch
 from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
-from raftlog.actors.cluster_plan import MajorityLost
 from raftlog.actors.start_status import FailedAttempt
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.errors import DataDirError, DataNotFound, ForeignDataDir
@@ -78,40 +76,30 @@ def test_a_restarted_actor_does_not_set_aside_the_first_disk_that_returns(tmp_pa
     assert [each.name for each in (tmp_path / "data").iterdir()] == ["broker-0"]
 
 
-def test_only_a_start_with_new_options_replaces_an_actor_that_waits_for_its_nodes():
-    waiting = ClusterSpec("c", None, "/data", config={"archive": "s3://a"}, asked_by="first")
-    again = msgspec.structs.replace(waiting, asked_by="second")
-
-    def replaces(error=MajorityLost, **changes):
-        return launch._should_replace_actor(
-            msgspec.structs.replace(again, **changes), waiting, "/usual", error()
-        )
-
-    assert not replaces()
-    assert not replaces(DataNotFound, config={})
-    assert replaces(DataNotFound), (
-        "the actor should be replaced, so that the user can restore from the archive"
-    )
-    assert all(replaces(**each) for each in ({"take_over": True}, {"new_id": "id"}, {"data_dir": "/other"}))
-
-
-@pytest.mark.parametrize("was_restarted", [True, False])
-def test_a_repeated_start_replaces_only_an_actor_whose_cluster_never_ran(was_restarted, monkeypatch):
-    spec, killed = ClusterSpec("c", None, "/data", asked_by="second"), []
+@pytest.mark.parametrize(
+    ("was_restarted", "first_caller", "may_bootstrap"),
+    [(True, "another", False), (True, "this", True), (False, "another", True)],
+)
+def test_a_repeated_start_only_recovers_a_cluster_that_has_run(
+    was_restarted, first_caller, may_bootstrap, monkeypatch
+):
+    spec, killed = ClusterSpec("c", None, "/data", config={"archive": "s3://a"}, asked_by="this"), []
 
     def call(actor, method, timeout):
-        if method == "bootstrap" and not killed:
+        if killed:
+            return actor
+        if method == "bootstrap":
             raise DataNotFound("no data", only_recovers=True, was_restarted=was_restarted)
-        return msgspec.structs.replace(spec, asked_by="first")
+        return msgspec.structs.replace(spec, asked_by=first_caller)
 
-    actor_class = SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda _: "actor"))
+    actor_class = SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda spec: spec))
     monkeypatch.setattr(launch, "MetadataActor", actor_class)
     monkeypatch.setattr(launch, "call_actor", call)
     monkeypatch.setattr(launch, "wait_until_name_is_free", lambda _: None)
     monkeypatch.setattr(launch.ray, "kill", killed.append)
-    with pytest.raises(DataNotFound) if was_restarted else contextlib.nullcontext():
-        launch._run(spec, "/usual")
-    assert killed == ([] if was_restarted else ["actor"])
+    monkeypatch.setattr(launch, "all_or_nothing", lambda spec: spec)
+    _, replacement, _ = launch._run(spec, "/usual")
+    assert awaited_clusters.allows_empty_disks(replacement) is may_bootstrap
 
 
 def test_a_new_broker_is_not_deleted_in_favour_of_another_clusters_folder(tmp_path):

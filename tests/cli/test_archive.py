@@ -24,7 +24,7 @@ from raftlog.cli.session import Session
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.log import Log
 from raftlog.config import BrokerConfig
-from raftlog.errors import ArchiveTaken, NotRunning
+from raftlog.errors import ArchiveTaken, DataNotFound, NotRunning
 from raftlog.storage.checked_file import decode_checked_as
 from raftlog.testing.local_cluster import LocalCluster
 from tests.data.archive_kit import leave_archive
@@ -121,7 +121,15 @@ def test_restore_starts_a_cluster_only_with_yes(saved: str) -> None:
         return Mock()
 
     assert restore("--archive", saved, "--yes", start=start).exit_code == 0
-    assert started == [StartOptions(name="sim", archive=saved, take_over=True)]
+    assert started == [StartOptions(name="sim", archive=saved, take_over=True, restores=True)]
+
+
+@pytest.mark.parametrize("error", [NotRunning("waiting", is_waiting=True), DataNotFound("no node has data")])
+def test_restore_takes_the_options_of_a_cluster_that_waits_for_its_disks(saved: str, error) -> None:
+    options, start = StartOptions(name="sim", config={"archive": saved, "kafka_port": 9092}), Mock()
+    result = restore("--yes", connect=Mock(side_effect=error), options=lambda _: options, start=start)
+    assert result.exit_code == 0, result.stderr
+    start.assert_called_once_with(replace(options, archive=saved, take_over=True, restores=True))
 
 
 def test_a_cluster_that_has_its_disks_is_not_restored(saved: str) -> None:
@@ -145,7 +153,7 @@ def test_restore_keeps_the_running_clusters_settings_and_rejects_another_cluster
     assert "and not another, which runs here" in other.stderr
     assert not calls
     assert restore("--yes", connect=described(cluster_id, None), **functions).exit_code == 0
-    assert calls == [("sim", True), replace(options, archive=saved, take_over=True)]
+    assert calls == [("sim", True), replace(options, archive=saved, take_over=True, restores=True)]
 
 
 def test_cuts_are_listed_and_one_is_chosen(saved: str) -> None:

@@ -243,7 +243,7 @@ def _assess_group(
     for replica_id in ranked:
         broker_id, replica = found[replica_id]
         amnesiac = replica_id in stores[broker_id].amnesiac or lacks_timeline_start(replica.recovered)
-        copies.setdefault(broker_id, _describe_replica(broker_id, replica, amnesiac))
+        copies.setdefault(broker_id, describe_replica(broker_id, replica, amnesiac))
     if not copies:
         missing = tuple(sorted(initial_members.members))
         damaged = tuple(
@@ -308,7 +308,8 @@ def _last_term_and_index(replica: RecoveredReplica) -> tuple[int, int]:
     return recovered.terms[-1][1] if recovered.terms else recovered.prev_term, recovered.last_index
 
 
-def _describe_replica(broker_id: int, replica: RecoveredReplica, amnesiac: bool) -> SurvivingReplica:
+def describe_replica(broker_id: int, replica: RecoveredReplica, amnesiac: bool) -> SurvivingReplica:
+    """Summarise the log of a replica on a stopped broker."""
     recovered = replica.recovered
     term, index = _last_term_and_index(replica)
     committed = min(recovered.hard_state.commit, index)

@@ -17,7 +17,7 @@ from raftlog.broker.hosting.host import CutMakerHost
 from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.errors import RaftlogError
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import BrokerRow
+from raftlog.net.rpc import BrokerRow, FormerDataRow
 from raftlog.net.rpc_cluster import (
     ImageRequest,
     ImageResponse,
@@ -67,6 +67,8 @@ class ControllerRequests:
 
         ``raftlog status`` shows them.
         """
+        self.former_data: list[FormerDataRow] = []
+        """What earlier clusters have left on the nodes, as the controller last reported it."""
         self._free_bytes: int | None = None
         self._disk_measurement_task: asyncio.Task[None] | None = None
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
@@ -104,6 +106,7 @@ class ControllerRequests:
 
     def _get_report(self, request: ReportRequest, payload: memoryview, reply: Reply) -> None:
         self.nodes_without_brokers = request.nodes_without_brokers
+        self.former_data = request.former_data
         self._last_poll_at = asyncio.get_running_loop().time()
         broker = self._broker
         if self._disk_measurement_task is None or self._disk_measurement_task.done():

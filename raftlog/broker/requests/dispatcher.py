@@ -631,6 +631,7 @@ class RequestDispatcher:
                     self._broker.image, self._broker.now_ms()
                 ),
                 losses=self._losses.listing(),
+                former_data=self._controller.former_data,
                 client_certificates=self._broker.client_certificates.in_use(self._broker.now_ms()),
             )
         )

@@ -404,11 +404,17 @@ def _filter_status(
     ]
     if shows_all:
         mixed = [name for name in response.mixed_partitioners if user.sees_topic(name)]
-        return replace(response, replicas=replicas, settings=settings, mixed_partitioners=mixed, losses=shown)
+        former = [_filter_former_data(user, each) for each in response.former_data]
+        filtered = replace(response, replicas=replicas, settings=settings, losses=shown)
+        return replace(filtered, mixed_partitioners=mixed, former_data=former)
     broker = _filter_broker(user, response.broker)
     return rpc.BrokerStatusResponse(
         broker, replicas, [], response.version, response.started_ms, settings=settings, losses=shown
     )
+
+
+def _filter_former_data(user: UserAccess, row: rpc.FormerDataRow) -> rpc.FormerDataRow:
+    return replace(row, ranges=[each for each in row.ranges if user.sees_topic(each[0])])
 
 
 def _without_offsets_and_sizes(row: rpc.ReplicaRow) -> rpc.ReplicaRow:

@@ -15,6 +15,7 @@ import msgspec
 from raftlog.client.admin.client_certificates import ClientCertificateDescription
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.event_time import EventTimeDescription
+from raftlog.client.admin.former_data import FormerDataDescription
 from raftlog.client.admin.losses import LossDescription
 from raftlog.client.admin.replicas import ReplicaDescription, describe_replicas
 from raftlog.client.cluster.leaderless import METADATA
@@ -411,6 +412,8 @@ class ClusterDescription(Description, frozen=True):
     """
     client_certificates: list[ClientCertificateDescription] = []
     """The certificates with which Kafka clients are logging in, starting with the one that expires first."""
+    former_data: list[FormerDataDescription] = []
+    """The records that this cluster lacks, but that the disks of an earlier cluster still have."""
 
     _first_fields = 5
 

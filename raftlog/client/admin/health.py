@@ -28,6 +28,7 @@ from raftlog.client.admin.descriptions import (
 )
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.event_time import has_many_late_records
+from raftlog.client.admin.former_data import former_data_problems
 from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import WORKERS, QueueAdmin, QueueDescription
@@ -176,6 +177,7 @@ def judge(
         *certificates(cluster),
         *_client_certificates(cluster),
         *archive_problems(cluster),
+        *(Problem("former_data", "attention", *each) for each in former_data_problems(cluster.former_data)),
         *(Problem("volumes", "attention", *each) for each in long_volume_lists(topics)),
         *(
             Problem(kind, "attention", what, do)

@@ -36,6 +36,10 @@ class StartOptions(msgspec.Struct, frozen=True):
     broker_memory: int | str = 0
     explicit: frozenset[str] = frozenset()
     """The names of options that override the options file even if they have their default value."""
+    restores: bool = False
+    """True only for ``raftlog archive restore --yes``, which may restore a cluster that is still waiting for
+    its disks.
+    """
 
     def is_set(self, name: str) -> bool:
         """Return whether the caller has chosen a value for this option."""

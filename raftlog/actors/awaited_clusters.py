@@ -1,0 +1,70 @@
+"""Records in Ray that a cluster is waiting for the nodes with its data.
+
+While a cluster is awaited, empty disks do not mean that its data is lost, so a start may only recover it. The
+record is in Ray's key-value store rather than in the metadata actor, because every ``raftlog.start`` replaces
+a waiting actor. A second program that starts at that moment would otherwise find no sign of the wait.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from ray.exceptions import RayError
+from ray.experimental import internal_kv
+
+from raftlog.errors import Busy
+
+if TYPE_CHECKING:
+    from raftlog.actors.broker_processes import ClusterSpec
+
+_NAMESPACE: Final = b"raftlog"
+
+
+def _key(name: str) -> bytes:
+    return f"awaited/{name}".encode()
+
+
+@contextlib.contextmanager
+def _ray_errors_as_busy() -> Iterator[None]:
+    try:
+        yield
+    except (RayError, OSError) as error:
+        raise Busy(f"cannot access Ray's key-value store: {error}") from error
+
+
+def add(spec: ClusterSpec, *, overwrite: bool = False) -> None:
+    """Record that the cluster is awaited, together with the arguments of an automatic start for it."""
+    automatic = msgspec.structs.replace(spec.without_one_time_options(), recover_only=True, is_automatic=True)
+    with _ray_errors_as_busy():
+        internal_kv._internal_kv_put(
+            _key(spec.name), pickle.dumps(automatic), overwrite, namespace=_NAMESPACE
+        )
+
+
+def find(name: str) -> ClusterSpec | None:
+    """Return the arguments of an automatic start for the cluster, or None if the cluster is not awaited."""
+    with _ray_errors_as_busy():
+        stored = internal_kv._internal_kv_get(_key(name), namespace=_NAMESPACE)
+    spec: ClusterSpec | None = pickle.loads(stored) if stored else None
+    return spec
+
+
+def remove(name: str) -> None:
+    """Record that the cluster is no longer awaited."""
+    with _ray_errors_as_busy():
+        internal_kv._internal_kv_del(_key(name), namespace=_NAMESPACE)
+
+
+def allows_empty_disks(spec: ClusterSpec) -> bool:
+    """Return whether a start that a user has requested may create or restore a cluster on empty disks."""
+    if spec.recover_only:
+        return False
+    if spec.accepts_lost_disks or spec.ephemeral:
+        return True
+    awaited = find(spec.name)
+    # The ids are equal if Ray has restarted the metadata actor during this very start.
+    return awaited is None or awaited.asked_by == spec.asked_by

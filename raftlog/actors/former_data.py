@@ -1,0 +1,208 @@
+"""Finds the records that an earlier cluster has left on the nodes, and that the running cluster lacks.
+
+A restore from the archive lacks whatever was written after the archive's newest cut (cluster snapshot), and a
+cluster that was created with ``new`` lacks everything. If the earlier cluster's disks are still there or come
+back, those records can be saved, so the health check reports them until the folders are moved away.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import re
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import ray
+from ray.exceptions import RayError
+
+from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProcesses
+from raftlog.actors.data_dirs import resolve_data_dir
+from raftlog.actors.options import probe_options
+from raftlog.archive.cuts import Group
+from raftlog.archive.open_bucket import open_bucket
+from raftlog.archive.successor_offsets import read_successor_offsets
+from raftlog.broker.bootstrap.loss_assessment import describe_replica
+from raftlog.errors import RaftlogError
+from raftlog.net.rpc import FormerDataRow
+from raftlog.storage.identity import IDENTITY_PATH, parse_identity
+from raftlog.storage.offline import read_offline
+from raftlog.storage.real_disk import RealDisk
+
+logger = logging.getLogger("raftlog.actors")
+
+RECHECK_S: Final = 30.0
+"""How often a node with reported folders is checked, to notice that the operator has moved them away."""
+RANGES_MAX: Final = 1_000
+"""The number of partitions that are listed for one earlier cluster. Every poll of a broker carries them."""
+_POLL_S: Final = 2.0
+_CONCURRENT_NODES_MAX: Final = 16
+_FOLDER_NAME: Final = re.compile(r"broker-\d+(-of-[0-9a-f-]+)?")
+
+
+class FormerFolder(NamedTuple):
+    """A broker's folder that belongs to an earlier cluster with the same name."""
+
+    path: str
+    cluster_id: str
+    ends: dict[Group, tuple[str, int]]
+    """The topic's name and the end offset, for each partition."""
+    error: str = ""
+    """Why some or all of the folder could not be read, or empty."""
+
+
+def find_folders(
+    data_dir: str, name: str, cluster_id: str, known: Iterable[FormerFolder]
+) -> list[FormerFolder]:
+    """Return this node's folders of earlier clusters. Those that have been read are not read again."""
+    complete = {(each.path, each.cluster_id): each for each in known if each.ends or not each.error}
+    found = []
+    for path in sorted(resolve_data_dir(data_dir).glob("broker-*")):
+        if not _FOLDER_NAME.fullmatch(path.name):
+            continue
+        try:
+            identity = parse_identity((path / IDENTITY_PATH).read_bytes())
+        except (OSError, RaftlogError):
+            continue  # Nothing shows that this folder belongs to an earlier cluster.
+        if identity.cluster_name == name and identity.cluster_id != cluster_id:
+            cached = complete.get((str(path), identity.cluster_id))
+            found.append(cached or asyncio.run(_read_folder(path, identity.cluster_id)))
+    return found
+
+
+async def _read_folder(path: Path, cluster_id: str) -> FormerFolder:
+    # The folder is not locked, because several nodes may share it, and no broker runs in it.
+    disk = RealDisk(path)
+    try:
+        store = await read_offline(disk)
+    except (RaftlogError, OSError) as error:
+        return FormerFolder(str(path), cluster_id, {}, str(error))
+    finally:
+        await disk.close()
+    ends = {
+        (each.spec.topic_id, each.spec.partition): (
+            each.spec.topic,
+            describe_replica(store.identity.broker_id, each, amnesiac=False).end_offset,
+        )
+        for each in store.replicas.values()
+        if not each.spec.internal
+    }
+    is_damaged = any(not spec.internal for spec, _ in store.unusable.values())
+    return FormerFolder(str(path), cluster_id, ends, "some of its replicas are damaged" if is_damaged else "")
+
+
+def compare(
+    folders: Iterable[tuple[str, FormerFolder]], restored: Mapping[Group, int], doubt: str = ""
+) -> FormerDataRow | None:
+    """Return what the folders of one earlier cluster hold beyond the restored offsets, or None if nothing.
+
+    Args:
+        folders: Each folder, with the address of its node.
+        restored: The end offset with which each partition was restored.
+        doubt: Why ``restored`` is unknown, or empty if it is known.
+    """
+    ends: dict[Group, tuple[str, int]] = {}
+    places, cluster_id = set(), ""
+    for host, folder in folders:
+        # All folders are listed, because a majority of them can be started without a forced recovery.
+        places.add(f"{host}:{folder.path}")
+        cluster_id = folder.cluster_id
+        doubt = doubt or (folder.error and f"{folder.path} cannot be read: {folder.error}")
+        for group, (topic, end) in folder.ends.items():
+            if end > restored.get(group, 0):
+                ends[group] = max(ends.get(group, (topic, 0)), (topic, end))
+    if not (ends or doubt):
+        return None
+    ranges = sorted((topic, group[1], restored.get(group, 0), end) for group, (topic, end) in ends.items())
+    return FormerDataRow(cluster_id, sorted(places), len(ranges), ranges[:RANGES_MAX], doubt)
+
+
+class FormerData:
+    """Keeps ``processes.former_data`` up to date.
+
+    Args:
+        processes: The running cluster's broker processes.
+        archive_url: Returns the URL of the cluster's archive, "" if it has none, or None if that is not known
+            yet.
+    """
+
+    def __init__(self, processes: RayBrokerProcesses, archive_url: Callable[[], str | None]) -> None:
+        self._processes = processes
+        self._archive_url = archive_url
+        self._folders: dict[str, list[FormerFolder]] = {}
+        """The folders on each node, by node id."""
+        self._due: dict[str, float] = {}
+        """When each node is checked next. A node without reported folders is checked only once, because every
+        task resets the autoscaler's idle timer.
+        """
+        self._restored: dict[str, dict[Group, int]] = {}
+        """The offsets with which each earlier cluster was restored, by that cluster's id."""
+        self._slots = asyncio.Semaphore(_CONCURRENT_NODES_MAX)
+
+    async def run(self) -> None:
+        """Check new nodes, and those with reported folders, until cancelled."""
+        while True:
+            await self.update()
+            await asyncio.sleep(_POLL_S)
+
+    async def update(self) -> None:
+        """Check the nodes that are due."""
+        url, hosts = self._archive_url(), self._processes.probed_hosts()
+        clock = asyncio.get_running_loop().time
+        due = [node_id for node_id in hosts if self._due.get(node_id, 0.0) <= clock()]
+        if url is None or not (due or self._due.keys() - hosts.keys()):
+            return
+        self._due = {node_id: self._due.get(node_id, 0.0) for node_id in hosts}
+        self._folders = {node_id: self._folders.get(node_id, []) for node_id in hosts}
+        succeeded = await asyncio.gather(*map(self._check_node, due))
+        by_cluster: dict[str, list[tuple[str, FormerFolder]]] = {}
+        for node_id, folders in self._folders.items():
+            for folder in folders:
+                by_cluster.setdefault(folder.cluster_id, []).append((hosts[node_id], folder))
+        rows = [compare(some, *await self._restored_offsets(url, each)) for each, some in by_cluster.items()]
+        self._processes.former_data = [row for row in rows if row is not None]
+        reported = {row.cluster_id for row in self._processes.former_data}
+        failed = {node_id for node_id, has_succeeded in zip(due, succeeded, strict=True) if not has_succeeded}
+        for node_id, folders in self._folders.items():
+            is_watched = node_id in failed or any(each.cluster_id in reported for each in folders)
+            if node_id in due or (is_watched and self._due[node_id] == math.inf):
+                self._due[node_id] = clock() + RECHECK_S if is_watched else math.inf
+
+    async def _check_node(self, node_id: str) -> bool:
+        """Update the list of a node's folders, and return whether that has succeeded."""
+        spec, plan = self._processes.spec, self._processes.plan
+        assert plan is not None, "the cluster must have started"
+        try:
+            async with self._slots:
+                self._folders[node_id] = await _find_on_node(
+                    node_id, spec.data_dir, spec.name, plan.cluster_id, self._folders[node_id]
+                )
+        except (RayError, OSError) as error:  # A timeout is an OSError too.
+            logger.warning("cannot look for data of earlier clusters on node %s: %r", node_id, error)
+            return False
+        return True
+
+    async def _restored_offsets(self, url: str, cluster_id: str) -> tuple[dict[Group, int], str]:
+        """Return the offsets with which an earlier cluster was restored, and why they are unknown, if so."""
+        if url and cluster_id not in self._restored:
+            try:
+                bucket = open_bucket(f"{url.rstrip('/')}/{self._processes.spec.name}")
+                self._restored[cluster_id] = await read_successor_offsets(bucket, cluster_id)
+            except RaftlogError as error:
+                return {}, error.message
+        return self._restored.get(cluster_id, {}), ""
+
+
+async def _find_on_node(
+    node_id: str, data_dir: str, name: str, cluster_id: str, known: list[FormerFolder]
+) -> list[FormerFolder]:
+    if node_id == ray.get_runtime_context().get_node_id():  # A task would need a new process.
+        return await asyncio.to_thread(find_folders, data_dir, name, cluster_id, known)
+    task = _find_folders_task.options(**probe_options(node_id)).remote(data_dir, name, cluster_id, known)
+    found: list[FormerFolder] = await asyncio.wait_for(task, FIRST_CALL_TIMEOUT_S)
+    return found
+
+
+_find_folders_task: Final = ray.remote(find_folders)

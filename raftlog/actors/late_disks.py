@@ -1,0 +1,129 @@
+"""Keeps a restore from the archive from replacing disks that are only late.
+
+A restore may spend minutes on the archive before it takes it over. Nodes can join and disks can be mounted
+during that time, and their data is newer than the archive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from pathlib import Path
+
+import ray
+from ray.exceptions import RayError
+
+from raftlog.actors.broker import NodeProbe, broker_folder
+from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProcesses, RayNode
+from raftlog.actors.options import probe_options
+from raftlog.errors import DataDirError, RaftlogError
+from raftlog.storage.identity import IDENTITY_PATH, parse_identity
+
+
+class RestoreSite:
+    """The disks onto which a cluster is about to be restored.
+
+    Args:
+        processes: The cluster's broker processes, whose plan is that of the restored cluster.
+        probes: What the nodes held when the restore was decided.
+        probe_again: Lists and probes the nodes again. It raises if the restore is no longer allowed.
+        minority_of: The id of the old cluster, if a minority of its disks is present and has to be set aside.
+    """
+
+    def __init__(
+        self,
+        processes: RayBrokerProcesses,
+        probes: Collection[NodeProbe],
+        probe_again: Callable[[], Awaitable[list[NodeProbe]]],
+        minority_of: str = "",
+    ) -> None:
+        self._processes = processes
+        self._probes = probes
+        self._probe_again = probe_again
+        self._minority_of = minority_of
+
+    async def prepare(self, cluster_id: str, where: Mapping[int, RayNode]) -> None:
+        """Give the restored cluster's brokers their folders. Take the archive over right afterwards.
+
+        Raises:
+            DataDirError: A further disk with data has arrived. The disks are then left as they were.
+        """
+        processes = self._processes
+        await self._check_no_disk_arrived(cluster_id)
+        renamed: dict[str, list[str]] = {}
+        if self._minority_of:
+            renamed = await processes.set_aside([each.node_id for each in self._probes], self._minority_of)
+        try:
+            await processes.found(where, is_restored=True)
+            # Starting the brokers' processes has taken seconds, so look once more.
+            await self._check_no_disk_arrived(cluster_id)
+        except RaftlogError:
+            await processes.stop()
+            await self._undo(cluster_id, where, renamed)
+            raise
+
+    async def _check_no_disk_arrived(self, cluster_id: str) -> None:
+        known = _disks(self._probes, cluster_id)
+        for probe in await self._probe_again():
+            if _disks([probe], cluster_id) - known:
+                spec = self._processes.spec
+                raise DataDirError(
+                    f"cluster {spec.name!r} was not restored from its archive, because node {probe.node_id} "
+                    f"now has broker data in {spec.data_dir}, which may be newer than the archive",
+                    hint="wait for the other nodes, and start the cluster again to recover it from its disks",
+                )
+
+    async def _undo(
+        self, cluster_id: str, where: Mapping[int, RayNode], renamed: Mapping[str, list[str]]
+    ) -> None:
+        data_dir = self._processes.spec.data_dir
+        # All new folders go first, because nodes that share a file system see each other's folders.
+        await _on_nodes(
+            (node.node_id, remove_unused_folder, (data_dir, broker_id, cluster_id))
+            for broker_id, node in where.items()
+        )
+        await _on_nodes((node_id, put_back, (paths,)) for node_id, paths in renamed.items() if paths)
+
+
+def _disks(probes: Iterable[NodeProbe], except_cluster_id: str) -> set[bytes | str]:
+    """Return the ids of the disks on these nodes. A folder with a damaged identity is listed by its path."""
+    found: set[bytes | str] = set()
+    for probe in probes:
+        found.update(probe.damaged)
+        found.update(
+            each.disk_id for each in probe.identities.values() if each.cluster_id != except_cluster_id
+        )
+    return found
+
+
+async def _on_nodes(calls: Iterable[tuple[str, Callable[..., None], tuple[object, ...]]]) -> None:
+    """Run each (node id, function, arguments) as a Ray task, and wait for all of them."""
+    tasks = [
+        ray.remote(function).options(**probe_options(node_id)).remote(*arguments)
+        for node_id, function, arguments in calls
+    ]
+    try:
+        await asyncio.wait_for(asyncio.gather(*tasks), FIRST_CALL_TIMEOUT_S)
+    except (RayError, TimeoutError) as error:
+        raise DataDirError(
+            f"the restore was abandoned, but a node has not undone its preparation: {error!r}",
+            hint="before you start the cluster again, move away the broker folders that hold nothing but an "
+            "IDENTITY file, and rename each folder broker-N-of-ID to broker-N",
+        ) from error
+
+
+def remove_unused_folder(data_dir: str, broker_id: int, cluster_id: str) -> None:
+    """Remove a broker's folder if it was only prepared for the restore of this cluster."""
+    folder = broker_folder(data_dir, broker_id)
+    if not (folder / IDENTITY_PATH).exists():
+        return
+    identity = parse_identity((folder / IDENTITY_PATH).read_bytes())
+    if identity.cluster_id == cluster_id and identity.recovering and not identity.incarnation:
+        shutil.rmtree(folder)
+
+
+def put_back(paths: Iterable[str]) -> None:
+    """Give folders that were set aside their previous names."""
+    for path in map(Path, paths):
+        path.rename(path.with_name(path.name.partition("-of-")[0]))
