@@ -7,6 +7,7 @@ import dataclasses
 import shutil
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from raftlog.actors import former_data
@@ -14,7 +15,7 @@ from raftlog.actors.former_data import FormerData, FormerFolder, compare
 from raftlog.archive.cuts import newest_cut
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.broker.archiving.restore.takeover import Takeover
-from raftlog.client.admin.health import check
+from raftlog.client.admin.health import check, judge
 from raftlog.testing import LocalCluster, local_cluster
 from tests.actors.old_disks import leave_old_disks
 from tests.ray.waiting import until
@@ -104,5 +105,9 @@ def test_the_finding_travels_from_the_controller_to_the_health_check(monkeypatch
     with LocalCluster(1) as cluster:
         until("the problem is reported", lambda: check(cluster.log).problems)
         (problem,) = check(cluster.log).problems
+        described = cluster.log.describe_cluster()
+    with_idle_node = judge(msgspec.structs.replace(described, nodes_without_brokers={"why": ["n"]}), [])
+    assert [each.kind for each in with_idle_node.problems] == ["former_data", "placement"]
+    assert "earlier cluster" in with_idle_node.summary
     assert (problem.kind, problem.severity) == ("former_data", "attention")
     assert "(orders[0] from offset 100), in host:/data/broker-1" in problem.what

@@ -37,6 +37,11 @@ def start_ray(tmp_path):
                 nodes.kill()
 
 
+def kinds_of_problems(nodes):
+    """Return the kinds of all problems. One broker on two nodes always has a problem with its placement."""
+    return {each["kind"] for each in json.loads(nodes.run("raftlog", "health", "--json").stdout)["problems"]}
+
+
 def test_only_an_operator_restores_and_the_runbook_gets_the_newer_records_back(start_ray, tmp_path):
     archive, late, options = tmp_path / "archive", tmp_path / "disk-1" / "raftlog", tmp_path / "raftlog.yaml"
     leave_old_disks(late, archive, brokers=3, archived=100, total=200)
@@ -53,7 +58,7 @@ def test_only_an_operator_restores_and_the_runbook_gets_the_newer_records_back(s
     restore = nodes.run("raftlog", "archive", "restore", "--yes")
     assert "is running: restored" in restore.stderr, restore
     nodes.start(1)
-    until("health reports the old disks", lambda: "earlier cluster" in nodes.run("raftlog", "health").stdout)
+    until("health reports the old disks", lambda: "former_data" in kinds_of_problems(nodes))
 
     # These are the steps of "Get records back from old disks" in docs/runbooks/restore-from-archive.md.
     (found,) = json.loads(nodes.raftlog("status", "--json"))["cluster"]["former_data"]
@@ -73,4 +78,4 @@ def test_only_an_operator_restores_and_the_runbook_gets_the_newer_records_back(s
     for folder in folders:
         shutil.move(folder, rescue)
     assert nodes.values("numbers") == list(range(200))
-    until("all is well", lambda: "all is well" in nodes.run("raftlog", "health").stdout)
+    until("the problem has gone", lambda: "former_data" not in kinds_of_problems(nodes))

@@ -169,6 +169,7 @@ def judge(
         *_leaderless_problems(cluster, all_topics),
         *_disks(cluster, all_topics),
         *_missing_record_problems(all_topics, cluster.name),
+        *(Problem("former_data", "attention", *each) for each in former_data_problems(cluster.former_data)),
         *_controller(cluster),
         *_lost_broker_problems(cluster),
         *_drains(cluster, topics),
@@ -177,7 +178,6 @@ def judge(
         *certificates(cluster),
         *_client_certificates(cluster),
         *archive_problems(cluster),
-        *(Problem("former_data", "attention", *each) for each in former_data_problems(cluster.former_data)),
         *(Problem("volumes", "attention", *each) for each in long_volume_lists(topics)),
         *(
             Problem(kind, "attention", what, do)
