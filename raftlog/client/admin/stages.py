@@ -38,9 +38,9 @@ def processor_state(stages: Sequence[GroupDescription]) -> str | None:
     return next((each for each in (*_TROUBLE, "working", *states) if each in states), None)
 
 
-def _command(verb: str, group: str, cluster: str, **options: str) -> str:
+def _command(command: str, group: str, cluster: str, **options: str) -> str:
     option = None if cluster == "default" else cluster
-    return shell_command(f"raftlog groups {verb}", group, **options, cluster=option)
+    return shell_command(command, group, **options, cluster=option)
 
 
 def backlogs(groups: Iterable[GroupDescription], cluster: str) -> Iterator[tuple[str, str]]:
@@ -54,7 +54,7 @@ def backlogs(groups: Iterable[GroupDescription], cluster: str) -> Iterator[tuple
                 f"regrouped records, of which the oldest has been in {oldest.topic} for "
                 f"{format_rounded_duration(oldest.oldest_s or 0.0)}",
                 "the topic grows until the stage catches up, so add workers or make its function faster; "
-                f"see {_command('describe', group.name, cluster)}",
+                f"see {_command('raftlog groups describe', group.name, cluster)}",
             )
 
 
@@ -66,5 +66,5 @@ def scattered_keys(groups: Iterable[GroupDescription], cluster: str) -> Iterator
                 f"equal keys do not meet in group {visible(stages[0].name)}, so its results are incomplete: "
                 "its sources are partitioned differently, or one of them has gained partitions",
                 "pass raftlog.regroup(topic) in place of each source topic, and run "
-                + _command("rewind", stages[0].name, cluster, to="earliest"),
+                + _command("raftlog groups rewind", stages[0].name, cluster, to="earliest"),
             )

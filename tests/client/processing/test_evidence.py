@@ -227,7 +227,9 @@ def calls_url(dead, output):
     return function
 
 
-@pytest.mark.parametrize("settings", [{}, {"state": State()}, {"order": "key"}], ids=str)
+@pytest.mark.parametrize(
+    "settings", [{}, {"state": State()}, {"order": "key"}], ids=["plain", "state", "key"]
+)
 @pytest.mark.parametrize("sink", ["out", None])
 def test_dead_urls_do_not_hold_up_other_records(world, sink, settings):
     dead = range(3, 150, 10)

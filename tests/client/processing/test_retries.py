@@ -87,7 +87,9 @@ def test_a_running_processor_retries_records_that_fail_again(mode, kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("settings", [{}, {"order": "none"}, {"state": State()}], ids=str)
+@pytest.mark.parametrize(
+    "settings", [{}, {"order": "none"}, {"state": State()}], ids=["plain", "none", "state"]
+)
 def test_retries_run_once_although_workers_are_killed(settings):
     with StateWorld(partitions=3) as world:
         world.write((b"%d" % n, b"%d" % n, 0) for n in range(60))
