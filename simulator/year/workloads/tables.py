@@ -8,9 +8,10 @@ from typing import Final
 
 import raftlog
 from raftlog import aio
+from raftlog.client.admin.health import Problem
 from raftlog.record.types import Record
 from simulator.checks.observed_state import Violation
-from simulator.year.site import HOUR_MS
+from simulator.year.site import HOUR_MS, OPERATOR
 from simulator.year.workloads.windows import EVENT_TIME
 from simulator.year.workloads.workload import Workload
 
@@ -19,6 +20,8 @@ _PURCHASES: Final = "purchases"
 _PRICED: Final = "priced"
 _LOOKUP: Final = "lookup"
 _ROWS: Final = 2
+_VISITS_TO_ACKNOWLEDGE: Final = 2
+"""The number of visits after the join's return in which an operator acknowledges its missed deletions."""
 
 
 def _price(purchase: Record[bytes], price: Record[bytes] | None) -> raftlog.Output:
@@ -39,6 +42,7 @@ class Tables(Workload):
         self._prices: dict[bytes, bytes] = {}
         self._deleted: list[bytes] = []
         self._table: aio.Table | None = None
+        self._visits_since_away = _VISITS_TO_ACKNOWLEDGE
         site.add_program(_LOOKUP, self._keep_table)
         self._priced = self.add_outputs(_PRICED, _PRICED)
         join = raftlog.joins.as_of(_price, how="left")
@@ -67,12 +71,27 @@ class Tables(Workload):
                 await self.producer.send(_PURCHASES, purchase, key=product, timestamp_ms=now_ms)
         await self.producer.flush()
 
+    def explains(self, problem: Problem) -> bool:
+        # A join that was away reports the rows that it has removed when it rebuilt its table.
+        is_about_join = problem.kind == "skipped" and problem.what.startswith(f"group {_PRICED} ")
+        return is_about_join and self._visits_since_away < _VISITS_TO_ACKNOWLEDGE
+
     def visit(self) -> None:
+        self._visits_since_away = 0 if _PRICED in self.site.away else self._visits_since_away + 1
+        if 0 < self._visits_since_away <= _VISITS_TO_ACKNOWLEDGE:
+            self._acknowledge()
         if _LOOKUP not in self.site.away:
             self.site.wait(lambda: [_LOOKUP] if self._table is None else [], "table does not open")
             rows = self.site.run(_LOOKUP, self._read_table())
             if rows != self._prices:
                 raise Violation(f"wrong result: the lookup table has {rows}, expected {self._prices}")
+
+    def _acknowledge(self) -> None:
+        site, log = self.site, self.site.connect(OPERATOR)
+        for loss in site.run(OPERATOR, log.describe_cluster()).losses or ():
+            if loss.group == _PRICED:
+                site.run(OPERATOR, log.acknowledge(loss.id))
+                site.counts["losses acknowledged"] += 1
 
     async def _read_table(self) -> dict[bytes, bytes]:
         assert self._table is not None
