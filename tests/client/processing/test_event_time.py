@@ -498,6 +498,7 @@ def leave_state_of_release_1_1(world, entry):
     world.process(lambda record: None, event_time=ON_TIME)
     progress = json.loads(world.records("g.state")[-1].value) | {"version": 1}
     del progress["identity"]
+    progress.pop("former", None)
     world.write([(b"ka", entry, 0), (b"p", json.dumps(progress).encode(), 0)], "g.state")
 
 

@@ -209,10 +209,15 @@ class StateTopic:
             saved.has_event_time = self._work.config.event_time is not None
             saved.has_window_serde = self.operator.has_window_serde
         owner = msgspec.structs.replace(saved.owner, identity=self._identity)
+        # State of release 1.1 names no operator. It belongs to the first one that loads it, and must not be
+        # handed back to just any other.
+        before = stored.owner
+        if data is not None and before.identity is None:
+            before = msgspec.structs.replace(before, identity=self._identity)
         if owner == saved.former:
             saved.former = msgspec.UNSET
-        elif saved.former is msgspec.UNSET and owner != stored.owner:
-            saved.former = stored.owner
+        elif saved.former is msgspec.UNSET and owner != before:
+            saved.former = before
         state = PartitionState(index, self._work, self.operator, store, saved)
         state.version = max(stored.version, self.version)
         is_recorded = written == saved and stored.identity == self._identity
