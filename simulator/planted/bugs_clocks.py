@@ -61,8 +61,8 @@ CLOCKS: Final = (
     Mutation(
         "records are compacted before their time",
         "raftlog.broker.partitions.compaction",
-        "is_old = segment.last_batch_ms <= now_ms - self.lag_min_ms",
-        "is_old = True",
+        "count_older(segments, now_ms - self.lag_min_ms + 1)",
+        "len(segments)",
         ("leader transfer",),
         {
             "values": 5,

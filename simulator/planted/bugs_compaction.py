@@ -25,8 +25,9 @@ COMPACTION: Final = (
     Mutation(
         "replicas drop what the named volumes replace before they have these",
         "raftlog.broker.partitions.compaction",
-        "last = self._volumes.listed[-1] if self._volumes.listed else None",
-        "last = self._partition.machine.volumes[-1] if self._partition.machine.volumes else None",
+        "        if not self._volumes.listed:\n            return 0\n        last = self._volumes.listed[-1]",
+        "        if not self._partition.machine.volumes:\n            return 0\n"
+        "        last = self._partition.machine.volumes[-1]",
         ("clog", "kill"),
         _PROFILE,
     ),

@@ -109,8 +109,8 @@ PROCESSING: Final = (
     _in_state(
         "loading state stops at the last stable offset",
         "state.topic",
-        "OffsetFinder(self._cluster, READ_UNCOMMITTED)",
-        "OffsetFinder(self._cluster)",
+        "OffsetFinder(self._cluster, READ_UNCOMMITTED)\n        return await",
+        "OffsetFinder(self._cluster)\n        return await",
     ),
     _in_state(
         "state survives losing and regaining a partition",
@@ -169,8 +169,8 @@ PROCESSING: Final = (
     _in_state(
         "the watermark of the state advances once per batch",
         "state.partition",
-        "if lateness_ms is not None and (mark",
-        "if len(source.waiting) == 1 and lateness_ms is not None and (mark",
+        "if (lateness_ms := source.lateness_ms) is not None and (mark",
+        "if len(source.waiting) == 1 and (lateness_ms := source.lateness_ms) is not None and (mark",
         batch_records=20,
     ),
     _in_state(

@@ -92,9 +92,9 @@ QUEUES: Final = (
     ),
     _planted(
         "retention removes tasks that are not finished",
-        "raftlog.broker.partitions.partition_replica",
-        "start = start if kept_from is None else min(start, kept_from)",
-        "start = start",
+        "raftlog.state.queues",
+        "return expired_below if kept_from is None else min(expired_below, kept_from)",
+        "return expired_below",
         replace(_BUSY, sleeper_s=SLEEPER_S, settings={"segment_bytes": 64 << 10, "retention_ms": 500}),
     ),
     _planted(

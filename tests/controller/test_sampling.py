@@ -15,7 +15,7 @@ from raftlog.net.rpc_cluster import LedPartitionRow
 from raftlog.state.image import Broker, Partition, Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.telemetry import catalogue as c
-from raftlog.telemetry.catalogue import CLUSTER_METRICS, Metric
+from raftlog.telemetry.catalogue import CLUSTER_METRICS, HEALTH_CHECK_AGE, HEALTH_PROBLEMS, Metric
 from simulator.environment.sim_cluster import SimCluster
 from simulator.faults.reassignments import Reassignments
 
@@ -79,7 +79,9 @@ def test_no_samples_before_the_first_observation() -> None:
 
 
 def test_every_metric_of_the_cluster_is_sampled() -> None:
-    assert {each.metric for each in cluster_samples(view(image(3), 0, 1, 2), 0.0)} == set(CLUSTER_METRICS)
+    sampled = {each.metric for each in cluster_samples(view(image(3), 0, 1, 2), 0.0)}
+    # The health monitor supplies these two.
+    assert sampled | {HEALTH_PROBLEMS, HEALTH_CHECK_AGE} == set(CLUSTER_METRICS)
 
 
 def test_a_partition_without_a_leader_is_offline() -> None:

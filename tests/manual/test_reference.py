@@ -8,6 +8,7 @@ import pytest
 
 from raftlog.errors import RaftlogError
 from raftlog.telemetry import catalogue
+from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
 from tools import manual
 from tools.reference import environment, errors, metrics, pages
 from tools.reference.markdown import inline, prose
@@ -71,7 +72,7 @@ def test_variables_are_found(source):
 
 def test_the_page_has_each_metric():
     defined = {each.name for each in vars(catalogue).values() if isinstance(each, catalogue.Metric)}
-    assert set(re.findall(r"^\| `(\w+)`", metrics.page(), re.MULTILINE)) == defined
+    assert set(re.findall(r"^\| `(\w+)`", metrics.page(), re.MULTILINE)) == defined | set(PROBLEM_KINDS)
 
 
 def test_the_page_has_each_permission_that_a_request_needs():

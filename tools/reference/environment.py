@@ -23,6 +23,8 @@ _FOREIGN: Final = {
     "always uses the dashboard of its own Ray cluster.",
     ("RAY_memory_usage_threshold",): "The share of a node's memory at which Ray kills workers. raftlog "
     "[restarts a leaking deployment](deployments.md#memory) before that.",
+    ("RAY_gcs_rpc_server_reconnect_timeout_s",): "How long a process outlives Ray's head. `raftlog console` "
+    "and `raftlog status --watch` raise it for themselves, so that they keep running during an outage.",
     ("RAY_USE_TLS",): "Whether Ray's own connections use TLS. If they do, raftlog skips its check that the "
     "program listening on Ray's port is really Ray.",
     (
