@@ -350,7 +350,10 @@ def test_time_limit_turns_a_hung_call_into_a_failure(mode):
     with Hanging(mode) as pipeline:
         pipeline.bad = {5}
         pipeline.feed(20)
-        assert pipeline.to_end(time_limit="1s") < 20
+        # With threads, all other records end before the limit does. A timeout without a witness looks like an
+        # outage, which a call with ``until`` waits out for a minute.
+        wait_s = 60 if "threads" in mode else 0
+        assert pipeline.to_end(time_limit="1s") < wait_s + 20
         pipeline.check()
         (letter,) = pipeline.records("in.dead")
         assert b"time_limit=1 s" in dict(letter.headers)["dead.error"]

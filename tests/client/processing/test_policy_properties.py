@@ -15,6 +15,7 @@ from random import Random
 import pytest
 
 from raftlog import EventTime, State, joins, windows
+from raftlog.client.processing.failure_policy import PAUSE_MAX_S
 from tests.client.processing.test_state import StateWorld
 
 KINDS = ("plain", "batch", "filter", "webhooks", "state", "timers", "window", "join", "as of")
@@ -25,8 +26,11 @@ QUICK = {("batch", "quiet", "both"), ("timers", "quiet", "both"), ("join", "burs
 SEEDS = int(os.environ.get("POLICY_SEEDS", "1"))
 DURATION_S = 240
 OUTAGE_S = 120
-RECOVERY_S = 10
-"""The time in which a worker must notice the end of an outage."""
+RECOVERY_S = 2 * PAUSE_MAX_S + 3
+"""The time in which a worker must notice the end of an outage, or of a run of bad records.
+
+A verdict needs two witnesses, each of which may follow a full backoff. Timers lag three seconds behind.
+"""
 
 
 class Scenario(StateWorld):
@@ -166,5 +170,6 @@ def test_exactly_the_bad_records_become_dead_letters(kind, traffic, failure, see
             is_down = scenario.outage[0] <= at < scenario.outage[1] + RECOVERY_S
             # Until two good records have followed them, bad records may be the start of an outage. Timers and
             # windows lag one write behind.
-            lacks_witnesses = not bad.isdisjoint(range(newest - 3 * scenario.size, newest + 1))
+            writes = max(3, int(RECOVERY_S / scenario.gap_s))
+            lacks_witnesses = not bad.isdisjoint(range(newest - writes * scenario.size, newest + 1))
             assert is_down or lacks_witnesses, f"the worker was waiting for no reason at record {newest}"
