@@ -18,10 +18,14 @@ reserve nothing, while reserving a fraction of a CPU would block tasks that need
 """
 _HEAD_NODE_SHARE: Final = 0.001
 
-_ENVIRONMENT: Final = {
+BROKER_VARIABLES: Final = {
     # Ray runs workers at niceness 15. On a busy node a broker would starve first.
-    "env_vars": {"RAY_worker_niceness": "0"}
+    "RAY_worker_niceness": "0",
+    # glibc would give each thread a heap of its own, and each heap would keep its own freed memory (see
+    # malloc_tuning.py). mallopt cannot prevent that, because Ray has started its threads before we run.
+    "MALLOC_ARENA_MAX": "1",
 }
+"""The environment variables with which a broker's process starts."""
 
 _FIXED_PROCESSOR_OPTIONS: Final = {
     # Ray's memory monitor kills actors that may be restarted before those that may not, and the newest first.
@@ -85,7 +89,7 @@ def broker_options(cluster: str, broker_id: int, node_id: str) -> dict[str, Any]
         "max_concurrency": 1000,
         **_MINIMAL_RESOURCES,
         "label_selector": {"ray.io/node-id": node_id},
-        "runtime_env": _ENVIRONMENT,
+        "runtime_env": {"env_vars": BROKER_VARIABLES},
     }
 
 
