@@ -149,6 +149,14 @@ class InvalidRecord(RaftlogError, TypeError):
     """
 
 
+class InvalidField(InvalidRecord):
+    """A field that an aggregate, ``regroup`` or ``EventTime`` names is missing from a record's value, or
+    cannot be used. The record becomes a dead letter if a later one is valid. Otherwise the worker waits.
+
+    Remedy: Correct the name of the field, or the program that writes the records.
+    """
+
+
 class RecordTooLarge(RaftlogError, ValueError):
     """A record or batch is larger than the limit, and was not buffered.
 

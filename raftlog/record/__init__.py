@@ -8,5 +8,6 @@ and uses no asyncio, ray or clock. Start reading with ``batch`` (the header of K
 what a broker checks). Continue with ``codec`` (records to batches and back; only for clients, because
 importing it loads aiokafka's compiled codec), ``control`` (transaction markers), ``frame`` (the log entry
 around a batch), ``types`` (what users see) and ``partitioner``. ``rows`` encodes many records at once, and
-the ``arrow_*`` modules and ``columns`` do the same for Arrow and numpy.
+the ``arrow_*`` modules and ``columns`` do the same for Arrow and numpy. ``fields`` and ``time_field`` read
+fields of a record's value by name.
 """

@@ -1,0 +1,222 @@
+"""Reads fields by name from a record's value, which is JSON or the result of a deserializer.
+
+A dot in a name selects a nested field, as in ``order.cents``. As in SQL, backticks quote a part of a name
+that has a dot of its own, and two backticks within them stand for one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import date
+from enum import Enum
+from functools import reduce
+from itertools import islice, repeat
+from math import isfinite
+from operator import attrgetter, or_
+from types import NoneType
+from typing import Any, Final, NamedTuple, TypeAlias
+from uuid import UUID
+
+import msgspec
+
+from raftlog.errors import ConfigError, InvalidField
+
+Path: TypeAlias = tuple[str, ...]
+
+PARSE_ERRORS: Final = (msgspec.DecodeError, ValueError, TypeError, RecursionError)
+"""What msgspec raises for a value that is malformed, is not UTF-8, is None, or is nested too deeply."""
+_PART: Final = r"`(?:[^`]|``)+`|[^.`]+"
+_BYTES: Final = (bytes, bytearray, memoryview)
+_TYPE_NAMES: Final = {
+    int: "an integer",
+    float: "a float",
+    str: "a string",
+    bool: "a boolean",
+    NoneType: "null",
+    list: "an array",
+    dict: "an object",
+}
+_LISTED_FIELDS_MAX: Final = 20
+_MISSING: Final = object()
+
+
+def path_of(name: object, argument: str = "field") -> Path:
+    """Split the name of a field into its parts, or raise a ConfigError about ``argument``."""
+    if not isinstance(name, str) or not re.fullmatch(rf"(?:{_PART})(?:\.(?:{_PART}))*", name):
+        raise ConfigError(
+            f'{argument} must be the name of a field, such as "amount", "order.cents" or "`with.dot`", '
+            f"got {name!r}"
+        )
+    return tuple(
+        part[1:-1].replace("``", "`") if part[0] == "`" else part for part in re.findall(_PART, name)
+    )
+
+
+def name_of(path: Path) -> str:
+    """Return the shortest name for a path. Stored state contains such names, so they must not change."""
+    return ".".join(f"`{part.replace('`', '``')}`" if "." in part or "`" in part else part for part in path)
+
+
+class Field(NamedTuple):
+    """A field, and the values that it may have."""
+
+    path: Path
+    types: frozenset[type]
+    """Some of int, float, str, bool and NoneType. With float, int must be among them too."""
+    is_optional: bool = False
+    """Whether a missing field counts as null. A field is also missing if an object above it is null."""
+
+
+class FieldReader:
+    """Reads some fields from one value after another. Instances can be pickled, and are thread-safe.
+
+    Raises:
+        ConfigError: one of the fields is nested in another.
+    """
+
+    def __init__(self, fields: Iterable[Field]) -> None:
+        self.fields: Final = tuple(fields)
+        self._attributes: dict[str, str] = {}
+        """The attribute of a row that stands for each part of a name."""
+        self.row_type: Final = self._struct_for(self.fields, 0)
+        """A Struct with which msgspec validates these fields and skips all others, or None if msgspec does
+        not support their names. If a value decodes to such a *row*, :meth:`read` returns the same fields.
+        """
+        self._decode = None if self.row_type is None else msgspec.json.Decoder(self.row_type).decode
+        self._getters: list[Callable[[Any], Any]] = [
+            attrgetter(".".join(self._attributes[part] for part in each.path)) for each in self.fields
+        ]
+
+    def __reduce__(self) -> tuple[type[FieldReader], tuple[Any, ...]]:
+        return FieldReader, (self.fields,)
+
+    def _struct_for(self, fields: Sequence[Field], depth: int) -> type[msgspec.Struct] | None:
+        members: list[Any] = []
+        names, is_supported = {}, True
+        for part in dict.fromkeys(each.path[depth] for each in fields):
+            below = [each for each in fields if each.path[depth] == part]
+            nested = [each for each in below if len(each.path) > depth + 1]
+            kind: Any
+            if not nested:
+                kind = reduce(or_, frozenset.intersection(*(each.types for each in below)))
+            elif len(nested) == len(below):
+                kind = self._struct_for(nested, depth + 1)
+            else:
+                outer, inner = name_of(nested[0].path[: depth + 1]), name_of(nested[0].path)
+                raise ConfigError(f"the field {outer!r} cannot both be a single value and contain {inner!r}")
+            attribute = self._attributes.setdefault(part, f"field_{len(self._attributes)}")
+            names[attribute] = part
+            if kind is None or re.search(r'["\\\x00-\x1f]', part):
+                is_supported = False
+            elif all(each.is_optional for each in below):
+                members.append((attribute, kind | None, None))
+            else:
+                members.append((attribute, kind))
+        return (
+            msgspec.defstruct("Row", members, rename=names, kw_only=True, gc=False) if is_supported else None
+        )
+
+    def read(self, value: Any) -> list[Any]:
+        """Return the value of each field, given JSON as bytes, a mapping or an object with attributes.
+
+        Raises:
+            InvalidField: the value has no fields, or one of the fields is missing or has the wrong type.
+        """
+        if not self.fields:
+            return []
+        if isinstance(value, _BYTES):
+            if self._decode is not None:
+                try:
+                    row = self._decode(value)
+                except PARSE_ERRORS:
+                    pass  # the slower code below explains what is wrong
+                else:
+                    return self._fields_in(row)
+            try:
+                value = msgspec.json.decode(value)
+            except PARSE_ERRORS as error:
+                name = name_of(self.fields[0].path)
+                raise InvalidField(
+                    f"the value must be a JSON object with the field {name!r}: {error}",
+                    hint="if the topic has another format, pass a value_deserializer",
+                ) from None
+        return [_checked(each, _find(each, value)) for each in self.fields]
+
+    def _fields_in(self, row: Any) -> list[Any]:
+        try:
+            return [get(row) for get in self._getters]
+        except AttributeError:  # an object above an optional field is null or missing
+            return [self.column([row], each.path)[0] for each in self.fields]
+
+    def column(self, rows: Iterable[Any], path: Path) -> list[Any]:
+        """Return one field of many rows. The field is None for a row that is None."""
+        for part in path:
+            rows = map(getattr, rows, repeat(self._attributes[part]), repeat(None))
+        return list(rows)
+
+
+def _find(field: Field, value: Any) -> Any:
+    for depth, part in enumerate(field.path):
+        if type(value) is dict or isinstance(value, Mapping):
+            found = value.get(part, _MISSING)
+        elif value is None and depth:
+            found = _MISSING
+        elif type(value) in _TYPE_NAMES:
+            raise InvalidField(
+                f"{_holder(field, depth)} must be an object with the field {name_of(field.path[depth:])!r}, "
+                f"got {_TYPE_NAMES[type(value)]}"
+            )
+        else:
+            found = getattr(value, part, _MISSING)
+        if found is _MISSING:
+            if field.is_optional:
+                return None
+            raise InvalidField(
+                f"the field {name_of(field.path)!r} is missing: {_holder(field, depth)} {_contents(value)}",
+                hint="check the name, or pass optional=True if records may lack the field"
+                if NoneType in field.types
+                else "check the name",
+            )
+        value = found
+    return value
+
+
+def _holder(field: Field, depth: int) -> str:
+    return repr(name_of(field.path[:depth])) if depth else "the value"
+
+
+def _contents(value: Any) -> str:
+    """Describe an object that lacks a field, so that the user can spot a misspelt name."""
+    if not isinstance(value, Mapping):
+        return "is null" if value is None else f"is of type {type(value).__name__}"
+    names = ", ".join(f"{name_of((str(each),))!r:.60}" for each in islice(value, _LISTED_FIELDS_MAX))
+    return f"has {names or 'no fields'}{' and more' if len(value) > _LISTED_FIELDS_MAX else ''}"
+
+
+def _checked(field: Field, value: Any) -> Any:
+    plain = value if type(value) in _TYPE_NAMES else _as_in_json(value)
+    if type(plain) not in field.types:
+        *others, last = (name for kind, name in _TYPE_NAMES.items() if kind in field.types)
+        expected = f"{', '.join(others)} or {last}" if others else last
+        found = _TYPE_NAMES.get(type(value), f"a value of type {type(value).__name__}")
+        raise InvalidField(
+            f"the field {name_of(field.path)!r} must be {expected}, got {found}",
+            hint="" if type(value) in _TYPE_NAMES else "convert it in the value_deserializer",
+        )
+    if type(plain) is float and not isfinite(plain):
+        raise InvalidField(f"the field {name_of(field.path)!r} must be a finite number, got {plain}")
+    return plain
+
+
+def _as_in_json(value: Any) -> Any:
+    """Convert an object from a deserializer to a type of JSON, if that loses nothing."""
+    if isinstance(value, Enum):
+        return value.value
+    if isinstance(value, date):
+        return value.isoformat()
+    if isinstance(value, UUID | str):
+        return str(value)
+    if type(value).__module__ == "numpy":
+        return value.tolist()
+    return int(value) if isinstance(value, int) else value

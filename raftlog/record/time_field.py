@@ -1,0 +1,60 @@
+"""Takes a record's event time from a field of its value, as ``EventTime(timestamp="at")`` does."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from math import floor
+from typing import Any, Final
+
+from raftlog.errors import InvalidField
+from raftlog.record.fields import Field, FieldReader, path_of
+from raftlog.record.types import Record
+
+_SECONDS_MIN: Final = 10**8
+_MILLISECONDS_MIN: Final = 10**11
+_MICROSECONDS_MIN: Final = 10**14
+"""These are the same day of 1973 in three units, so the size of any later time reveals its unit. Numbers
+below the first count as milliseconds, because tests and examples begin at 0.
+"""
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MS: Final = timedelta(milliseconds=1)
+
+
+def are_milliseconds(lowest: float, highest: float) -> bool:
+    """Return whether all numbers in this range are plausible as milliseconds since the epoch."""
+    return highest < _SECONDS_MIN or (lowest >= _MILLISECONDS_MIN and highest < _MICROSECONDS_MIN)
+
+
+class TimeField:
+    """A timestamp function for a field with milliseconds since the epoch, or with an ISO 8601 string."""
+
+    def __init__(self, name: str) -> None:
+        self.field: Final = Field(path_of(name, "timestamp"), frozenset({int, float, str}))
+        self._name = name
+        self._reader = FieldReader([self.field])
+
+    def __call__(self, record: Record[Any]) -> int:
+        """Return the record's time in milliseconds since the epoch, or raise InvalidField."""
+        return self.to_ms(self._reader.read(record.value)[0])
+
+    def to_ms(self, value: float | str) -> int:
+        """Convert the field's value to milliseconds since the epoch, or raise InvalidField."""
+        if not isinstance(value, str):
+            if are_milliseconds(value, value):
+                return floor(value)
+            unit = "seconds" if value < _MILLISECONDS_MIN else "microseconds or nanoseconds"
+            raise self._error(value, f"seems to be in {unit}")
+        try:
+            moment = datetime.fromisoformat(value)
+        except ValueError:
+            raise self._error(value, "is neither") from None
+        if moment.tzinfo is None:
+            raise self._error(value, "has no time zone")
+        return (moment - _EPOCH) // _MS
+
+    def _error(self, value: float | str, problem: str) -> InvalidField:
+        return InvalidField(
+            f"the field {self._name!r} must be a number of milliseconds since the epoch, or an ISO 8601 time "
+            f"such as '2026-03-01T12:00:00Z', but {value!r:.60} {problem}",
+            hint="for other formats, pass a function that returns milliseconds as EventTime(timestamp=...)",
+        )
