@@ -1,9 +1,14 @@
 """The old version runs again after a failed deploy, and a rollback returns to the version that ran before."""
 
+import asyncio
+
 import pytest
 
 import raftlog
+from raftlog.broker.metrics.broker_metrics import BrokerSampler
 from raftlog.errors import ConfigError
+from raftlog.telemetry.catalogue import GROUP_LAG
+from raftlog.telemetry.counters import Latency
 from tests.deployment.program_kit import pipeline, stage
 
 
@@ -102,6 +107,35 @@ def test_the_old_version_continues_after_a_failed_deploy(site, old, new):
     assert (status.state, status.version, status.restarts) == ("running", 1, 0)
     assert {*results, *site.read("in.dead")} >= set(site.sent[:-1])
     assert len(results) == len(set(results))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"state": STATE}, *(pytest.param(s, marks=pytest.mark.slow) for s in ({}, {"event_time": TIME}))],
+)
+def test_a_source_that_a_failed_version_has_added_causes_no_lag_and_no_loss(site, settings):
+    sampler = BrokerSampler(*site.cluster.brokers.values(), Latency(), 1000)
+
+    async def run(log, fn, source):
+        async with log.producer() as producer:
+            for topic in ("in", "more"):
+                await producer.send_batch(topic, [b"value"] * 10, [b"key"] * 10)
+        processor = log.process(**stage(fn=fn, source=source, **settings))
+        await asyncio.sleep(5)
+        group = await log.describe_group("g")
+        await sampler.refresh()
+        assert sum(each.values[0] for each in sampler.sample(1) if each.metric is GROUP_LAG) == group.lag
+        await processor.stop()
+        return group.lag, processor.stats.succeeded, processor.stats.skipped
+
+    async def scenario(log):
+        await run(log, works, "in")
+        await run(log, broken, ["in", "more"])
+        returned = await run(log, works, "in")
+        await log.delete_records("more", {("more", 0): 25})
+        return returned, await run(log, works, ["in", "more"])
+
+    assert site.kit.with_log(scenario) == ((0, 20, 0), (0, 25, 0))
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ class BrokerSampler:
         self._broker = broker
         self._syncs = syncs
         self._series_max = series_max
-        self._group_lag = GroupLag(broker, broker.replicas)
+        self._group_lag = GroupLag(broker, broker.replicas, self._has_processor)
         self._dead_letters: dict[int, Counter[Origin]] = {}
         """The dead letters in each partition that this broker leads, by replica id."""
         self._group_status: list[GroupStatusRow] = []
@@ -65,6 +65,9 @@ class BrokerSampler:
         """The commit index of each leading replica at the previous sample, by replica id."""
         self._leaderless_replica_ids: set[int] = set()
         """The ids of the replicas that knew no leader at the previous sample."""
+
+    def _has_processor(self, group: str) -> bool:
+        return self._broker.group_status.reports.find(group, asyncio.get_running_loop().time()) is not None
 
     async def refresh(self) -> None:
         """Update the values that need I/O: the lag and status of groups, dead letters and free disk space."""

@@ -12,7 +12,7 @@ start at the beginning.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from raftlog.broker.coordinators.cluster_host import ClusterHost
@@ -49,6 +49,7 @@ class GroupLag:
     Args:
         host: The coordinating broker.
         replicas: The replicas that run on that broker.
+        has_processor: Returns whether a processor reads for a group.
 
     Attributes:
         lag: For each (group, topic, partition), the number of records from the committed offset, or from the
@@ -57,9 +58,12 @@ class GroupLag:
             to coordinate the group.
     """
 
-    def __init__(self, host: ClusterHost, replicas: ReplicaTable) -> None:
+    def __init__(
+        self, host: ClusterHost, replicas: ReplicaTable, has_processor: Callable[[str], bool]
+    ) -> None:
         self._host = host
         self._replicas = replicas
+        self._has_processor = has_processor
         self._last_offsets: dict[tuple[str, PartitionName], int] = {}
         """Committed offsets at the last refresh."""
         self.lag: dict[tuple[str, str, int], int] = {}
@@ -86,9 +90,11 @@ class GroupLag:
             machine = replica.machine
             for group in replica.groups_with_metrics():
                 offsets = machine.offsets.get(group, {})
-                for topic_id in {topic_id for topic_id, _ in offsets} | _subscribed_topic_ids(
-                    machine, group, image
-                ):
+                topic_ids = _subscribed_topic_ids(machine, group, image)
+                # A running processor is not behind in a topic that only an earlier version has read.
+                if not (machine.members(group) and self._has_processor(group)):
+                    topic_ids |= {topic_id for topic_id, _ in offsets}
+                for topic_id in topic_ids:
                     topic = image.topic_by_id(topic_id)
                     for index in range(0 if topic is None else len(topic.partitions)):
                         assert topic is not None

@@ -354,8 +354,12 @@ class GroupDescription(Description, frozen=True):
 
     @property
     def lag(self) -> int:
-        """The group's total lag over all of its partitions, in offsets."""
-        return sum(each.lag for each in self.offsets)
+        """The group's total lag over all of its partitions, in offsets.
+
+        While a processor is running, topics that only an earlier version of it has read do not count.
+        """
+        sources = {topic for each in self.members for topic in each.topics} if self.processor else ()
+        return sum(each.lag for each in self.offsets if not sources or each.topic in sources)
 
     @property
     def uncommitted(self) -> int:

@@ -198,6 +198,10 @@ class StateTopic:
         inputs = {}
         for view in views:
             offset = committed[view].offset if view in committed else None
+            if offset is not None and stored.inputs and view.topic not in stored.inputs:
+                # The source is being added, and its offset is from an earlier attempt, such as a failed
+                # deploy. Records that were deleted while the topic was not a source have not been skipped.
+                offset = max(offset, await OffsetFinder(self._cluster).find(view, OFFSET_EARLIEST))
             inputs[view.topic] = await self._resume(view, offset, stored.inputs.get(view.topic))
         if data is None:
             streams = [view for view in committed if not self._is_table(view.topic)]
