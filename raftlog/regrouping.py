@@ -59,8 +59,8 @@ def regroup(
         source: A topic, another regrouped source, or a list of these.
         fn: A function as for ``log.process``, a window or a join. With None, the records stay as they are,
             and only move to the partitions in which the other sources have their keys.
-        name: Identifies the stage, whose group is ``<group>.<name>``. It may contain letters, digits, "_" and
-            "-". The default is the name of the first source topic, with a number added if that is taken.
+        name: Identifies the stage, and may contain letters, digits, "_" and "-". The default is the
+            name of the first source topic, which is numbered if several stages would have it.
         state: Gives ``fn`` a state for each key of ``source``, as in ``log.process``.
         hold: How much older than its record or timer an output may be, if ``fn`` sets the timestamps itself.
         value_deserializer: Converts the values for ``fn``. By default, that of ``log.process`` is used.

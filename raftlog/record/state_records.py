@@ -10,11 +10,20 @@ STATE_SUFFIX: Final = ".state"
 PROGRESS_KEY: Final = b"p"
 NO_STATE: Final = "function without state"
 """The identity that a pipeline stores if it has event time but no keyed state."""
-REGROUPED_SUFFIX: Final = ".regrouped"
-"""A stage of ``regroup`` has the group ``<pipeline>.<name>``, and writes to a topic with this suffix added.
+STAGE_PREFIX: Final = "raftlog.stage."
+"""A stage of ``regroup`` has the group ``raftlog.stage.<pipeline>.<name>``, and its topics add suffixes.
 
-The name has no dot, so the topic's name alone says which pipeline it belongs to.
+Permissions and deletions rely on these names. The prefix keeps them apart from the users' own groups and
+topics. A stage's name has no dot, so each group and topic belongs to exactly one pipeline.
 """
+REGROUPED_SUFFIX: Final = ".regrouped"
+"""The suffix of the *internal topic*, to which a stage writes."""
+STAGE_TOPIC_SUFFIXES: Final = (REGROUPED_SUFFIX, STATE_SUFFIX, REGROUPED_SUFFIX + ".dead")
+
+
+def stage_group(pipeline: str, name: str) -> str:
+    """Return the group of a pipeline's stage."""
+    return f"{STAGE_PREFIX}{pipeline}.{name}"
 
 
 def stage_of(topic: str) -> str:
@@ -22,6 +31,18 @@ def stage_of(topic: str) -> str:
     return topic.removesuffix(REGROUPED_SUFFIX)
 
 
-def pipeline_of(topic: str) -> str | None:
-    """Return the group of the pipeline that owns an internal topic, or None for any other topic."""
-    return (stage_of(topic).rpartition(".")[0] or None) if topic.endswith(REGROUPED_SUFFIX) else None
+def pipeline_of_stage(group: str) -> str | None:
+    """Return the group of the pipeline that has this earlier stage, or None for any other group."""
+    if not group.startswith(STAGE_PREFIX):
+        return None
+    return group.removeprefix(STAGE_PREFIX).rpartition(".")[0] or None
+
+
+def pipeline_of(topic: str, suffixes: tuple[str, ...] = (REGROUPED_SUFFIX,)) -> str | None:
+    """Return the group of the pipeline that owns an internal topic, or None for any other topic.
+
+    Args:
+        suffixes: the kinds of topics to recognise, from ``STAGE_TOPIC_SUFFIXES``.
+    """
+    suffix = next(filter(topic.endswith, suffixes), None)
+    return None if suffix is None else pipeline_of_stage(topic.removesuffix(suffix))

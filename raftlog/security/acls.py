@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from raftlog.record.state_records import STAGE_TOPIC_SUFFIXES, pipeline_of, pipeline_of_stage
 from raftlog.security.users import ANYONE, Client
 
 
@@ -63,6 +64,10 @@ _IMPLIED_BY: Final = {
     Operation.DESCRIBE_CONFIGS: (Operation.ALTER_CONFIGS,),
 }
 """Maps an operation to the other operations whose ALLOW rules imply it. DENY rules imply nothing."""
+_OF_WORKERS: Final = frozenset(
+    {Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DELETE, Operation.DESCRIBE_CONFIGS}
+)
+"""What the workers of a pipeline may do with the groups and topics of its stages."""
 _DECISIONS_MAX: Final = 100_000
 
 
@@ -137,7 +142,8 @@ class Authorizer:
     change.
 
     DENY takes precedence over ALLOW, and anything that is not allowed is denied. If there are no ACLs at all,
-    everything is permitted.
+    everything is permitted. The groups and topics of the stages of ``regroup`` also follow the ACLs of their
+    pipeline's group.
 
     Args:
         acls: the rules.
@@ -220,8 +226,7 @@ class Authorizer:
         return self.is_open or client.is_trusted or client.principal in self._super_users
 
     def _decide(self, client: Client, operation: Operation, resource: Resource, name: str) -> bool:
-        acl = self.find_deciding_acl(client, operation, resource, name)
-        return acl is not None and acl.permission is Permission.ALLOW
+        return _is_allowing(self.find_deciding_acl(client, operation, resource, name))
 
     def find_deciding_acl(
         self, client: Client, operation: Operation, resource: Resource, name: str
@@ -231,13 +236,48 @@ class Authorizer:
 
         Super users and trusted clients get no special treatment here.
         """
+        found = [self._find(client, operation, resource, name)]
+        if resource is Resource.GROUP and (pipeline := pipeline_of_stage(name)):
+            found.append(self._find(client, operation, resource, pipeline))
+        elif resource is Resource.TOPIC and (pipeline := pipeline_of(name, STAGE_TOPIC_SUFFIXES)):
+            if operation in (Operation.DESCRIBE, Operation.DELETE):  # as `groups describe` and `delete` do
+                found.append(self._find(client, operation, Resource.GROUP, pipeline))
+        else:
+            return found[0]
+        if operation in _OF_WORKERS:
+            found.append(self._find_for_worker(client, pipeline))
+        return min(filter(None, found), key=_is_allowing, default=None)
+
+    def _find_for_worker(self, client: Client, pipeline: str) -> Acl | None:
+        """Return the ACL that lets the client run this pipeline, or None if it is not one of its workers.
+
+        A worker may read the group, and write with the group's transactional ids. Reading the group is not
+        enough, because every consumer could then create and fill topics. An ACL for all groups does not count
+        either: many users have one, and internal topics hold copies of records that they may not read.
+        """
+        # No real id has this name, so only an ACL for a prefix or for all ids can match it.
+        writes = self._find(client, Operation.WRITE, Resource.TRANSACTIONAL_ID, f"{pipeline[:200]}-\0")
+        reads = self._find(client, Operation.READ, Resource.GROUP, pipeline, allows_by_wildcard=False)
+        return reads if _is_allowing(writes) and _is_allowing(reads) else None
+
+    def _find(
+        self,
+        client: Client,
+        operation: Operation,
+        resource: Resource,
+        name: str,
+        *,
+        allows_by_wildcard: bool = True,
+    ) -> Acl | None:
+        """Return the deciding one among the ACLs that cover this very name, as Kafka does."""
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         found: Acl | None = None
         for acl in self._acls_for_resource(resource, name):
             if not acl.is_for(client):
                 continue
             if acl.permission is Permission.ALLOW:
-                if found is None and acl.operation in sufficient:
+                is_counted = allows_by_wildcard or acl.name != ANY_NAME
+                if found is None and is_counted and acl.operation in sufficient:
                     found = acl
             elif acl.operation in (Operation.ALL, operation):
                 return acl
@@ -251,3 +291,7 @@ class Authorizer:
             if size > len(name):
                 break
             yield from self._prefixed_acls.get((resource, name[:size]), ())
+
+
+def _is_allowing(acl: Acl | None) -> bool:
+    return acl is not None and acl.permission is Permission.ALLOW

@@ -57,7 +57,7 @@ def test_one_rewind_covers_all_stages_and_reloads_the_table(cluster: LocalCluste
     with pytest.raises(StateMismatch, match="groups rewind g --to current"):
         drain(log, [BY_ITEM, table], join)
     with pytest.raises(ConfigError, match="only rewound as a whole"):
-        Rewind(log, "g.sales")
+        Rewind(log, "raftlog.stage.g.sales")
     for to in ("current", "earliest"):
         Rewind(log, "g").run(to)
         drain(log, [BY_ITEM, table], join)
@@ -95,27 +95,39 @@ def test_a_pipeline_has_one_line_of_status_and_is_deleted_as_one(cluster: LocalC
     send(cluster.log, "sales", b"ada", b"tea", 1)
     drain(cluster.log, BY_ITEM, COUNT)
     assert "2 stages" in (listed := groups("list"))
-    assert "g.sales" not in listed
-    assert "earlier stage: group g.sales" in groups("describe", "g")
+    assert "raftlog.stage.g.sales" not in listed
+    assert "earlier stage: group raftlog.stage.g.sales" in groups("describe", "g")
     groups("delete", "g", "--yes")
     assert cluster.log.groups() == []
 
 
-def test_permissions_for_the_prefix_of_the_group_suffice() -> None:
-    with LocalCluster(users={"shop": PASSWORD}) as cluster:
+def test_regroup_needs_no_permissions_beyond_those_of_its_group() -> None:
+    with LocalCluster(users={"shop": PASSWORD, "other": PASSWORD}) as cluster:
         admin = cluster.log
         create_topics(admin)
+        admin.create_topic("g.sales.regrouped")
         send(admin, "sales", b"ada", b"tea", 1)
-        admin.allow("shop", "read", "topic", "sales")
-        admin.allow("shop", "write", "topic", "out")
-        admin.allow("shop", "read", "group", "g")
-        admin.allow("shop", "read", "group", "g.", prefix=True)
-        admin.allow("shop", ["create", "read", "write"], "topic", "g.", prefix=True)
-        for prefix in ("g-", "g."):
-            admin.allow("shop", "write", "transactional-id", prefix, prefix=True)
-        with raftlog.connect(servers=cluster.servers, user="shop", password=PASSWORD) as log:
-            with pytest.raises(PermissionDenied, match=r"g\.sales\.regrouped"):
-                drain(log, BY_ITEM, COUNT)
-            admin.allow("shop", "delete", "topic", "g.", prefix=True)
+        send(admin, "sales", b"ada", None, 1)  # Without a new key, this becomes a dead letter.
+        for user, group in (("shop", "g"), ("other", "g.sales")):
+            admin.allow(user, "read", "topic", "sales")
+            admin.allow(user, "write", "topic", "out")
+            admin.allow(user, "read", "group", group)
+            admin.allow(user, "write", "transactional-id", f"{group}-", prefix=True)
+        for topic in ("g.state", "g.late"):
+            admin.allow("shop", ["create", "read", "write"], "topic", topic)
+        with (
+            raftlog.connect(servers=cluster.servers, user="shop", password=PASSWORD) as log,
+            raftlog.connect(servers=cluster.servers, user="other", password=PASSWORD) as other,
+        ):
             drain(log, BY_ITEM, COUNT)
+            assert "g.sales.regrouped" not in log.topics()
+            assert (other.topics(), other.groups()) == (["out", "sales"], [])
+            with pytest.raises(PermissionDenied, match="READ on group 'g'"):
+                send(other, "raftlog.stage.g.sales.regrouped", b"tea", b"", 1)
+            admin.allow("shop", "delete", "group", "g")
+            log.delete_group("g")
         assert len(outputs(admin)) == 1
+        assert [each for each in admin.topics() if "g.sales" in each] == [
+            "g.sales.regrouped",
+            "raftlog.stage.g.sales.regrouped.dead",
+        ]

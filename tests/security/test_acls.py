@@ -111,3 +111,49 @@ def test_allows_on_any_resource_agrees_with_checking_every_name():
         for operation in (Operation.WRITE, Operation.DESCRIBE):
             expected = any(rules.allows(ANN, operation, Resource.TOPIC, name) for name in names)
             assert rules.allows_on_any_resource(ANN, operation, Resource.TOPIC) == expected
+
+
+# -- the stages of a pipeline with regroup, which Kafka does not have ----------------------------------------
+
+STAGE = "raftlog.stage.g.sales"
+READS_GROUP = acl(Operation.READ, "g", resource=Resource.GROUP)
+WRITES_IDS = acl(Operation.WRITE, "g-", resource=Resource.TRANSACTIONAL_ID, pattern=Pattern.PREFIXED)
+
+
+def allowed(acls, resource, name):
+    return {each.name for each in Operation if Authorizer(acls).allows(ANN, each, resource, name)}
+
+
+def test_a_worker_may_use_the_stages_of_its_own_pipeline_and_nothing_else():
+    worker = [READS_GROUP, WRITES_IDS]
+    assert {"READ", "DELETE"} <= allowed(worker, Resource.GROUP, STAGE)
+    for suffix in (".regrouped", ".state", ".regrouped.dead"):
+        assert {"READ", "WRITE", "CREATE", "DELETE"} <= allowed(worker, Resource.TOPIC, STAGE + suffix)
+        for other in ("g.sales", "raftlog.stage.g", "raftlog.stage.g.eu.sales", "raftlog.stage.g-eu.sales"):
+            assert not allowed(worker, Resource.TOPIC, other + suffix)
+            assert not allowed(worker, Resource.GROUP, other)
+    for topic in ("g", "g.state", STAGE, f"{STAGE}.dead", f"{STAGE}.regrouped.state"):
+        assert not allowed(worker, Resource.TOPIC, topic)
+
+
+@pytest.mark.parametrize(
+    ("acls", "expected"),
+    [
+        ([READS_GROUP], {"DESCRIBE"}),
+        ([WRITES_IDS], set()),
+        ([WRITES_IDS, acl(Operation.READ, "*", resource=Resource.GROUP)], {"DESCRIBE"}),
+        ([acl(Operation.DELETE, "g", resource=Resource.GROUP)], {"DESCRIBE", "DELETE"}),
+        ([READS_GROUP, WRITES_IDS, acl(Operation.ALL, "*", permission=Permission.DENY)], set()),
+        (
+            [
+                READS_GROUP,
+                WRITES_IDS,
+                acl(Operation.ALL, "*", resource=Resource.GROUP, permission=Permission.DENY),
+            ],
+            set(),
+        ),
+    ],
+    ids=["consumer", "producer", "all groups", "operator", "topics denied", "groups denied"],
+)
+def test_other_users_can_neither_read_nor_write_an_internal_topic(acls, expected):
+    assert allowed(acls, Resource.TOPIC, f"{STAGE}.regrouped") == expected

@@ -15,6 +15,7 @@ from raftlog.client.processing.state.operator import Operator
 from raftlog.client.processing.work import Work
 from raftlog.config import FAILURES_MAX, ProcessConfig
 from raftlog.errors import ConfigError
+from raftlog.record.state_records import pipeline_of_stage
 from raftlog.util.names import validate_topic_name
 from raftlog.windows import Window
 
@@ -70,7 +71,7 @@ def describe_work(
         settings = {**settings, "state": fn.state}
     config = ProcessConfig(**settings)
     _check_function(fn, config)
-    name = config.transactional_id or f"{group[:200]}-{uuid.uuid4().hex}"
+    name = config.transactional_id or f"{(pipeline_of_stage(group) or group)[:200]}-{uuid.uuid4().hex}"
     # These settings say exactly how many failures the caller accepts.
     counts_retries = (
         "retries" in given

@@ -19,6 +19,7 @@ from raftlog.client.processing.dead_letters import dead_letter_headers, original
 from raftlog.client.processing.item import TIMER_HEADER, TIMER_OFFSET
 from raftlog.client.processing.state.partition import RETRIED_SLOT, TimerRecord
 from raftlog.client.processing.work import Output
+from raftlog.record.state_records import pipeline_of_stage
 from raftlog.record.types import Record
 from raftlog.util.names import name_with_suffix
 
@@ -33,6 +34,8 @@ _listings: WeakKeyDictionary[ClusterClient, tuple[int, set[str]]] = WeakKeyDicti
 
 def retry_topic_for(group: str, source: str) -> str:
     """Return the name of the topic that holds a group's retried dead letters of one source topic."""
+    if (pipeline := pipeline_of_stage(group)) is not None:  # the pipeline's prefix covers its stages too
+        group, source = pipeline, f"{group}.{source}"
     # The group's part has no dots, so that an ACL for the prefix of one group covers no other group.
     part = re.sub(r"[^A-Za-z0-9_-]", "_", group)[:_GROUP_CHARS_MAX]
     if part != group:

@@ -5,8 +5,9 @@ Each stage is an ordinary processor. It forwards its watermarks through its inte
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from typing import Any, Final, NamedTuple
@@ -17,7 +18,13 @@ from raftlog.client.processing.state.operator import Operator
 from raftlog.client.processing.work import COUNTERS, ProcessStats, Stage, Work
 from raftlog.config import ProcessConfig
 from raftlog.errors import ConfigError, InvalidTopic
-from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of
+from raftlog.record.state_records import (
+    REGROUPED_SUFFIX,
+    STAGE_PREFIX,
+    STAGE_TOPIC_SUFFIXES,
+    pipeline_of,
+    stage_group,
+)
 from raftlog.regrouping import Regrouped, Source, sources_of
 from raftlog.stateful import EventTime
 from raftlog.util.names import validate_topic_name
@@ -55,6 +62,8 @@ def plan_stages(
     Raises:
         ConfigError, InvalidTopic.
     """
+    if isinstance(group, str) and group.startswith(STAGE_PREFIX):
+        raise ConfigError(f"groups that begin with {STAGE_PREFIX!r} are reserved for regroup, got {group!r}")
     describe = partial(describe_work, until=until, actors=actors, is_autoscaled=is_autoscaled)
     sources = sources_of(source)
     if len(plain := [each for each in sources if isinstance(each, str)]) == len(sources):
@@ -78,6 +87,8 @@ class _Planner:
     settings: Mapping[str, Any]
     describe: Callable[..., Work]
     taken: set[str]
+    unnamed: Counter[str] = field(default_factory=Counter)
+    """For each default name, the number of stages that would have it."""
     planned: tuple[PlannedStage, ...] = ()
     stages: tuple[Stage, ...] = ()
 
@@ -102,6 +113,8 @@ class _Planner:
                 raise ConfigError(f"each regroup of a pipeline needs its own name, got {each.name!r} twice")
             elif each.name is not None:
                 self.taken.add(each.name)
+            else:
+                self.unnamed[_base_name(each)] += 1
 
     def add_sources(
         self, sources: Sequence[str | Regrouped], reader: object, *, feeds_table: bool
@@ -115,34 +128,41 @@ class _Planner:
 
     def _add(self, node: Regrouped, *, feeds_table: bool) -> str:
         topics = self.add_sources(node.source, node.fn, feeds_table=feeds_table)
-        group = f"{self.group}.{node.name or self._default_name(node)}"
+        name = node.name or self._default_name(node)
+        group = stage_group(self.group, name)
+        sink = group + REGROUPED_SUFFIX
         try:
-            sink = validate_topic_name(group + REGROUPED_SUFFIX)
+            for suffix in STAGE_TOPIC_SUFFIXES:
+                validate_topic_name(group + suffix)
         except InvalidTopic as error:
             raise ConfigError(
                 f"regroup names its topic after the group and the stage: {error.message}",
                 hint="choose another group, or pass a shorter name= to regroup",
             ) from None
         function = unchanged if node.fn is None else node.fn
-        work = self.describe(topics, sink, group, function, settings=self._settings_of(node, group))
+        work = self.describe(topics, sink, group, function, settings=self._settings_of(node, name))
         self.planned += (PlannedStage(work, function),)
         self.stages += (Stage(group, topics, sink, feeds_table),)
         return sink
 
     def _default_name(self, node: Regrouped) -> str:
-        base = next(each for each in _walk(node.source) if isinstance(each, str)).replace(".", "-")
-        names = (base if number == 1 else f"{base}-{number}" for number in count(1))
+        base = _base_name(node)
+        total = self.unnamed[base]
+        # The total is part of the name, so that adding a stage renames its namesakes. Otherwise a new first
+        # stage would inherit the state and the topic of another function.
+        suffix = "" if total == 1 else f"of{total}"
+        names = (base if number == total == 1 else f"{base}-{number}{suffix}" for number in count(1))
         self.taken.add(name := next(each for each in names if each not in self.taken))
         return name
 
-    def _settings_of(self, node: Regrouped, group: str) -> dict[str, Any]:
+    def _settings_of(self, node: Regrouped, stage_name: str) -> dict[str, Any]:
         given, time = self.settings, self.time
         settings = {name: value for name, value in given.items() if name in _SHARED}
         serialize = getattr(given.get("value_deserializer"), "serialize", None)
         if serialize is not None and node.fn is not None and not isinstance(node.fn, Window):
             settings["value_serializer"] = partial(_serialized, serialize)
         if given.get("transactional_id") is not None:
-            settings["transactional_id"] = given["transactional_id"] + group.removeprefix(self.group)
+            settings["transactional_id"] = f"{given['transactional_id']}-{stage_name}"
         if "runtime_env" in (options := given.get("actor_options") or {}):  # but no GPU for each stage
             settings["actor_options"] = {"runtime_env": options["runtime_env"]}
         settings |= node.settings
@@ -153,6 +173,10 @@ class _Planner:
         else:
             settings["inherit_metadata"] = True  # without event time, only this keeps the timestamps
         return settings
+
+
+def _base_name(node: Regrouped) -> str:
+    return next(each for each in _walk(node.source) if isinstance(each, str)).replace(".", "-")
 
 
 def _walk(sources: Sequence[str | Regrouped]) -> Iterator[str | Regrouped]:

@@ -67,9 +67,9 @@ def test_stages_are_named_after_their_first_topic_and_numbered() -> None:
     sources = [regroup(inner, by_value), regroup("shop.sales", name="all")]
     stages = plan_stages(sources, "out", "g", AS_OF, None, {"event_time": ON_TIME})
     assert [(each.work.group, each.work.feeds_table) for each in stages] == [
-        ("g.shop-sales", False),
-        ("g.shop-sales-2", False),
-        ("g.all", True),
+        ("raftlog.stage.g.shop-sales-1of2", False),
+        ("raftlog.stage.g.shop-sales-2of2", False),
+        ("raftlog.stage.g.all", True),
         ("g", False),
     ]
 
@@ -83,6 +83,7 @@ def test_stages_are_named_after_their_first_topic_and_numbered() -> None:
         (lambda: regroup("in", state=State()), "g", {}, "without a function"),
         (lambda: regroup("in", COUNT), "g", {}, "requires event_time"),
         (lambda: [regroup("a", name="x"), regroup("b", name="x")], "g", {}, "its own name"),
+        (lambda: BY_VALUE, "raftlog.stage.g.in", {}, "reserved for regroup"),
         (lambda: BY_VALUE, "my group", {}, "names its topic after the group"),
         (lambda: BY_VALUE, "g", {"order": "key"}, "requires order='partition'"),
         (lambda: BY_VALUE, "g", {"event_time": "10s"}, "must be a raftlog.EventTime"),
@@ -138,25 +139,29 @@ def test_the_failure_of_one_stage_ends_the_pipeline_and_prevents_a_drain(world: 
 def test_a_missing_source_is_named_and_leaves_no_topics(world: World) -> None:
     with pytest.raises(UnknownTopic, match="'ni'"):
         world.process(by_value, None, (regroup("ni"), "out", "g"))
-    assert not any(each.startswith("g.") for each in world.topics())
+    assert not any("g." in each for each in world.topics())
 
 
 def test_committed_records_are_deleted_and_the_topics_go_with_the_group(world: World) -> None:
     world.write([(b"a", b"x", 0)])
     world.process(by_value, names=(regroup("in"), "out", "g.other"))
-    assert world.records("g.other.in.regrouped") == []
+    assert world.records("raftlog.stage.g.other.in.regrouped") == []
     world.start(COUNT, names=NAMES, event_time=ON_TIME)
     world.loop.run_for(5)
-    assert b"x" in [each.value for each in world.records("g.in.regrouped")]
+    assert b"x" in [each.value for each in world.records("raftlog.stage.g.in.regrouped")]
     with pytest.raises(GroupNotEmpty):
         world.ask(lambda log: log.delete_group("g"))
     world.loop.run_for(60)
-    assert world.records("g.in.regrouped") == []
+    assert world.records("raftlog.stage.g.in.regrouped") == []
     world.loop.kill("worker")
     world.loop.run_for(60)
     world.ask(lambda log: log.delete_group("g"))
-    assert [each for each in world.topics() if "." in each] == ["g.late", "g.other.in.regrouped", "g.state"]
-    assert world.ask(lambda log: log.groups()) == ["g.other", "g.other.in"]
+    assert [each for each in world.topics() if "." in each] == [
+        "g.late",
+        "g.state",
+        "raftlog.stage.g.other.in.regrouped",
+    ]
+    assert world.ask(lambda log: log.groups()) == ["g.other", "raftlog.stage.g.other.in"]
 
 
 @pytest.mark.slow
@@ -167,7 +172,7 @@ def test_health_reports_a_backlog_between_stages(world: World) -> None:
     assert list(backlogs([world.describe()], "default")) == []
     world.loop.run_for(320)
     ((problem, _),) = backlogs([world.describe()], "default")
-    assert "g.in.regrouped" in problem
+    assert "raftlog.stage.g.in.regrouped" in problem
 
 
 # -- adding and removing stages ------------------------------------------------------------------------------
