@@ -141,11 +141,13 @@ class SupervisorClient:
                 if self._actor is None:
                     return None
                 return ray.get(getattr(self._actor, method).remote(*arguments), timeout=remaining_s)
-            except RayTaskError as error:
-                if isinstance(error.cause, RaftlogError):
-                    raise error.cause from None
-                raise
-            except (RayActorError, GetTimeoutError) as error:
+            except (RayTaskError, RayActorError, GetTimeoutError) as error:
+                cause = error.cause if isinstance(error, RayTaskError) else error
+                if isinstance(cause, RaftlogError):
+                    raise cause from None
+                # The metadata actor passes these errors on if a new supervisor dies or is slow to start.
+                if not isinstance(cause, RayActorError | TimeoutError):
+                    raise
                 self._actor = None
                 if time.monotonic() >= deadline:
                     raise NotRunning(

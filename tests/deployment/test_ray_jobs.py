@@ -14,8 +14,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from ray.exceptions import RayActorError, RayTaskError
 
-from raftlog.actors import ray_jobs
+from raftlog.actors import deployment_client, ray_jobs
 from raftlog.actors.deployment_client import SupervisorClient
 from raftlog.actors.job_settings import entrypoint_of, runtime_env_of
 from raftlog.actors.ray_jobs import RayJobs, cause_of
@@ -23,7 +24,7 @@ from raftlog.actors.runtime_envs import resolve_runtime_env
 from raftlog.deployment.declaration import Package, Program
 from raftlog.deployment.folders import zip_folder
 from raftlog.deployment.observed import Job
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, NotRunning
 
 HEAD = {"CPU": 4, "node:__internal_head__": 1}
 JOB = Job("raftlog-a-v1-0f-v1-r0-a1", "a-v1", "0f", 1, 0, 1)
@@ -232,3 +233,20 @@ def test_the_supervisor_talks_only_to_the_dashboard_of_its_own_ray(monkeypatch, 
         finally:
             server.shutdown()
     assert set(requests) == {own}
+
+
+@pytest.mark.parametrize("cause", [TimeoutError(), RayActorError()])
+def test_a_command_waits_for_a_supervisor_that_is_slow_to_start(monkeypatch, cause):
+    pauses = []
+
+    def find(*_):
+        raise RayTaskError("bootstrap", "", cause)
+
+    monkeypatch.setattr(deployment_client.launch, "attach_ray", lambda: None)
+    monkeypatch.setattr(
+        deployment_client, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append)
+    )
+    monkeypatch.setattr(SupervisorClient, "_find", find)
+    with pytest.raises(NotRunning, match="did not respond within 5 s"):
+        SupervisorClient("default").statuses(timeout=5)
+    assert sum(pauses) >= 5
