@@ -1,6 +1,11 @@
 """The old version runs again after a failed deploy, and a rollback returns to the version that ran before."""
 
 import asyncio
+import operator
+import pickle
+from functools import partial
+from itertools import permutations
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,6 +14,7 @@ from raftlog.broker.metrics.broker_metrics import BrokerSampler
 from raftlog.errors import ConfigError
 from raftlog.telemetry.catalogue import GROUP_LAG
 from raftlog.telemetry.counters import Latency
+from raftlog.windows import hopping, session, tumbling
 from tests.deployment.program_kit import pipeline, stage
 
 
@@ -20,11 +26,30 @@ def broken(*_):
     raise NameError("a typing error")
 
 
-def window(size="10s", **settings):
+def window(kind, *sizes, **options):
     def make(fn):
-        return {"fn": raftlog.windows.tumbling(size, lambda total, record: total + bool(fn(record)), 0)}
+        return kind(*sizes, lambda total, record: total + bool(fn(record)), 0, **options)
 
-    return lambda fn: make(fn) | {"event_time": raftlog.EventTime("1s")} | settings
+    return lambda fn: {"fn": make(fn), "event_time": TIME}
+
+
+def with_timer(**settings):
+    def call(fn, record, state):
+        state.value = 1
+        state.timer_ms = record.timestamp_ms + 3_600_000
+        return fn(record)
+
+    return lambda fn: {"fn": partial(call, fn), "state": STATE} | settings
+
+
+def join(fn):
+    """The deserializer is the only code that a join calls for a record without a partner."""
+    return {
+        "fn": raftlog.joins.interval(works, before="1h", after="1h"),
+        "value_deserializer": bytes if fn is works else fn,
+        "source": ["in", "more"],
+        "event_time": TIME,
+    }
 
 
 def function(**settings):
@@ -36,6 +61,7 @@ def in_batches(fn):
 
 
 STATE, TIME = raftlog.State(), raftlog.EventTime("1s")
+PICKLE = SimpleNamespace(serialize=pickle.dumps, deserialize=pickle.loads)
 SETTINGS = {
     "plain": function(),
     "two sources": function(source=["in", "more"]),
@@ -48,20 +74,43 @@ SETTINGS = {
     "state": function(state=STATE),
     "state and time": function(state=STATE, event_time=TIME),
     "state and two sources": function(state=STATE, source=["in", "more"]),
-    "window": window(),
-    "longer window": window("1m"),
+    "timers": with_timer(),
+    "timers and time": with_timer(event_time=TIME),
+    "window": window(tumbling, "10s"),
+    "longer window": window(tumbling, "1m"),
+    "join": join,
 }
+"""Each of these is tested after each other one."""
+VARIANTS = {
+    "at-most-once": ("plain", function(semantics="at-most-once")),
+    "no sink": ("plain", lambda fn: {"fn": lambda record: fn(record) and None, "sink": None}),
+    "threads and limits": ("plain", function(threads=2, rate_limit=100, time_limit=5, batch_records=2)),
+    "transactional id": ("plain", function(transactional_id="one", transaction_timeout_ms=5000)),
+    "own dead letters": ("no order", function(dead_letters="middle")),
+    "no order and own dead letters": ("plain", function(order="none", dead_letters="middle")),
+    "queue with own dead letters": ("no order", function(order="none", dead_letters="middle")),
+    "lateness": ("time", function(event_time=raftlog.EventTime("1h"))),
+    "idle": ("time", function(event_time=raftlog.EventTime("1s", idle="1s"))),
+    "forward": ("time", function(event_time=raftlog.EventTime("1s", forward=True))),
+    "serde": ("timers", with_timer(state=raftlog.State(serde=PICKLE))),
+    "window serde": ("window", window(tumbling, "10s", serde=PICKLE)),
+    "early results": ("window", window(tumbling, "10s", early=True)),
+    "shifted window": ("window", window(tumbling, "10s", offset="1s")),
+    "hopping window": ("window", window(hopping, "10s", "5s")),
+    "session": ("window", window(session, "10s", merge=operator.add)),
+}
+"""Each of these is tested before and after the settings that it names."""
+PAIRS = [
+    *permutations(SETTINGS, 2),
+    *(pair for name, (other, _) in VARIANTS.items() for pair in permutations((name, other))),
+]
+SETTINGS |= {name: settings for name, (_, settings) in VARIANTS.items()}
 QUICK = [("state", "state and two sources"), ("time", "window"), ("plain", "no order"), ("no order", "plain")]
 
 
 @pytest.mark.parametrize(
     ("old", "new"),
-    [
-        pytest.param(old, new, marks=() if (old, new) in QUICK else pytest.mark.slow)
-        for old in SETTINGS
-        for new in SETTINGS
-        if old != new
-    ],
+    [pytest.param(old, new, marks=() if (old, new) in QUICK else pytest.mark.slow) for old, new in PAIRS],
 )
 def test_the_old_settings_work_again_after_a_version_without_a_success(site, old, new):
     """This runs the three processors directly, because a deploy would add only waiting."""

@@ -18,6 +18,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
 
+from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
@@ -127,7 +128,11 @@ class OrderGuard:
     async def _not_dead(self, view: PartitionView, offsets: list[int]) -> list[int]:
         """Return the offsets, of records that the other order has finished, which are not dead letters."""
         if offsets and view.topic not in self._dead:
-            self._dead[view.topic] = await self._read_dead_letters(view.topic)
+            self._dead[view.topic] = {
+                place
+                for name in await self._dead_letter_topics(view.topic)
+                for place in await self._read_dead_letters(view.topic, name)
+            }
         others = [each for each in offsets if (view.index, each) not in self._dead[view.topic]]
         if offsets and not others:
             log.warning(
@@ -137,9 +142,14 @@ class OrderGuard:
             )
         return others
 
-    async def _read_dead_letters(self, source: str) -> set[tuple[int, int]]:
+    async def _dead_letter_topics(self, source: str) -> list[str]:
+        """Return where the group may have dead letters. The other order may have used another topic."""
+        default, survey = dead_letter_topic_for(source), await count_dead_letters(self._cluster)
+        counted = (each.dead_letter_topic for each in survey.of_group(self._group) if each.topic == source)
+        return sorted({default, self._work.config.dead_letters or default, *counted})
+
+    async def _read_dead_letters(self, source: str, name: str) -> set[tuple[int, int]]:
         cluster, found = self._cluster, set[tuple[int, int]]()
-        name = self._work.config.dead_letters or dead_letter_topic_for(source)
         wanted = self._group.encode(), source.encode()
         with suppress(PermissionDenied):  # The caller then reports the two positions.
             views = (
