@@ -2,19 +2,34 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import CutIndex, ObjectRange, newest_cut
+from raftlog.archive.coordinators import ArchivedCoordinators
+from raftlog.archive.cuts import Cut, CutIndex, ObjectRange, newest_cut
 from raftlog.archive.volumes import unbundle_all
-from raftlog.errors import DataNotFound, IncompatibleVersion, UnknownTopic
+from raftlog.errors import CorruptFrame, DamagedData, DataNotFound, IncompatibleVersion, UnknownTopic
+from raftlog.raft.types import Entry
+from raftlog.record.frame import (
+    FRAME_BYTES_MAX,
+    FRAME_HEADER_BYTES,
+    Buffer,
+    frame_length,
+    iter_frames,
+    parse_frame,
+)
+from raftlog.record.restores import Restore
 from raftlog.record.volume import Volume
 from raftlog.state.image import Topic
 from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID, MetadataState
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_state
+from raftlog.storage.snapshot_file import parse_snapshot
 
+PART_BYTES: Final = 2 << 20
+"""How much of a partition is read from the archive at once."""
 _SORTED_PAGE_MIN: Final = 20
 _LISTED_NAMES_MAX: Final = 20
 
@@ -34,7 +49,7 @@ class NewestRecords(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ArchivedPartition:
-    """A partition as of the archive's newest cut (cluster snapshot)."""
+    """A partition as of one cut (cluster snapshot)."""
 
     topic: str
     topic_id: bytes
@@ -47,39 +62,49 @@ class ArchivedPartition:
     """The volume files that hold all records from ``start`` up to the records in ``newest``."""
     newest: NewestRecords | None = None
     """The records after the last volume file, or None if there are none, as after a clean shutdown."""
+    queues: tuple[str, ...] = ()
+    """The groups that read the partition as a task queue."""
+    removed_tombstones_end: int = 0
+    """The offset after the newest tombstone that compaction has removed."""
 
     def __repr__(self) -> str:
         return f"{self.topic}[{self.index}]"
 
 
 class ArchivedTopics:
-    """Gives access to the topics in a cluster's newest archive cut (cluster snapshot).
+    """Gives access to the topics in one cut (cluster snapshot) of an archive.
 
     Args:
         pieces: An index that says where each partition's log entries are in the archive.
         metadata: The cluster's metadata as of the cut.
-        at: When the cut was created, formatted for messages.
+        is_final: Whether the cut's open transactions are ended, because no later read continues from it.
     """
 
-    def __init__(self, bucket: Bucket, pieces: CutIndex, metadata: MetadataState, at: str) -> None:
+    def __init__(
+        self, bucket: Bucket, pieces: CutIndex, metadata: MetadataState, cut: Cut, *, is_final: bool
+    ) -> None:
         self._bucket = bucket
         self._pieces = pieces
         self._metadata = metadata
-        self._at = at
+        self._is_final = is_final
+        self.cut: Final = cut
+        self.coordinators: Final = ArchivedCoordinators(cut, pieces, metadata)
 
     @classmethod
-    async def read(cls, bucket: Bucket) -> ArchivedTopics:
-        """Read the newest cut (cluster snapshot) from the archive.
+    async def read(cls, bucket: Bucket, cut: Cut | None = None) -> ArchivedTopics:
+        """Read a cut (cluster snapshot) from the archive.
 
         Args:
             bucket: The cluster's folder in the archive.
+            cut: The cut to read. The default is the newest.
 
         Raises:
             DataNotFound: There is no cut, or the newest one has no data yet.
             IncompatibleVersion: The cut was written by a newer release.
             DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
         """
-        cut = await newest_cut(bucket)
+        is_final = cut is not None
+        cut = cut or await newest_cut(bucket)
         if cut is None:
             raise DataNotFound(f"there is no cluster in the archive {bucket.url}", path=bucket.url, hint="")
         if not cut.tails:
@@ -96,21 +121,36 @@ class ArchivedTopics:
             )
         pieces = await CutIndex.read(bucket, cut)
         metadata = restored_state(MetadataState, *await pieces.contents(METADATA_TOPIC_ID, 0))
-        return cls(bucket, pieces, metadata, cut.time)
+        return cls(bucket, pieces, metadata, cut, is_final=is_final)
+
+    @property
+    def topics(self) -> Mapping[str, Topic]:
+        """All topics by name, including internal and incomplete ones."""
+        return self._metadata.topics
+
+    def origin_of(self, topic_id: bytes) -> Restore | None:
+        """Return where a topic was restored from, or None if it is an original."""
+        return self._metadata.restores.get(topic_id)
 
     def topic(self, name: str) -> Topic:
         """Return the topic with this name.
 
         Raises:
             UnknownTopic: There is no such topic. The error lists the topics that exist.
+            DataNotFound: The topic was still being restored.
         """
         found = self._metadata.topics.get(name)
         if found is not None:
+            if self._metadata.is_restoring(found.topic_id):
+                raise DataNotFound(
+                    f"topic {name!r} is incomplete in cut {self.cut.number}, because it was being restored",
+                    hint="choose another point from `raftlog archive cuts`",
+                )
             return found
         names = sorted(topic.name for topic in self._metadata.topics.values() if not topic.internal)
         there = ", ".join(names[:_LISTED_NAMES_MAX]) + ", …" * (len(names) > _LISTED_NAMES_MAX)
         raise UnknownTopic(
-            f"the archive {self._bucket.url} has no topic {name!r} (as of {self._at})",
+            f"the archive {self._bucket.url} has no topic {name!r} (as of {self.cut.time})",
             topic=name,
             hint=f"it has {there}" if names else "it has none",
         )
@@ -124,7 +164,8 @@ class ArchivedTopics:
 
         Args:
             isolation: With "read_committed", the partition ends where its first open transaction begins.
-                Otherwise it also includes aborted records that have not yet been moved to a volume file.
+                If a cut was chosen, it instead has all records that were committed at that cut. With another
+                isolation, it also includes aborted records that have not yet been moved to a volume file.
 
         Raises:
             DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
@@ -132,18 +173,79 @@ class ArchivedTopics:
         topic_id = topic.topic_id
         if not self._pieces.has(topic_id, index):  # The partition had only just been created.
             return ArchivedPartition(topic.name, topic_id, index, 0, 0, ())
-        snapshot, entries = await self._pieces.contents(topic_id, index)
-        state = restored_state(PartitionState, snapshot, entries)
+        try:
+            state = await self._state_of(topic_id, index)
+        except FileNotFoundError as error:
+            raise DamagedData(
+                f"the archive is damaged: its object {error} is missing", path=str(error), position=0
+            ) from error
         start, end = state.log_start, state.volumes[-1].end_offset if state.volumes else state.log_start
         newest = None
         is_committed = isolation == "read_committed"
-        last = state.last_stable_offset if is_committed else state.next_offset
+        last = state.last_stable_offset if is_committed and not self._is_final else state.next_offset
         if last > end:
-            aborted = tuple(state.aborted_in(end, last)) if is_committed else ()
+            aborted = await self._aborted_in(state, end, last) if is_committed else ()
             newest = NewestRecords(self._pieces.entry_places(topic_id, index), aborted)
             end = last
         volumes = await unbundle_all(self._bucket, topic_id, index, state.volumes, start)
-        return ArchivedPartition(topic.name, topic_id, index, start, end, volumes, newest)
+        queues = tuple(state.queues.by_group)
+        removed = 0 if state.compacted is None else state.compacted.removed_tombstones_end
+        return ArchivedPartition(topic.name, topic_id, index, start, end, volumes, newest, queues, removed)
+
+    async def _aborted_in(
+        self, state: PartitionState, start: int, end: int
+    ) -> tuple[tuple[int, int, int], ...]:
+        aborted = state.aborted_in(start, end)
+        for producer_id, each in state.open.items() if self._is_final else ():
+            if not await self.coordinators.is_committed(producer_id, each.epoch, each.number):
+                aborted.append((producer_id, each.first_offset, end))
+        return tuple(aborted)
+
+    async def _state_of(self, topic_id: bytes, index: int) -> PartitionState:
+        """Replay a partition's archived log, which may be far larger than this process's memory."""
+        state, crc = PartitionState(), None
+        for tail, piece in [each for each in self._pieces.chain((topic_id, index)) if each[1].length][-1:]:
+            data = await self._bucket.read(tail.name, piece.position, piece.length)
+            snapshot = parse_snapshot(data, piece.index, tail.name)
+            state, crc = PartitionState.restore(snapshot.data), snapshot.crc
+        covered = state.applied_index
+        for place in self._pieces.entry_places(topic_id, index):
+            async for frames in read_range(self._bucket, place):
+                for frame, at in iter_frames(frames, check=False):
+                    if frame.index <= covered:
+                        continue
+                    if frame.index != state.applied_index + 1 or crc not in (None, frame.prev_crc):
+                        raise DamagedData(
+                            f"the archived log is incomplete: entries are missing before index {frame.index}",
+                            path=place.name,
+                            position=place.position,
+                        )
+                    state.apply(Entry.parse(frames, at))
+                    crc = frame.crc
+        return state
+
+
+async def read_range(bucket: Bucket, place: ObjectRange) -> AsyncIterator[Buffer]:
+    """Yield the verified log frames in a range of an archived log file (tail), in parts of whole frames.
+
+    Raises:
+        FileNotFoundError, DamagedData, ArchiveUnavailable, ArchiveRefused: The file could not be read.
+    """
+    position, end = place.position, place.position + place.size
+    while position < end:
+        data = await bucket.read(place.name, position, min(PART_BYTES, end - position))
+        if len(data) < frame_length(data) <= FRAME_BYTES_MAX:
+            data = await bucket.read(place.name, position, frame_length(data))
+        try:
+            at = parse_frame(data).length
+            while at + max(frame_length(data, at), FRAME_HEADER_BYTES) <= len(data):
+                at += parse_frame(data, at).length
+        except CorruptFrame as error:
+            raise DamagedData(
+                f"the archived log file {place.name} is damaged: {error}", path=place.name, position=position
+            ) from error
+        yield memoryview(data)[:at]
+        position += at
 
 
 async def list_clusters(bucket: Bucket) -> list[str]:

@@ -188,6 +188,8 @@ async def _fetch(
         await session.outcomes.catch_up_groups(replica, (group_id,))
         await replica.confirm_leadership()
         _check_member(replica, group_id, *member)
+        for topic in topics if topics and session.image.restores else ():
+            session.image.check_complete(_topic_id(session, topic) or b"")
         known = replica.machine.offsets.get(group_id, {})
         unstable = replica.machine.pending_keys(group_id) if require_stable else set()
     except RaftlogError as refused:

@@ -46,10 +46,11 @@ def find_replica(session: Session, topic: Any, partition: int) -> PartitionRepli
         UnknownTopic, UnknownPartition: the partition is not in this broker's metadata.
         UnknownReplica: the partition's replicas are on other brokers.
         InvalidTopic: the topic is internal.
+        Busy: the topic is being restored.
     """
     topic_id = find_topic_id(session, topic)
     found = session.replicas.by_partition.get((topic_id, partition))
-    if type(found) is PartitionReplica:
+    if type(found) is PartitionReplica and topic_id not in session.image.restores:
         return found
     known = session.image.topic_by_id(topic_id)
     if known is not None and not 0 <= partition < len(known.partitions):

@@ -657,6 +657,8 @@ class BrokerStatusResponse(Struct, frozen=True):
     """
     former_data: list[FormerDataRow] = []
     """What earlier clusters have left on the nodes, as the controller last reported it."""
+    restoring: dict[str, str] = {}
+    """The topics whose restore has not finished, each with the command that finishes it."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

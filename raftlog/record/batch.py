@@ -181,13 +181,14 @@ def check_crc(batch: Buffer, header: BatchHeader) -> None:
         )
 
 
-def check_batch(buffer: Buffer, bytes_max: int = BATCH_BYTES_LIMIT) -> BatchHeader:
+def check_batch(buffer: Buffer, bytes_max: int = BATCH_BYTES_LIMIT, more_attributes: int = 0) -> BatchHeader:
     """Validate a producer's batch as far as possible without decompressing it.
 
     Args:
         buffer: exactly one batch.
         bytes_max: the largest allowed size in bytes, including the header (the topic's
             ``max_message_bytes``).
+        more_attributes: attribute bits to accept although a producer must not set them.
 
     Returns:
         The batch's parsed header.
@@ -212,7 +213,7 @@ def check_batch(buffer: Buffer, bytes_max: int = BATCH_BYTES_LIMIT) -> BatchHead
             f"record batch has {size} bytes, but its header says {header.batch_length + LENGTH_END}"
         )
     check_crc(buffer, header)
-    _check_attributes(header.attributes)
+    _check_attributes(header.attributes & ~more_attributes)
     if header.record_count < 1 or header.record_count != header.last_offset_delta + 1:
         raise CorruptBatch(
             f"invalid record batch header: it has {header.record_count} records and last offset delta "

@@ -11,13 +11,16 @@ import struct
 from typing import Final
 
 from crc32c import crc32c
+from msgspec.structs import replace
 
 from raftlog.record.batch import (
     BATCH_HEADER_BYTES,
+    COMPRESSION_MASK,
     LENGTH_END,
     MAGIC,
     NO_PRODUCER,
     NO_SEQUENCE,
+    TIMESTAMP_TYPE,
     BatchHeader,
     Compression,
 )
@@ -69,6 +72,34 @@ def keep_records(batch: Buffer, header: BatchHeader, keep: int) -> bytes:
     return _encode(header, records, len(pieces), greatest)
 
 
+def renumbered(batch: Buffer, header: BatchHeader, base_offset: int) -> bytes:
+    """Return a copy of a batch for a restored topic: with consecutive offsets, and without its producer."""
+    records: Buffer = memoryview(batch)[BATCH_HEADER_BYTES:]
+    if header.has_gaps:
+        is_compressed = header.compression != Compression.NONE
+        view, at = memoryview(decompress(header.compression, records) if is_compressed else records), 0
+        records = bytearray()
+        for number in range(header.record_count):
+            length, body = read_varint(view, at)
+            _, delta_at = read_varint(view, body + 1)
+            _, rest = read_varint(view, delta_at)
+            at = body + length
+            record = b"".join((view[body:delta_at], varint(number), view[rest:at]))
+            records += varint(len(record)) + record
+        if is_compressed:
+            records = compress(Compression(header.compression), records)
+    plain = replace(
+        header,
+        base_offset=base_offset,
+        attributes=header.attributes & (COMPRESSION_MASK | TIMESTAMP_TYPE),
+        last_offset_delta=header.record_count - 1,
+        producer_id=NO_PRODUCER,
+        producer_epoch=NO_PRODUCER,
+        base_sequence=NO_SEQUENCE,
+    )
+    return _encode(plain, records, header.record_count, header.max_timestamp)
+
+
 def empty_batch(header: BatchHeader) -> bytes:
     """Return a batch without records that covers the same offsets as ``header``, so that readers can advance
     past them.
@@ -100,7 +131,7 @@ def batch_without_records(start: int, end: int, leader_epoch: int = 0) -> bytes:
     )
 
 
-def _encode(header: BatchHeader, records: bytes, count: int, max_timestamp: int) -> bytes:
+def _encode(header: BatchHeader, records: Buffer, count: int, max_timestamp: int) -> bytes:
     after = _HEADER_AFTER_CRC.pack(
         header.attributes,
         header.last_offset_delta,

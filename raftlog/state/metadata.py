@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Final, TypeAlias
 import msgspec
 
 from raftlog.errors import (
+    Busy,
     ConfigError,
     ForeignDataDir,
     IncompatibleVersion,
@@ -31,6 +32,7 @@ from raftlog.errors import (
 from raftlog.raft.types import Entry
 from raftlog.record.frame import Buffer
 from raftlog.record.losses import Loss
+from raftlog.record.restores import Restore
 from raftlog.security.acls import Acl
 from raftlog.security.quotas import QuotaKey
 from raftlog.security.users import User
@@ -51,6 +53,7 @@ from raftlog.state.metadata_commands import (
     AddPartitions,
     AllocateProducerIds,
     AlterPartition,
+    BeginRestore,
     BootstrapCluster,
     ChangeAcls,
     ChangeGroupSettings,
@@ -59,6 +62,7 @@ from raftlog.state.metadata_commands import (
     CreateTopic,
     DeleteTopic,
     DropUser,
+    FinishRestore,
     MoveArchive,
     PutUser,
     RegisterBroker,
@@ -109,7 +113,7 @@ from reusing offsets.
 _DEPLOYMENTS_SNAPSHOT_VERSION: Final = 7
 """The snapshot version that adds the declarations of deployments, which need feature level 9."""
 _LOSSES_SNAPSHOT_VERSION: Final = 8
-"""The snapshot version that adds unacknowledged losses, which need feature level 10."""
+"""The snapshot version that adds unacknowledged losses and restores, which need feature level 10."""
 GAPS_LEVEL: Final = 7
 
 
@@ -153,6 +157,7 @@ class _DeploymentsSnapshot(_GapsSnapshot, frozen=True):
 class _LossesSnapshot(_DeploymentsSnapshot, frozen=True):
     losses: tuple[Loss, ...]
     next_loss_number: int
+    restores: dict[bytes, Restore] = msgspec.field(default_factory=dict)
 
 
 _Check: TypeAlias = Callable[..., RaftlogError | None]
@@ -192,6 +197,7 @@ class MetadataState:
         "next_replica_id",
         "quotas",
         "removed",
+        "restores",
         "security",
         "topics",
         "users",
@@ -242,6 +248,8 @@ class MetadataState:
         self.deployments: dict[str, tuple[int, bytes]] = {}
         """The revision and the opaque declaration of each deployment, by name."""
         self.losses = Losses()
+        self.restores: dict[bytes, Restore] = {}
+        """The origin of each existing topic that was copied from the archive, by topic id."""
 
     # -- look up ---------------------------------------------------------------------------------------------
 
@@ -272,6 +280,22 @@ class MetadataState:
                 partition=index,
             )
         return topic.partitions[index]
+
+    def restores_by_name(self) -> dict[str, Restore]:
+        """Return the origin of each topic that was copied from the archive, or is being copied."""
+        return {self._topics_by_id[topic_id].name: each for topic_id, each in self.restores.items()}
+
+    def is_restoring(self, topic_id: bytes) -> bool:
+        """Return whether a topic is incomplete, because its restore has not finished."""
+        return topic_id in self.restores and not self.restores[topic_id].is_complete
+
+    def check_complete(self, topic_id: bytes) -> None:
+        """Raise Busy if a topic's restore has not finished. Clients of all kinds retry after that error."""
+        if self.is_restoring(topic_id):
+            raise Busy(
+                f"topic {self._topics_by_id[topic_id].name!r} is incomplete until its restore has finished; "
+                f"if that was interrupted, run {self.restores[topic_id].command}"
+            )
 
     def archive_flush_topics(self) -> tuple[str, ...]:
         """Return the names of the topics whose records are acknowledged only once they are archived."""
@@ -542,6 +566,7 @@ class MetadataState:
         index = self.deletion_revision = self.applied_index + 1  # the entry that is being applied
         self.deletions[command.topic_id] = index, self.topics.pop(command.name)
         del self._topics_by_id[command.topic_id]
+        self.restores.pop(command.topic_id, None)
         if len(self.deletions) > DELETIONS_KEPT:
             del self.deletions[next(iter(self.deletions))]
 
@@ -748,6 +773,28 @@ class MetadataState:
     def _acknowledge(self, command: AcknowledgeLosses) -> None:
         self.losses = self.losses.acknowledged(command.seen)
 
+    def _check_begin_restore(self, command: BeginRestore) -> RaftlogError | None:
+        trial = self.copy()
+        steps: tuple[Command, ...] = (*command.deleted, *(each for each, _ in command.created))
+        return next(
+            (each for each in map(trial._apply_command, steps) if isinstance(each, RaftlogError)), None
+        )
+
+    def _begin_restore(self, command: BeginRestore) -> None:
+        for deleted in command.deleted:
+            self._delete(deleted)
+        for created, restore in command.created:
+            self.restores[self._create(created).topic_id] = restore
+
+    def _check_finish_restore(self, command: FinishRestore) -> RaftlogError | None:
+        if self.restores.keys() >= set(command.topic_ids):
+            return None
+        return UnknownTopic("cannot finish the restore, because its topic was deleted in the meantime")
+
+    def _finish_restore(self, command: FinishRestore) -> None:
+        for topic_id in command.topic_ids:
+            self.restores[topic_id] = msgspec.structs.replace(self.restores[topic_id], is_complete=True)
+
     def _access_changed(self) -> None:
         self.access_revision = self.applied_index + 1  # the entry that is being applied
 
@@ -785,6 +832,8 @@ class MetadataState:
         SetDeployment: (_check_deployment, _set_deployment),
         StoreLoss: (None, _store_loss),
         AcknowledgeLosses: (_check_acknowledge, _acknowledge),
+        BeginRestore: (_check_begin_restore, _begin_restore),
+        FinishRestore: (_check_finish_restore, _finish_restore),
     }
 
     # -- copies ----------------------------------------------------------------------------------------------
@@ -815,9 +864,11 @@ class MetadataState:
         secured = self.security, list(self.users.values()), list(self.acls), list(self.quotas.items())
         gaps = {topic_id: count for topic_id, count in self.gaps.items() if topic_id in self._topics_by_id}
         later = self.archive, self.group_settings, gaps, self.deployments
-        if self.losses != Losses():
+        if self.losses != Losses() or self.restores:
             return msgspec.msgpack.encode(
-                _LossesSnapshot(_LOSSES_SNAPSHOT_VERSION, *state, *secured, *later, *self.losses)
+                _LossesSnapshot(
+                    _LOSSES_SNAPSHOT_VERSION, *state, *secured, *later, *self.losses, self.restores
+                )
             )
         if self.deployments:
             return msgspec.msgpack.encode(
@@ -888,6 +939,7 @@ class MetadataState:
             restored.deployments = state.deployments
         if isinstance(state, _LossesSnapshot):
             restored.losses = Losses(state.losses, state.next_loss_number)
+            restored.restores = state.restores
         return restored
 
     def __eq__(self, other: object) -> bool:

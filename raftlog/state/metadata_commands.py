@@ -10,6 +10,7 @@ from typing import Any, Final, TypeAlias
 
 from raftlog.errors import ConfigError
 from raftlog.record.losses import LOSSES_LEVEL
+from raftlog.record.restores import RESTORES_LEVEL, Restore
 from raftlog.security.acls import Acl
 from raftlog.security.users import User
 from raftlog.state.command import CommandCodec, CommandStruct
@@ -333,6 +334,26 @@ class AcknowledgeLosses(CommandStruct, frozen=True):
     seen: dict[int, int]
 
 
+class BeginRestore(CommandStruct, frozen=True):
+    """Delete topics, and create topics that stay closed until :class:`FinishRestore`.
+
+    This is one command, so that a worker never finds its state topic missing and creates an empty one.
+    """
+
+    type = 28
+    needs_level = RESTORES_LEVEL
+    deleted: tuple[DeleteTopic, ...]
+    created: tuple[tuple[CreateTopic, Restore], ...]
+
+
+class FinishRestore(CommandStruct, frozen=True):
+    """Mark restored topics as complete."""
+
+    type = 29
+    needs_level = RESTORES_LEVEL
+    topic_ids: tuple[bytes, ...]
+
+
 Command: TypeAlias = (
     BootstrapCluster
     | RegisterBroker
@@ -361,6 +382,8 @@ Command: TypeAlias = (
     | SetDeployment
     | StoreLoss
     | AcknowledgeLosses
+    | BeginRestore
+    | FinishRestore
 )
 
 COMMANDS: Final[tuple[type[Command], ...]] = (
@@ -391,6 +414,8 @@ COMMANDS: Final[tuple[type[Command], ...]] = (
     SetDeployment,
     StoreLoss,
     AcknowledgeLosses,
+    BeginRestore,
+    FinishRestore,
 )
 
 CODEC: Final[CommandCodec[Command]] = CommandCodec("metadata", *COMMANDS)

@@ -44,6 +44,7 @@ PROBLEM_KINDS: Final = {
     "client_certificate": ProblemKind("A Kafka client's certificate has expired, or expires soon."),
     "archive": ProblemKind("The archive is behind, loses objects, cannot be written or was taken over."),
     "former_data": ProblemKind("The disks of an earlier cluster have records that this cluster lacks."),
+    "restore": ProblemKind("A topic is incomplete, because its restore is running or was interrupted."),
     "volumes": ProblemKind("A partition is approaching the limit on its archived volumes."),
     # Results that may be wrong.
     "skipped": ProblemKind("Records were deleted before a processor or a queue had processed them."),

@@ -19,6 +19,7 @@ from raftlog.net import (
     rpc_losses,
     rpc_queues,
     rpc_repair,
+    rpc_restores,
     rpc_schedules,
     rpc_security,
 )
@@ -208,6 +209,24 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
             (on_group(DESCRIBE),),
             shows=lambda answer: GROUP in [row.group_id for row in answer.groups],
         ),
+    ],
+    rpc_restores.DescribeRestoresRequest: [
+        Row(lambda ids: rpc_restores.DescribeRestoresRequest(), (on_cluster(ALTER),))
+    ],
+    rpc_restores.BeginRestoreRequest: [
+        Row(lambda ids: rpc_restores.BeginRestoreRequest([], []), (on_cluster(ALTER),))
+    ],
+    rpc_restores.RestoreBatchesRequest: [
+        Row(lambda ids: rpc_restores.RestoreBatchesRequest(ids.groups, 0), (on_cluster(ALTER),))
+    ],
+    rpc_restores.RestoreOffsetsRequest: [
+        Row(
+            lambda ids: rpc_restores.RestoreOffsetsRequest(ids.groups, 0, GROUP, [], True),
+            (on_cluster(ALTER),),
+        )
+    ],
+    rpc_restores.FinishRestoreRequest: [
+        Row(lambda ids: rpc_restores.FinishRestoreRequest([]), (on_cluster(ALTER),))
     ],
     rpc_losses.StoreLossRequest: [
         Row(lambda ids: rpc_losses.StoreLossRequest(GROUP, "skipped", 1), (on_group(READ),))

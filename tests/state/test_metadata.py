@@ -30,6 +30,7 @@ from raftlog.errors import (
 )
 from raftlog.raft.types import Entry
 from raftlog.record.frame import FrameKind
+from raftlog.record.restores import Restore
 from raftlog.security.acls import Acl, Operation, Pattern, Permission, Resource
 from raftlog.security.users import User, Verifier
 from raftlog.state.command import ApplyMismatch, UnknownCommand, UnknownSnapshot
@@ -48,6 +49,7 @@ from raftlog.state.metadata_commands import (
     AddPartitions,
     AllocateProducerIds,
     AlterPartition,
+    BeginRestore,
     BootstrapCluster,
     ChangeAcls,
     ChangeGroupSettings,
@@ -56,6 +58,7 @@ from raftlog.state.metadata_commands import (
     CreateTopic,
     DeleteTopic,
     DropUser,
+    FinishRestore,
     MoveArchive,
     PutUser,
     RegisterBroker,
@@ -445,6 +448,11 @@ EXAMPLES: list[Command] = [
     SetDeployment("embed", 0, b"{}"),
     StoreLoss("skipped", "billing", 7, 1_800_000_000_000),
     AcknowledgeLosses({1: 7}),
+    BeginRestore(
+        (DeleteTopic("t", b"a" * 16),),
+        ((CreateTopic("t", b"b" * 16, {}, False, [[0]]), Restore(7, b"a" * 16, "")),),
+    ),
+    FinishRestore((b"b" * 16,)),
 ]
 
 
@@ -485,6 +493,8 @@ def test_command_numbers_never_change() -> None:
         ("SetDeployment", 25, 1),
         ("StoreLoss", 26, 1),
         ("AcknowledgeLosses", 27, 1),
+        ("BeginRestore", 28, 1),
+        ("FinishRestore", 29, 1),
     ]
     assert tuple(type(command) for command in EXAMPLES) == COMMANDS
 

@@ -23,6 +23,7 @@ from raftlog.net.rpc import (
     OffsetFetchResponse,
     StageOffsetsRequest,
 )
+from raftlog.net.rpc_restores import RestoreOffsetsRequest
 from raftlog.record.control import ANY_TRANSACTION_NUMBER, Marker
 from raftlog.state.groups import (
     Command,
@@ -103,6 +104,13 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
         # and lets is_native() recognise the offsets.
         order = 1
     return Decision((PutOffsets(group_id, new, epoch, order),) if new else (), EMPTY)
+
+
+def restore(request: RestoreOffsetsRequest) -> Decision[Empty]:
+    """Commit offsets in a topic that is being restored. No member can have fetched them yet."""
+    new = _new_offsets(request.group_id, request.offsets)
+    command = PutOffsets(request.group_id, new, order=int(request.is_native))
+    return Decision((command,) if new else (), EMPTY)
 
 
 def put(

@@ -76,8 +76,11 @@ class ReplicaTable:
         Raises:
             UnknownReplica: This broker has no replica of the partition.
             InvalidTopic: The topic is internal.
+            Busy: The topic is being restored.
         """
         found = self.find(topic_id, partition)
+        if topic_id in self.metadata.machine.restores:
+            self.metadata.machine.check_complete(topic_id)
         if not isinstance(found, PartitionReplica):
             raise InvalidTopic(
                 f"topic {found.log.spec.topic!r} is internal: only brokers can read and write it"

@@ -31,6 +31,7 @@ from raftlog.broker.requests.producer_claims import ProducerClaim, ProducerClaim
 from raftlog.broker.requests.queue_requests import QueueRequests
 from raftlog.broker.requests.replies import fail_reply_on_error, respond, respond_with
 from raftlog.broker.requests.request_size import check_size
+from raftlog.broker.requests.restore_requests import RestoreRequests
 from raftlog.broker.requests.schedule_requests import ScheduleRequests
 from raftlog.broker.requests.security_requests import SecurityRequests
 from raftlog.broker.requests.status import (
@@ -129,6 +130,7 @@ class RequestDispatcher:
         self._controller = ControllerRequests(broker, partial(broker_row, broker))
         self._handlers |= self._controller.handlers
         self._handlers |= SecurityRequests(broker).handlers
+        self._handlers |= RestoreRequests(broker).handlers
         self._handlers |= QueueRequests(broker).handlers
         self._handlers |= ProcessorRequests(broker).handlers
         self._losses = LossRequests(broker)
@@ -586,6 +588,11 @@ class RequestDispatcher:
             totals,
             storage_fault="" if fault is None else f"{type(fault).__name__}: {fault}",
             disk_wait_ms=int(disk_wait_s(broker) * 1000),
+            restoring={
+                name: each.command
+                for name, each in broker.image.restores_by_name().items()
+                if not each.is_complete
+            },
             controller_silent_s=self._controller.silent_s,
             nodes_without_brokers=self._controller.nodes_without_brokers,
         )

@@ -36,6 +36,7 @@ from raftlog.net import rpc_losses as losses
 from raftlog.net import rpc_processors as processors
 from raftlog.net import rpc_queues as queues
 from raftlog.net import rpc_repair as repair
+from raftlog.net import rpc_restores as restores
 from raftlog.net import rpc_schedules as schedules
 from raftlog.net import rpc_security as security
 from raftlog.net import rpc_transactions as txn
@@ -405,7 +406,8 @@ def _filter_status(
     if shows_all:
         mixed = [name for name in response.mixed_partitioners if user.sees_topic(name)]
         former = [_filter_former_data(user, each) for each in response.former_data]
-        filtered = replace(response, replicas=replicas, settings=settings, losses=shown)
+        restoring = {name: each for name, each in response.restoring.items() if user.sees_topic(name)}
+        filtered = replace(response, restoring=restoring, replicas=replicas, settings=settings, losses=shown)
         return replace(filtered, mixed_partitioners=mixed, former_data=former)
     broker = _filter_broker(user, response.broker)
     return rpc.BrokerStatusResponse(
@@ -704,6 +706,11 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     ),
     processors.CountDeadLettersRequest: Needs(show=_filter_dead_letter_counts),
     processors.OldestUnreadRequest: TrustedOnly(),
+    restores.DescribeRestoresRequest: Needs(cluster(ALTER)),
+    restores.BeginRestoreRequest: Needs(cluster(ALTER)),
+    restores.RestoreBatchesRequest: Needs(cluster(ALTER)),
+    restores.RestoreOffsetsRequest: Needs(cluster(ALTER)),
+    restores.FinishRestoreRequest: Needs(cluster(ALTER)),
     losses.StoreLossRequest: Needs(group(READ)),
     losses.AcknowledgeLossesRequest: Needs(cluster(ALTER)),
     # Requests about task queues.

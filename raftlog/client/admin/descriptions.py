@@ -86,6 +86,8 @@ class TopicDescription(Description, frozen=True):
     config: dict[str, Any]
     """The topic's settings."""
     partitions: list[PartitionDescription]
+    restoring: str | None = None
+    """If the topic is incomplete because it is being restored, the command that finishes the restore."""
 
 
 class BrokerDescription(Description, frozen=True):
@@ -422,13 +424,6 @@ class ClusterDescription(Description, frozen=True):
     _first_fields = 5
 
 
-def describe_partitions(
-    topic: TopicRow, statuses: Sequence[BrokerStatusResponse]
-) -> list[PartitionDescription]:
-    """Describe a topic's partitions, using the status responses of the brokers that host them."""
-    return describe_topics([topic], statuses)[0].partitions
-
-
 def describe_topics(
     topics: Iterable[TopicRow], statuses: Sequence[BrokerStatusResponse]
 ) -> list[TopicDescription]:
@@ -438,9 +433,14 @@ def describe_topics(
         for row in status.replicas:
             seen.setdefault((row.topic, row.partition), {})[status.broker.id] = row
     answers = {status.broker.id: status for status in statuses}
+    restoring = {name: command for status in statuses for name, command in status.restoring.items()}
     return [
         TopicDescription(
-            topic.name, topic.topic_id.hex(), topic.config, _describe_partitions(topic, seen, answers)
+            topic.name,
+            topic.topic_id.hex(),
+            topic.config,
+            _describe_partitions(topic, seen, answers),
+            restoring.get(topic.name),
         )
         for topic in topics
     ]

@@ -31,6 +31,7 @@ from raftlog.client.admin.event_time import has_many_late_records
 from raftlog.client.admin.former_data import former_data_problems
 from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.incomplete_topics import incomplete_topics
 from raftlog.client.admin.queues import WORKERS, QueueAdmin, QueueDescription
 from raftlog.client.admin.stages import backlogs, scattered_keys
 from raftlog.client.admin.topics import Admin
@@ -178,6 +179,7 @@ def judge(
         *certificates(cluster),
         *_client_certificates(cluster),
         *archive_problems(cluster),
+        *(Problem("restore", "attention", *each) for each in incomplete_topics(topics)),
         *(Problem("volumes", "attention", *each) for each in long_volume_lists(topics)),
         *(
             Problem(kind, "attention", what, do)

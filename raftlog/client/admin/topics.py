@@ -22,7 +22,6 @@ from raftlog.client.admin.descriptions import (
     controller_silent_s,
     describe_brokers,
     describe_metadata,
-    describe_partitions,
     describe_topics,
     nodes_without_brokers,
 )
@@ -198,7 +197,7 @@ class TopicMethods(ClusterMethods):
         hosts = {broker for partition in row.partitions for broker in partition.replicas}
         brokers = [each for each in answer.brokers if each.id in hosts]
         statuses = await self._statuses(brokers, [name], [row])
-        return TopicDescription(name, row.topic_id.hex(), row.config, describe_partitions(row, statuses))
+        return describe_topics([row], statuses)[0]
 
     async def delete_topic(self, name: str, timeout: float = CALL_TIMEOUT_S) -> None:
         """Delete a topic and all of its records. Once this method returns, no broker accepts records for the

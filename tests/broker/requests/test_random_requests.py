@@ -81,6 +81,13 @@ from raftlog.net.rpc_repair import (
     VolumeBytesRequest,
     VolumesRequest,
 )
+from raftlog.net.rpc_restores import (
+    BeginRestoreRequest,
+    DescribeRestoresRequest,
+    FinishRestoreRequest,
+    RestoreBatchesRequest,
+    RestoreOffsetsRequest,
+)
 from raftlog.net.rpc_schedules import DeleteScheduleRequest, DescribeSchedulesRequest, SetScheduleRequest
 from raftlog.net.rpc_security import (
     AlterAclsRequest,
@@ -102,6 +109,7 @@ from raftlog.net.rpc_transactions import (
     OutcomesRequest,
     WriteMarkersRequest,
 )
+from raftlog.record.restores import Restore
 from raftlog.record.schedule import Schedule
 from raftlog.record.volume import Volume
 from raftlog.record.worker_status import ProcessorSetup, WorkerReport
@@ -221,6 +229,23 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
         OldestUnreadRequest, topic_ids, numbers, st.lists(numbers, max_size=2), st.lists(names, max_size=2)
     ),
     CountDeadLettersRequest: st.just(CountDeadLettersRequest()),
+    DescribeRestoresRequest: st.just(DescribeRestoresRequest()),
+    BeginRestoreRequest: st.builds(
+        BeginRestoreRequest,
+        st.lists(
+            st.tuples(
+                st.builds(CreateTopicRequest, names, st.integers(-1, 2), numbers, st.just({})),
+                st.builds(Restore, numbers, topic_ids, names),
+            ),
+            max_size=2,
+        ),
+        st.lists(st.binary(max_size=16), max_size=2),
+    ),
+    RestoreBatchesRequest: st.builds(RestoreBatchesRequest, topic_ids, numbers),
+    RestoreOffsetsRequest: st.builds(
+        RestoreOffsetsRequest, topic_ids, numbers, names, group_offsets, st.booleans()
+    ),
+    FinishRestoreRequest: st.builds(FinishRestoreRequest, st.lists(topic_ids, max_size=2)),
     StoreLossRequest: st.builds(StoreLossRequest, names, st.just("skipped") | names, numbers),
     AcknowledgeLossesRequest: st.builds(
         AcknowledgeLossesRequest, st.dictionaries(numbers, numbers, max_size=2)

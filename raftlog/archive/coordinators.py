@@ -1,0 +1,91 @@
+"""Reads the outcomes of transactions, and the offsets of groups, from a cut (cluster snapshot).
+
+A cut may fall between the commit of a transaction and its markers, so that some partitions have the marker
+and others do not. Only the coordinator's log has the outcome then. A transaction that is undecided in the
+cut counts as aborted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from raftlog.archive.cuts import Cut, CutIndex, Group
+from raftlog.errors import DataNotFound
+from raftlog.state.groups import GroupsState, Key, Offset
+from raftlog.state.metadata import MetadataState
+from raftlog.state.restored import restored_state
+from raftlog.state.transactions import TransactionsState
+
+_GROUPS: Final = "__groups"
+_TRANSACTIONS: Final = "__transactions"
+
+
+class ArchivedGroup(NamedTuple):
+    """A consumer group as of a cut."""
+
+    offsets: dict[Key, Offset]
+    """The committed offsets, by topic id and partition."""
+    is_processor: bool
+    """Whether the group belongs to ``log.process`` or to a Ray Data pipeline."""
+
+
+class ArchivedCoordinators:
+    """The state of the group and transaction coordinators in one cut, which is read on first use."""
+
+    def __init__(self, cut: Cut, pieces: CutIndex, metadata: MetadataState) -> None:
+        self._cut = cut
+        self._pieces = pieces
+        self._metadata = metadata
+        self._committed: set[tuple[int, int, int]] | None = None
+        self._lock = asyncio.Lock()
+
+    async def is_committed(self, producer_id: int, epoch: int, number: int) -> bool:
+        """Return whether a transaction that lacks a marker in some partition or group has committed.
+
+        Raises:
+            DataNotFound: The cut has left out a coordinator.
+            DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
+        """
+        async with self._lock:
+            if self._committed is None:
+                committed = set()
+                for log in self._logs_of(_TRANSACTIONS):
+                    state = restored_state(TransactionsState, *await self._pieces.contents(*log))
+                    committed |= {
+                        (*ended.identity, ended.number)
+                        for each in state.transactions.values()
+                        for ended in (each.ended, each.before)
+                        if ended is not None and ended.commit
+                    }
+                self._committed = committed
+        return (producer_id, epoch, number) in self._committed
+
+    async def groups(self) -> dict[str, ArchivedGroup]:
+        """Return all consumer groups by name. Raises the same errors as :meth:`is_committed`."""
+        found: dict[str, ArchivedGroup] = {}
+        for log in self._logs_of(_GROUPS):
+            state = restored_state(GroupsState, *await self._pieces.contents(*log))
+            for name in state.groups:
+                found[name] = ArchivedGroup(state.offsets.get(name, {}), name in state.kept)
+            for producer_id, pending in state.pending.items():
+                if await self.is_committed(producer_id, pending.epoch, pending.number):
+                    for (name, topic_id, index), new in pending.offsets.items():
+                        known = found[name].offsets.get((topic_id, index))
+                        if known is None or known.index < new.index:
+                            found[name].offsets[topic_id, index] = new
+        return found
+
+    def _logs_of(self, name: str) -> Iterator[Group]:
+        if (topic := self._metadata.topics.get(name)) is None:
+            return
+        for index in range(len(topic.partitions)):
+            if (topic.topic_id, index) in self._cut.left_out:
+                raise DataNotFound(
+                    f"cut {self._cut.number} does not say what was committed, because {name}[{index}] had no "
+                    "leader at that time",
+                    hint="choose another point from `raftlog archive cuts`",
+                )
+            if self._pieces.has(topic.topic_id, index):
+                yield topic.topic_id, index

@@ -1,0 +1,139 @@
+"""Reads and counts the committed records of an archived partition, a few megabytes at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, bisect_right
+from collections.abc import AsyncIterator, Iterable
+from typing import Final, NamedTuple
+
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.topics import PART_BYTES, ArchivedPartition, read_range
+from raftlog.archive.volumes import ArchivedVolume
+from raftlog.errors import DamagedData
+from raftlog.record.batch import BatchHeader
+from raftlog.record.codec import decode_batch
+from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, iter_frames
+from raftlog.record.subset import keep_records
+from raftlog.record.types import Record
+
+_SEARCHED_OFFSETS: Final = 64
+"""How far before the end the search for a key begins, and the factor by which it then widens."""
+
+
+class Batch(NamedTuple):
+    """A record batch with its parsed header."""
+
+    header: BatchHeader
+    data: Buffer
+
+    def count_below(self, offset: int) -> int:
+        """Return how many of the batch's records have a lower offset."""
+        header = self.header
+        if header.has_gaps and header.base_offset < offset < header.next_offset:
+            return bisect_left(decode_batch(self.data, "", 0), offset, key=lambda record: record.offset)
+        return min(max(offset - header.base_offset, 0), header.record_count)
+
+    def without_first(self, count: int) -> Batch:
+        """Return the batch without its first records. At least one record must remain."""
+        if not count:
+            return self
+        data = keep_records(self.data, self.header, (1 << self.header.record_count) - (1 << count))
+        return Batch(BatchHeader.parse(data), data)
+
+
+async def read_batches(
+    bucket: Bucket, partition: ArchivedPartition, start: int = 0, end: int | None = None
+) -> AsyncIterator[Batch]:
+    """Yield the batches of committed records from offset ``start``. The last may reach beyond ``end``.
+
+    Raises:
+        DamagedData, ArchiveUnavailable, ArchiveRefused: The archive could not be read.
+    """
+    start, end = max(start, partition.start), partition.end if end is None else min(end, partition.end)
+    aborted: dict[int, list[range]] = {}
+    for producer_id, first, marker in () if partition.newest is None else partition.newest.aborted:
+        aborted.setdefault(producer_id, []).append(range(first, marker))
+    async for frames, first in _read_frames(bucket, partition, start, end):
+        view = memoryview(frames)
+        for frame, at in iter_frames(view, check=False):
+            if frame.kind != BATCH:
+                continue
+            data = view[at + FRAME_HEADER_BYTES : at + frame.length]
+            header = BatchHeader.parse(data)
+            if header.is_control or header.base_offset >= end:
+                continue
+            if any(header.base_offset in each for each in aborted.get(header.producer_id, ())):
+                continue
+            batch = Batch(header, data)
+            if (skipped := batch.count_below(first)) < header.record_count:
+                yield batch.without_first(skipped)
+        await asyncio.sleep(0)
+
+
+async def _read_frames(
+    bucket: Bucket, partition: ArchivedPartition, start: int, end: int
+) -> AsyncIterator[tuple[Buffer, int]]:
+    """Yield verified log frames, each time with the first offset to use. Tails may overlap the volumes."""
+    volumes = partition.volumes
+    try:
+        for number in range(bisect_right(volumes, start, key=lambda each: each.end_offset), len(volumes)):
+            if start >= end:
+                return
+            if (volume := volumes[number]).record_count:
+                opened = await ArchivedVolume.open(bucket, partition.topic_id, partition.index, volume)
+                for part in opened.parts(start, end, PART_BYTES):
+                    yield await opened.read(part), start
+            start = volume.end_offset
+        for place in partition.newest.places if partition.newest is not None and start < end else ():
+            async for frames in read_range(bucket, place):
+                yield frames, start
+    except FileNotFoundError as error:
+        raise DamagedData(
+            f"cannot read {partition}: the archive's object {error} is missing", path=str(error), position=0
+        ) from error
+
+
+async def read_records(bucket: Bucket, partition: ArchivedPartition, start: int = 0) -> AsyncIterator[Record]:
+    """Yield the committed records from offset ``start``. Raises the same errors as :func:`read_batches`."""
+    async for batch in read_batches(bucket, partition, start):
+        for record in decode_batch(batch.data, partition.topic, partition.index):
+            yield record
+
+
+async def last_record_with(bucket: Bucket, partition: ArchivedPartition, key: bytes) -> Record | None:
+    """Return the last committed record with this key, which is expected near the end, or None."""
+    found, end, count = None, partition.end, _SEARCHED_OFFSETS
+    while found is None and end > partition.start:
+        async for batch in read_batches(bucket, partition, end - count, end):
+            for record in decode_batch(batch.data, partition.topic, partition.index):
+                found = record if record.key == key else found
+        end, count = end - count, count * _SEARCHED_OFFSETS
+    return found
+
+
+async def count_below(bucket: Bucket, partition: ArchivedPartition, offsets: Iterable[int]) -> dict[int, int]:
+    """Return the number of committed records below each of these offsets.
+
+    That number is the corresponding offset in a copy of the partition. A volume is read only if one of the
+    offsets, or the start of the partition, lies inside it.
+    """
+    waiting, found, total = sorted(set(offsets), reverse=True), dict[int, int](), 0
+    ranges: list[tuple[int, int, int | None]] = [
+        (each.base_offset, each.end_offset, each.record_count) for each in partition.volumes
+    ]
+    ranges.append((ranges[-1][1] if ranges else partition.start, partition.end, None))
+    for start, end, count in ranges:
+        while waiting and waiting[-1] <= start:
+            found[waiting.pop()] = total
+        if not waiting:
+            break
+        if count is not None and start >= partition.start and waiting[-1] >= end:
+            total += count
+            continue
+        async for batch in read_batches(bucket, partition, start, end):
+            while waiting and waiting[-1] < batch.header.next_offset:
+                offset = waiting.pop()
+                found[offset] = total + batch.count_below(offset)
+            total += batch.header.record_count
+    return found | dict.fromkeys(waiting, total)

@@ -1,0 +1,134 @@
+"""Serves the requests with which a client copies topics from the archive (``raftlog.net.rpc_restores``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from raftlog.broker.broker import Broker
+from raftlog.broker.coordinators import group_offsets
+from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.broker.metadata.internal_topics import check_reserved
+from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX, check_topic
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.partitions.record_replica import ignore_result
+from raftlog.broker.requests.metadata_changes import propose_changes
+from raftlog.broker.requests.replies import respond
+from raftlog.errors import Busy, ConfigError, InvalidTopic
+from raftlog.net.rpc_restores import (
+    RESTORED_BATCHES_MAX,
+    BeginRestoreRequest,
+    DescribeRestoresRequest,
+    FinishRestoreRequest,
+    RestoreBatchesRequest,
+    RestoreBatchesResponse,
+    RestoreOffsetsRequest,
+    RestoresResponse,
+)
+from raftlog.net.server import Reply
+from raftlog.record.batch import TIMESTAMP_TYPE, BatchHeader, check_batch, stamp
+from raftlog.record.frame import BATCH
+from raftlog.state.metadata_commands import BeginRestore, Command, DeleteTopic, FinishRestore
+
+
+class RestoreRequests:
+    """Handlers for the requests of a restore.
+
+    Attributes:
+        handlers: The handler for each request type.
+    """
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
+            DescribeRestoresRequest: self._describe,
+            BeginRestoreRequest: self._begin,
+            RestoreBatchesRequest: self._append,
+            RestoreOffsetsRequest: self._commit,
+            FinishRestoreRequest: self._finish,
+        }
+
+    def _response(self) -> RestoresResponse:
+        return RestoresResponse(self._broker.image.restores_by_name(), self._broker.image.applied_index)
+
+    def _describe(self, request: DescribeRestoresRequest, payload: memoryview, reply: Reply) -> None:
+        self._broker.metadata.replica.check_leading()
+        propose_changes(self._broker.metadata.replica, list, reply, self._response)
+
+    def _begin(self, request: BeginRestoreRequest, payload: memoryview, reply: Reply) -> None:
+        service = self._broker.metadata
+        staged = service.replica.check_serving()
+        self._broker.check_archive_is_mine()
+        if sum(topic.partitions for topic, _ in request.topics) > TOPIC_PARTITIONS_MAX:
+            raise ConfigError(f"a restore can create at most {TOPIC_PARTITIONS_MAX} partitions")
+
+        def decide() -> list[Command]:
+            old = [each for each in map(staged.topic_by_id, dict.fromkeys(request.replaced)) if each]
+            for topic in old:
+                check_reserved(topic.name, internal=False)
+            known = staged.restores_by_name()
+            if not old and all(known.get(each.name) == restore for each, restore in request.topics):
+                return []  # the request is a repetition
+            new = tuple(
+                (
+                    service.plan_topic(staged, each, check_topic(each.name, each.partitions, each.config)),
+                    origin,
+                )
+                for each, origin in request.topics
+            )
+            return [BeginRestore(tuple(DeleteTopic(each.name, each.topic_id) for each in old), new)]
+
+        propose_changes(service.replica, decide, reply, self._response)
+
+    def _finish(self, request: FinishRestoreRequest, payload: memoryview, reply: Reply) -> None:
+        command = FinishRestore(tuple(request.topic_ids))
+        propose_changes(self._broker.metadata.replica, lambda: [command], reply, self._response)
+
+    def _check_incomplete(self, topic_id: bytes) -> None:
+        image = self._broker.image
+        if image.topic_by_id(topic_id) is None:
+            raise Busy(f"broker {self._broker.broker_id} knows no topic with id {topic_id.hex()}")
+        if not image.is_restoring(topic_id):
+            raise InvalidTopic("the topic is not being restored: another process may have finished that")
+
+    def _append(self, request: RestoreBatchesRequest, payload: memoryview, reply: Reply) -> None:
+        """Append batches as they are. The topic's present rules for sizes, keys and times do not apply."""
+        replica = self._broker.replicas.find(request.topic_id, request.partition)
+        self._check_incomplete(request.topic_id)
+        assert isinstance(replica, PartitionReplica), "internal topics are never restored"
+        staged = replica.check_serving()
+        if self._broker.store.is_behind:
+            raise Busy(f"the disk of broker {self._broker.broker_id} cannot keep up; try again in a moment")
+        for header, batch in list(_split(payload)):
+            if header.base_offset == staged.next_offset:
+                head, rest = stamp(batch, header.base_offset, replica.node.term)
+                replica.propose(staged, BATCH, rest, ignore_result, head)
+        replica.reply_when_confirmed(
+            RestoreBatchesResponse(staged.next_offset), None, partial(respond, reply)
+        )
+
+    def _commit(self, request: RestoreOffsetsRequest, payload: memoryview, reply: Reply) -> None:
+        replica = self._broker.replicas.find(request.topic_id, request.partition)
+        if not isinstance(replica, GroupReplica):
+            raise InvalidTopic("offsets must be sent to the coordinator of their group")
+        staged = replica.check_serving()
+        replica.check_name(request.group_id)
+        for each in request.offsets:
+            self._check_incomplete(each.topic_id)
+        replica.log_decision(staged, group_offsets.restore(request), partial(respond, reply))
+
+
+def _split(payload: memoryview) -> Iterator[tuple[BatchHeader, memoryview]]:
+    """Yield the validated batches of a request."""
+    for _ in range(RESTORED_BATCHES_MAX):
+        if not payload:
+            return
+        batch = payload[: BatchHeader.parse(payload).size]
+        header = check_batch(batch, more_attributes=TIMESTAMP_TYPE)
+        if header.producer_id >= 0:
+            raise ConfigError(f"a restored batch must have no producer id, got {header.producer_id}")
+        yield header, batch
+        payload = payload[len(batch) :]
+    if payload:
+        raise ConfigError(f"a request can restore at most {RESTORED_BATCHES_MAX} batches")

@@ -1,0 +1,79 @@
+"""RPCs with which an administrator's client copies topics from the archive.
+
+Between BeginRestore and FinishRestore, brokers reject all other reads and writes of the topics with Busy, as
+well as requests for groups' offsets in them. Every request can be repeated.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftlog.net.rpc import CreateTopicRequest, Empty, GroupOffset, Request, Struct
+from raftlog.record.restores import Restore
+
+RESTORED_BATCHES_MAX: Final = 256
+"""The number of batches that one request may carry."""
+
+
+class RestoresResponse(Struct, frozen=True):
+    restores: dict[str, Restore]
+    """The origin of each restored topic, by name."""
+    version: int
+    """The version of the metadata."""
+
+
+class DescribeRestoresRequest(Request[RestoresResponse], frozen=True):
+    """Asks the metadata leader which topics were restored, or are being restored."""
+
+    api = 180
+    response = RestoresResponse
+
+
+class BeginRestoreRequest(Request[RestoresResponse], frozen=True):
+    """Deletes the topics with the ids ``replaced``, and creates incomplete topics, all in one step."""
+
+    topics: list[tuple[CreateTopicRequest, Restore]]
+    replaced: list[bytes]
+
+    api = 181
+    response = RestoresResponse
+
+
+class RestoreBatchesResponse(Struct, frozen=True):
+    end_offset: int
+
+
+class RestoreBatchesRequest(Request[RestoreBatchesResponse], frozen=True):
+    """Appends the batches in the payload to a partition of an incomplete topic, and returns its end.
+
+    A batch is appended only if its base offset is the end of the partition, so none is appended twice.
+    """
+
+    topic_id: bytes
+    partition: int
+
+    api = 182
+    response = RestoreBatchesResponse
+
+
+class RestoreOffsetsRequest(Request[Empty], frozen=True):
+    """Commits a group's offsets in incomplete topics, even if the group has members that wait for them."""
+
+    topic_id: bytes
+    partition: int
+    group_id: str
+    offsets: list[GroupOffset]
+    is_native: bool
+    """Whether raftlog's own client has committed the original offsets, which then expire later."""
+
+    api = 183
+    response = Empty
+
+
+class FinishRestoreRequest(Request[RestoresResponse], frozen=True):
+    """Opens restored topics to their readers and writers, all in one step."""
+
+    topic_ids: list[bytes]
+
+    api = 184
+    response = RestoresResponse
