@@ -66,6 +66,7 @@ nav:
       - docs/DEPLOYMENTS.md
       - docs/STATE.md
       - docs/WINDOWS.md
+      - docs/AGGREGATES.md
       - docs/JOINS.md
       - docs/REGROUP.md
       - docs/STATE_TOOLS.md

@@ -37,7 +37,7 @@ from raftlog.util.units import Size, Span, number_in, seconds_of
 if TYPE_CHECKING:
     from ray.data import Dataset
 
-    from raftlog import aio, config, errors, joins, schemas, serde, serve, testing, windows
+    from raftlog import agg, aio, config, errors, joins, schemas, serde, serve, testing, windows
     from raftlog.client.admin.client_certificates import ClientCertificateDescription
     from raftlog.client.admin.descriptions import (
         BrokerDescription,
@@ -142,6 +142,7 @@ __all__ = [
     "WorkerDescription",
     "WriteResult",
     "__version__",
+    "agg",
     "aio",
     "config",
     "connect",
@@ -230,7 +231,7 @@ _MODULE_BY_NAME = {
     "WriteResult": "raftlog.data.write_result",
 }
 _SUBMODULES = frozenset(
-    {"schemas", "aio", "config", "console", "errors", "joins", "serde", "serve", "testing", "windows"}
+    {"schemas", "agg", "aio", "config", "console", "errors", "joins", "serde", "serve", "testing", "windows"}
 )
 
 

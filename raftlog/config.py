@@ -761,7 +761,7 @@ class ProcessConfig(Settings):
     """The maximum number of input records in one batch. If you set this, each batch has its own
     transaction. Otherwise an exactly-once worker with a backlog may commit several batches together. During a
     commit, a worker may already call the function for one further batch. The default rises to
-    ``2 * batch_size * threads`` if that is larger.
+    ``2 * batch_size * threads`` if that is larger, and to 10,000 for a window with named aggregates.
     """
     batch_size: Annotated[int, Field(ge=1)] | None = None
     """If set, the function receives lists of up to this many records, and returns one result for each. A

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftlog import serde as serdes
 from raftlog.errors import ConfigError
+from raftlog.record.time_field import TimeField
 from raftlog.util.units import Span, number_in
 
 if TYPE_CHECKING:
@@ -105,8 +106,9 @@ class EventTime:
         lateness: How far a record may lag behind the newest one of its partition, such as "10s", before the
             watermark passes it. Late records go to the topic ``<group>.late``. With "upstream", the
             watermarks come from a stage that was built by hand, and that sets ``forward``.
-        timestamp: Returns a record's time in milliseconds since the epoch. By default, the time is
-            ``record.timestamp_ms``.
+        timestamp: The name of the field with a record's time, which is a number of milliseconds since the
+            epoch or an ISO 8601 string with a time zone. It may also be a function that takes a record and
+            returns milliseconds. By default, the time is ``record.timestamp_ms``.
         idle: After a partition has had no records for this long, it no longer holds back other inputs or the
             next stage, and its watermark advances with the clock.
         forward: Write the watermarks to the sink, for a next stage with ``lateness="upstream"``.
@@ -123,13 +125,17 @@ class EventTime:
     def __init__(
         self,
         lateness: Span,
-        timestamp: Callable[[Record], int] | None = None,
+        timestamp: str | Callable[[Record], int] | None = None,
         idle: Span | None = None,
         forward: bool = False,
         hold: Span = 0,
     ) -> None:
+        if isinstance(timestamp, str):
+            timestamp = TimeField(timestamp)
         if not (timestamp is None or callable(timestamp)):
-            raise ConfigError(f"timestamp must be a function of a record, or None, got {timestamp!r}")
+            raise ConfigError(
+                f"timestamp must be a function of a record, the name of a field or None, got {timestamp!r}"
+            )
         if lateness == "upstream" and idle is not None:
             raise ConfigError('idle cannot be used with lateness="upstream": set it in the first stage')
         self.lateness_ms = None if lateness == "upstream" else span_ms(lateness, "lateness", 0)

@@ -1,7 +1,7 @@
 """Windows for ``log.process``, which aggregate the records of each key by event time::
 
     log.process("clicks", "counts", "count",
-                raftlog.windows.tumbling("1m", lambda n, record: n + 1, initial=0),
+                raftlog.windows.tumbling("1m", raftlog.agg.count()),
                 event_time=raftlog.EventTime(lateness="10s"))
 
 When the watermark reaches the end of a window, the window produces one JSON record with the fields ``start``,
@@ -11,11 +11,14 @@ exclusive. A record counts in each of its windows that is still open, and is lat
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from raftlog import serde as serdes
+from raftlog.client.processing.state.aggregate_set import AggregateSet
+from raftlog.client.processing.state.aggregates import Aggregate
+from raftlog.client.processing.state.named_windows import NamedFixedWindows, NamedSessionWindows
 from raftlog.client.processing.state.window_operators import Add, FixedWindows, Rekey, SessionWindows, Window
 from raftlog.errors import ConfigError
 from raftlog.stateful import span_ms
@@ -28,8 +31,8 @@ _Hopping, _Session = FixedWindows, SessionWindows  # the names under which relea
 
 def tumbling(
     size: Span,
-    add: Add,
-    initial: Any,
+    add: Add | Aggregate | Mapping[str, Aggregate],
+    initial: Any = ...,
     *,
     serde: serdes.Serde[Any] = serdes.json,
     key: Rekey | None = None,
@@ -41,9 +44,10 @@ def tumbling(
 
     Args:
         size: The length of a window, such as "1m".
-        add: Called with the aggregate and a record, and returns the new aggregate.
-        initial: The aggregate of an empty window.
-        serde: Stores the aggregate while the window is open.
+        add: An aggregate from ``raftlog.agg``, or a dict of them. It may also be a function, which is called
+            with the aggregate so far and a record, and returns the new aggregate.
+        initial: The aggregate of an empty window. A function requires it.
+        serde: Stores the aggregate of a function while the window is open.
         key: Called with the key, the start and the end of a closed window, and returns the key of its output.
         offset: Makes all windows begin this much later. With "6h", a day runs from 06:00 to 06:00.
         timezone: Aligns the windows to the clocks of a time zone, such as "Europe/Berlin". A day then has 23
@@ -62,8 +66,8 @@ def tumbling(
 def hopping(
     size: Span,
     step: Span,
-    add: Add,
-    initial: Any,
+    add: Add | Aggregate | Mapping[str, Aggregate],
+    initial: Any = ...,
     *,
     serde: serdes.Serde[Any] = serdes.json,
     key: Rekey | None = None,
@@ -75,14 +79,17 @@ def hopping(
     size_ms, step_ms, offset_ms = span_ms(size, "size"), span_ms(step, "step"), span_ms(offset, "offset", 0)
     if step_ms > size_ms:
         raise ConfigError(f"step must be at most size={size!r}, or records would be dropped, got {step!r}")
-    return FixedWindows(size_ms, step_ms, offset_ms, _zone_name(timezone), add, initial, serde, key, early)
+    shape = size_ms, step_ms, offset_ms, _zone_name(timezone)
+    if (aggregates := _named(add, initial, serde)) is not None:
+        return NamedFixedWindows(shape, aggregates, key, early)
+    return FixedWindows(*shape, add, initial, serde, key, early)
 
 
 def session(
     gap: Span,
-    add: Add,
-    initial: Any,
-    merge: Callable[[Any, Any], Any],
+    add: Add | Aggregate | Mapping[str, Aggregate],
+    initial: Any = ...,
+    merge: Callable[[Any, Any], Any] | None = None,
     *,
     serde: serdes.Serde[Any] = serdes.json,
     key: Rekey | None = None,
@@ -91,9 +98,28 @@ def session(
     """Return windows that end ``gap`` after the last of their records. See :func:`tumbling`.
 
     A record that arrives out of order can connect two sessions. ``merge`` is then called with the earlier and
-    the later aggregate, and returns their combination.
+    the later aggregate, and returns their combination. Named aggregates need no ``merge``.
     """
+    if (aggregates := _named(add, initial, serde, merge)) is not None:
+        return NamedSessionWindows(span_ms(gap, "gap"), aggregates, key, early)
+    if merge is None:
+        raise ConfigError("a session with a function requires merge, which combines two of its aggregates")
     return SessionWindows(span_ms(gap, "gap"), merge, add, initial, serde, key, early)
+
+
+def _named(add: Any, initial: Any, serde: serdes.Serde[Any], merge: object = None) -> AggregateSet | None:
+    """Return the named aggregates in ``add``, or None for a function. Reject arguments that do not fit."""
+    if not isinstance(add, Aggregate | Mapping):
+        if initial is ...:
+            raise ConfigError(
+                "add must be an aggregate such as agg.count(), a dict of aggregates, or a function together "
+                f"with initial=, got {add!r} without initial"
+            )
+        return None
+    given = {"initial": initial is not ..., "merge": merge is not None, "serde": serde != serdes.json}
+    if names := [name for name, is_given in given.items() if is_given]:
+        raise ConfigError(f"{' and '.join(names)} can only be passed with a function, but add is {add!r}")
+    return AggregateSet(add)
 
 
 def _zone_name(timezone: str | ZoneInfo | None) -> str | None:

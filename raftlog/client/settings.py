@@ -191,7 +191,8 @@ class ProcessSettings(TypedDict, total=False):
     - batch_records = 500: The maximum number of input records in one batch. If you set this, each batch has
       its own transaction. Otherwise an exactly-once worker with a backlog may commit several batches
       together. During a commit, a worker may already call the function for one further batch. The default
-      rises to ``2 * batch_size * threads`` if that is larger.
+      rises to ``2 * batch_size * threads`` if that is larger, and to 10,000 for a window with named
+      aggregates.
     - batch_size = None: If set, the function receives lists of up to this many records, and returns one
       result for each. A result that is an exception makes its record a dead letter.
     - threads = 1: The number of simultaneous calls in each worker, also for ``async`` functions.

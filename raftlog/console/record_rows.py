@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftlog.client.extension import Aborted, is_hidden
+from raftlog.client.extension import Aborted, is_hidden, window_results
 from raftlog.errors import CorruptBatch
 from raftlog.record.batch import BatchHeader, Compression
 from raftlog.record.codec import decode_batch, uncompressed
@@ -78,6 +78,8 @@ class Row(msgspec.Struct, omit_defaults=True):
     """The timestamp as a string if it is too large for a JavaScript number, and otherwise empty."""
     key: DisplayData | None = None
     value: DisplayData | None = None
+    windows: DisplayData | None = None
+    """The results so far as JSON, if the record stores open windows of a pipeline."""
     headers: list[tuple[str, DisplayData | None]] = []
     more_headers: int = 0
     """The number of headers that were omitted from ``headers``."""
@@ -215,6 +217,7 @@ def _row(entry: _Entry, partition: int, size_max: int) -> Row:
         if abs(row.timestamp_ms) > _JS_INTEGER_MAX:
             row.exact_ms = str(row.timestamp_ms)
         row.key, row.value = to_display_data(record.key, size_max), to_display_data(record.value, size_max)
+        row.windows = to_display_data(window_results(record), size_max)
         row.headers = [
             (name, to_display_data(value, size_max)) for name, value in record.headers[:PREVIEW_HEADERS_MAX]
         ]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
-from raftlog.client.extension import READ_UNCOMMITTED, OffsetFinder, cluster_of, partition_of
+from raftlog.client.extension import READ_UNCOMMITTED, OffsetFinder, cluster_of, partition_of, window_results
 from raftlog.console.listing import bool_param, int_param, parse_number
 from raftlog.console.record_follow import follow
 from raftlog.console.record_rows import DETAIL_BYTES, record_at, to_display_data
@@ -101,6 +101,7 @@ async def one_record(request: web.Request) -> web.Response:
         {
             "key": to_display_data(record.key, DETAIL_BYTES),
             "value": to_display_data(record.value, DETAIL_BYTES),
+            "windows": to_display_data(window_results(record), DETAIL_BYTES),
             "headers": [(name, to_display_data(value, DETAIL_BYTES)) for name, value in record.headers],
         }
     )

@@ -26,6 +26,7 @@ MODULES: Final = {
     "raftlog": _MAIN,
     "raftlog.schemas": _MAIN,
     "raftlog.windows": _MAIN,
+    "raftlog.agg": _MAIN,
     "raftlog.joins": _MAIN,
     "raftlog.aio": "api-aio.md",
     "raftlog.serve": "api-serve.md",

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from raftlog.client.processing.caller import is_async, is_callable_class
+from raftlog.client.processing.state.named_windows import BATCH_RECORDS, NamedWindows
 from raftlog.client.processing.state.operator import Operator
 from raftlog.client.processing.work import Work
 from raftlog.config import FAILURES_MAX, ProcessConfig
@@ -70,6 +71,9 @@ def describe_work(
             )
         settings = {**settings, "state": fn.state}
     config = ProcessConfig(**settings)
+    if isinstance(fn, NamedWindows) and "batch_records" not in given:
+        config = config.model_copy(update={"batch_records": BATCH_RECORDS})
+        config.model_fields_set.discard("batch_records")  # as with any default, batches may share a commit
     _check_function(fn, config)
     name = config.transactional_id or f"{(pipeline_of_stage(group) or group)[:200]}-{uuid.uuid4().hex}"
     # These settings say exactly how many failures the caller accepts.

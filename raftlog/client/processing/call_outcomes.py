@@ -275,6 +275,8 @@ class CallOutcomes:
     def _carry_out(self, ruling: Ruling) -> None:
         for suspect in ruling.bad:
             self._report.make_dead_letter(suspect.item, suspect.error, suspect.item.attempts)
+        if (first := ruling.misspelt_at) is not None:
+            raise self._report.no_valid_record_error(first.item.record, first.error) from first.error
         if (last := ruling.broken_at) is not None:
             details = {"outage_s": OUTAGE_AT_END_S} if self._policy.has_given_up else {}
             raise self._report.broken_function_error(last.item.record, last.error, **details) from last.error

@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raftlog.client.processing.network_errors import is_network_failure
 from raftlog.client.processing.runner import Raised, call_guarded
+from raftlog.errors import InvalidField
 
 Code: TypeAlias = Literal["deserializer", "timestamp", "function", "timer", "output"]
 """A piece of code that is judged separately. A join's ``combine`` is the "function" when it is called for a
@@ -44,11 +45,17 @@ class Failure(NamedTuple):
     """False for a returned exception or a rejected output. Those use no retries, and the function is called
     again only to tell them from an outage.
     """
+    is_invalid_field: bool = False
+    """Whether a named field is missing or unusable. That cannot be an outage, so retries are pointless, but
+    one witness must still show that the program has named the right field.
+    """
 
     @classmethod
     def of(cls, error: BaseException, code: Code, *, is_retried: bool = True) -> Failure:
         """Describe an error, which ``code`` has raised unless :func:`blame` has named other code."""
         code, is_proven = vars(error).get(_BLAME, (code, False))
+        if isinstance(error, InvalidField):
+            return cls(code, is_retried=False, is_invalid_field=True)
         return cls(code, not is_proven and is_network_failure(error), is_proven, is_retried)
 
 
@@ -112,6 +119,8 @@ class History:
     def __init__(self, *, has_sink: bool, has_windows: bool) -> None:
         self.with_outputs: Final[set[Code]] = set()
         """The code that has ever had an output."""
+        self.succeeded: Final[set[Code]] = set()
+        """The code that has ever succeeded."""
         self._has_sink = has_sink
         self._began_at: float | None = None
         self._silent_lead: Counter[Code] = Counter()
@@ -130,6 +139,7 @@ class History:
         a network failure. Its successes count together instead, if they are too many to be skipped records.
         """
         self.with_outputs.update(success.with_outputs)
+        self.succeeded.update(success.ran)
         if self._began_at is None:
             self._began_at = now
         if self._unwitnessed:
@@ -156,6 +166,10 @@ class History:
         elif failure.is_network:
             lead = self._silent_lead[failure.code]
             self._silent_lead[failure.code] = max(lead - SILENT_CALLS_PER_FAILURE, 0)
+
+    def may_be_misspelt(self, failure: Failure) -> bool:
+        """Return whether a failure concerns a field, and no record so far has had valid fields."""
+        return failure.is_invalid_field and failure.code not in self.succeeded
 
     def are_few(self, code: Code, count: int) -> bool:
         """Return whether this many more failures of some code may be judged without a witness."""

@@ -11,6 +11,8 @@ not go down again. If several records fail with no witness between them, the wor
 call at a time, in rounds with a growing backoff, and each round retries the oldest suspect and then tries
 some later records.
 
+A record with an invalid field fails in the same way every time, so one failure and one witness are enough.
+
 Some settings replace this with *counting*, where a record is bad once it has used up its retries. Queues
 always count. docs/contributing/ARCHITECTURE.md gives the reasons for the rules.
 """
@@ -169,6 +171,14 @@ class Suspect:
         """Whether further tries of this record alone cannot lead to a verdict."""
         return self.confirmed is not None or (self.witnessed is None and self.tries >= self.quick_tries)
 
+    def has_witness_in(self, items: Sequence[Item[Any]], success: Success) -> bool:
+        """Return whether the successful calls of these records show that the failed code is working."""
+        if self.failure.is_invalid_field:  # another topic may have other fields, and a tombstone has none
+            topic = self.item.record.topic
+            if not any(each.record.topic == topic and each.record.value is not None for each in items):
+                return False
+        return success.is_witness_for(self.failure)
+
     def is_ready_to_confirm(self, now: float) -> bool:
         """Return whether the record has a witness, and the retry that may confirm its failure is due."""
         return (
@@ -189,6 +199,8 @@ class Ruling:
     """The records that are no longer suspects, and are called again as if they were new."""
     broken_at: Suspect | None = None
     """The record at which the worker stops, because ``failures_max`` is reached."""
+    misspelt_at: Suspect | None = None
+    """The record at which a call with ``until`` stops, because no record has had valid fields."""
 
 
 class Next(Enum):
@@ -435,7 +447,7 @@ class FailurePolicy:
         if recovered := [self.suspects.pop(item) for item in items if item in self.suspects]:
             self._note_recovery(recovered[0], now, ruling)
         for suspect in list(self.suspects.values()):
-            if not self.rules.waits_out_outages or success.is_witness_for(suspect.failure):
+            if not self.rules.waits_out_outages or suspect.has_witness_in(items, success):
                 suspect.is_in_streak, suspect.failing_since = False, None
                 if not self.is_counting and self._note_witness(suspect, ticket, now):
                     ruling.bad.append(self.suspects.pop(suspect.item))
@@ -449,6 +461,8 @@ class FailurePolicy:
 
     def _note_witness(self, suspect: Suspect, ticket: Ticket, now: float) -> bool:
         """Note a success that is a witness for this suspect, and return whether it completes the verdict."""
+        if suspect.failure.is_invalid_field:
+            return not suspect.is_running
         if suspect.witnessed is not None:
             is_second = suspect.confirmed is not None and ticket.number > suspect.confirmed
             return is_second and not suspect.is_running
@@ -496,6 +510,10 @@ class FailurePolicy:
             suspect.failing_since = now
         if self.failing_since is None:
             self.failing_since = now
+        if failure.is_invalid_field and not self._round.number:
+            self._round.backoff_s = 0.0  # the search for a witness puts no load on any service
+        if self._ends_without_valid_fields(failure, now):
+            return Ruling(misspelt_at=next(iter(self.suspects.values())))
         if not self.is_counting and now >= self._gives_up_at():
             self._given_up_on = failure
             for each in self.suspects.values():
@@ -511,6 +529,11 @@ class FailurePolicy:
             suspect.due_at = min(suspect.due_at, self._next_deadline(now))
         return Ruling(self._judge_lone(now))
 
+    def _ends_without_valid_fields(self, failure: Failure, now: float) -> bool:
+        if self.is_counting or not (self.rules.has_end and self.history.may_be_misspelt(failure)):
+            return False
+        return now >= min(self._lone_at(is_network=False), self._gives_up_at())
+
     def note_cost(self, failure: Failure, ticket: Ticket, now: float) -> None:
         """Note a failed call for the pace of probing. This is all that a whole batch's failure tells."""
         # A burst of bad records is passed at full speed, unless a recent recovery suggests a rate limit.
@@ -524,7 +547,7 @@ class FailurePolicy:
     def _open(
         self, item: Item[Any], error: BaseException, failure: Failure, is_cheap: bool, now: float
     ) -> Suspect:
-        needed = self.rules.retries + 1 if failure.is_retried else 2
+        needed = self.rules.retries + 1 if failure.is_retried else 1 if failure.is_invalid_field else 2
         suspect = Suspect(item, error, failure, self.ticket(now), self._successes, needed, needed)
         if not self._needs_no_witness(item, failure):
             if self._is_probing or (self.rules.is_ordered and self.suspects):
@@ -563,7 +586,11 @@ class FailurePolicy:
 
     def _has_waited_for_witness(self, failure: Failure, doubtful: int, now: float) -> bool:
         is_due = now >= self._lone_at(is_network=failure.is_network)
-        return is_due and self.history.are_few(failure.code, doubtful)
+        return (
+            is_due
+            and self.history.are_few(failure.code, doubtful)
+            and not self.history.may_be_misspelt(failure)
+        )
 
     def _confirm(self, suspect: Suspect, witnessed: Ticket, ticket: Ticket, now: float) -> None:
         """Accept a failure that follows the first witness, if the suspect has had enough chances."""

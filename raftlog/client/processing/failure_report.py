@@ -125,6 +125,15 @@ class FailureReport:
             **details,
         )
 
+    def no_valid_record_error(self, record: Record, error: BaseException) -> ProcessingFailed:
+        """Build the error that ends a call with ``until`` in which no record has had the named fields."""
+        return self.stop_error(
+            record,
+            f"at {place_of(record)}, because no record has been valid: {format_error(error)}",
+            hint="correct the program and start it again, or pass failures_max=1_000_000 once to make dead "
+            "letters of these records",
+        )
+
     def invalid_return_error(self, record: Record, returned: BaseException) -> InvalidRecord:
         """Build the error that stops the worker when the function returns an invalid value."""
         return InvalidRecord(

@@ -15,14 +15,16 @@ from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.client.consumer import aio_table, sync_table
 from raftlog.client.consumer.table_view import Format, RowBuilder, Rows
 from raftlog.client.processing.state import layout, values
+from raftlog.client.processing.state.aggregates import TAG_START, result_of
 from raftlog.client.processing.state.function import FUNCTION
+from raftlog.client.processing.state.named_windows import IDENTITY_START
 from raftlog.client.processing.state.window_blocks import open_windows
 from raftlog.errors import ConfigError, StateMismatch
 from raftlog.record.types import Record
 from raftlog.stateful import check_serde
 from raftlog.util.names import name_with_suffix
 
-WINDOW_IDENTITIES: Final = ("tumbling(", "hopping(", "session(")
+WINDOW_IDENTITIES: Final = ("tumbling(", "hopping(", "session(", IDENTITY_START)
 
 
 class _Owner(msgspec.Struct):
@@ -30,6 +32,14 @@ class _Owner(msgspec.Struct):
 
     version: int
     identity: str | None = None
+
+
+class _NamedBlocks(dict[bytes, Any]):
+    """A row with stored forms of named aggregates. The row itself has to say so, because the copies of a
+    table share their rows, and only one of them sees the identity.
+    """
+
+    __slots__ = ()
 
 
 class StateFormat(Format):
@@ -51,6 +61,7 @@ class StateFormat(Format):
         self._arguments = group, windows, serde, key_serde
         self._group = group
         self._has_windows = windows
+        self._row_type: type[dict[bytes, Any]] = dict
 
     def __reduce__(self) -> tuple[type[StateFormat], tuple[Any, ...]]:
         return StateFormat, self._arguments
@@ -65,7 +76,7 @@ class StateFormat(Format):
         return sys.getsizeof(value) + sum(map(sys.getsizeof, parts))
 
     def check_identity(self, identity: str | None) -> None:
-        """Raise ConfigError unless the state of this operator can be decoded. Release 1.1 stores None."""
+        """Prepare to decode the state of this operator, or raise ConfigError. Release 1.1 stores None."""
         if identity is None:
             return
         if not (is_window := identity.startswith(WINDOW_IDENTITIES)) and identity != FUNCTION:
@@ -78,6 +89,7 @@ class StateFormat(Format):
                 f"group {self._group} runs {identity if is_window else 'a function, and no window'}",
                 hint=f"pass windows={is_window}",
             )
+        self._row_type = _NamedBlocks if identity.startswith(IDENTITY_START) else dict
 
     def apply(self, rows: Rows, entries: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Apply changed entries. Each row is replaced at once, because other threads may be reading it."""
@@ -89,7 +101,7 @@ class StateFormat(Format):
                 continue
             key, slot = layout.split_address(address)
             if key not in changed:
-                changed[key] = dict(rows.get(key, ()))
+                changed[key] = self._row_type(rows.get(key, ()))
             if value is None:
                 changed[key].pop(slot, None)
             else:
@@ -102,7 +114,23 @@ class StateFormat(Format):
 
 
 def _decode_windows(serde: serdes.Serde[Any], blocks: Any) -> list[dict[str, Any]]:
-    return [{"start": start, "end": end, "value": value} for start, end, value in open_windows(blocks, serde)]
+    return [
+        {"start": start, "end": end, "value": result_of(value) if type(blocks) is _NamedBlocks else value}
+        for start, end, value in open_windows(blocks, serde)
+    ]
+
+
+def window_results(record: Record) -> bytes | None:
+    """Return the open windows in a record of a state topic as JSON, or None if it has no readable windows."""
+    if not (record.key and record.value and record.key.startswith(layout.SLOT_PREFIX)):
+        return None
+    blocks = {layout.split_address(record.key)[1]: layout.value_of(record.value)}
+    if TAG_START in record.value:  # a single record does not have the identity
+        blocks = _NamedBlocks(blocks)
+    try:
+        return values.as_json(_decode_windows(serdes.json, blocks))
+    except Exception:  # noqa: BLE001  the record may belong to a join or a serde, or hold anything at all
+        return None
 
 
 class _StateBuilder(RowBuilder):

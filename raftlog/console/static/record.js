@@ -58,7 +58,7 @@ export function recordRow(page, row, isNew) {
     h("span", { class: "content" },
       kind && h("span", { class: `badge ${row.kind}`, title: kind[1] }, kind[0]),
       row.note && h("span", { class: "bad" }, row.note),
-      isRecord(row) && (row.value ? line(row.value, page.marked) : h("span", { class: "badge", title: "A record without a value. In a compacted topic, it deletes its key" }, "tombstone"))),
+      isRecord(row) && (row.value ? line(row.windows ?? row.value, page.marked) : h("span", { class: "badge", title: "A record without a value. In a compacted topic, it deletes its key" }, "tombstone"))),
     h("span", { class: "size" }, row.value ? bytes(row.value.size) : ""),
   );
   return h("li", { class: isNew ? "new" : null }, opener, detail);
@@ -79,7 +79,7 @@ export function line(data, marked) {
 
 async function fill(page, row, detail) {
   let shown = row;
-  const isCut = [row.key, row.value, ...row.headers?.map(([, value]) => value) ?? []].some((data) => data?.is_cut) || row.more_headers;
+  const isCut = [row.key, row.value, row.windows, ...row.headers?.map(([, value]) => value) ?? []].some((data) => data?.is_cut) || row.more_headers;
   if (isCut) {
     update(detail, h("p", { class: "muted" }, "Loading…"));
     try {
@@ -101,7 +101,8 @@ async function fill(page, row, detail) {
     detail,
     KINDS[row.kind] && h("p", { class: "muted" }, `${KINDS[row.kind][1]}.`),
     h("div", { class: "tools" }, factsLine(facts), !row.kind && sendButtons(page, row, shown)),
-    isRecord(row) && (shown.value ? part(page, row, "value", "Value", shown.value) : h("p", { class: "muted" }, "A tombstone: the record has no value.")),
+    shown.windows && part({ marked: page.marked }, row, "windows", "Open windows", shown.windows),
+    isRecord(row) && (shown.value ? part(page, row, "value", shown.windows ? "Stored value" : "Value", shown.value) : h("p", { class: "muted" }, "A tombstone: the record has no value.")),
     shown.key && part(page, row, "key", "Key", shown.key, h("button", { type: "button", class: "small", onclick: () => page.onlyKey(patternOf(shown.key)) }, "Filter by this key")),
     headerList(shown.headers),
     isRecord(row) && page.commandFor(row),

@@ -19,7 +19,8 @@ from raftlog.client.processing.state.operator import LATE, Effect, Operator, Sco
 from raftlog.client.processing.state.partition import RETRIED_SLOT, PartitionState, TimerRecord
 from raftlog.client.processing.state.window_operators import FixedWindows
 from raftlog.client.processing.work import Output, Work
-from raftlog.errors import InvalidRecord
+from raftlog.errors import InvalidField, InvalidRecord
+from raftlog.record.time_field import TimeField
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER
 
@@ -88,13 +89,23 @@ class StateCall:
         extract = None if self._event_time is None else self._event_time.timestamp
         if extract is None or record.topic in self._regrouped:
             return record.timestamp_ms
+        if record.value is None and isinstance(extract, TimeField) and self._is_table(record.topic):
+            return record.timestamp_ms  # a tombstone has no fields, but must still delete its row
         given = self._deserialized(record)
         try:
             at = index(extract(given))
+        except InvalidField as error:
+            # An earlier record is no witness, because the producer may have renamed the field since.
+            blame(error, "timestamp")
+            raise
         except Exception as error:  # noqa: BLE001  the timestamp function is user code, and may raise anything
             at = self._extract_again(extract, record, error)
         self._last_timed = record
         return at
+
+    def _is_table(self, topic: str) -> bool:
+        position = self.operator.table_input
+        return self.work.feeds_table or (position is not None and topic == self.work.source[position])
 
     def _extract_again(self, extract: Callable[[Record], int], record: Record, first: Exception) -> int:
         """Return the time if a retry of the timestamp function succeeds, and raise its error if not."""

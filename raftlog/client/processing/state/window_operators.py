@@ -78,6 +78,11 @@ class Window(ABC):
     def __call__(self, record: Record, state: KeyState) -> Any:
         """Add a record to its windows, and return the early results, if there are any."""
 
+    @staticmethod
+    def _result_of(stored: Any) -> Any:
+        """Return the value that an output has for this aggregate."""
+        return stored
+
     def _new_aggregate(self) -> Any:
         """Return a fresh copy of the initial value, because ``add`` may change it in place."""
         if self._initial is None:
@@ -99,7 +104,7 @@ class Window(ABC):
         return [self._output(key, *each) for each in closed]
 
     def _output(self, key: bytes, start: int, end: int, aggregate: Any, is_final: bool = True) -> Output:
-        result = {"start": start, "end": end, "value": aggregate}
+        result = {"start": start, "end": end, "value": self._result_of(aggregate)}
         if self._early:
             result["final"] = is_final
         try:
@@ -117,7 +122,7 @@ def _unchanged(aggregate: Any) -> Any:
     return aggregate
 
 
-class _WindowOperator(Window, Operator):
+class WindowOperator(Window, Operator):
     """Keeps windows in blocks, each of which has a timer for its first window."""
 
     converts_main_entries = True
@@ -214,7 +219,7 @@ class _Share(NamedTuple):
         return cls(slot, bounds, address_end, b"%d %s" % (bounds[0][1] - 1, header_of(bounds)))
 
 
-class FixedWindows(_WindowOperator):
+class FixedWindows(WindowOperator):
     """Tumbling and hopping windows."""
 
     _offset_ms = 0
@@ -256,7 +261,7 @@ class FixedWindows(_WindowOperator):
     def _bounds_at(self, at: int) -> _Bounds:
         return bounds_at(at, self._size_ms, self._step_ms, self._offset_ms, self._zone)
 
-    def _plan(self, at: int) -> list[_Share]:
+    def plan(self, at: int) -> list[_Share]:
         """Return the windows that contain this time, block by block."""
         if (plan := self._plans.get(grain := at // self._grain_ms)) is None:
             if len(self._plans) >= _PLANS_MAX:
@@ -303,7 +308,7 @@ class FixedWindows(_WindowOperator):
 
     def on_record(self, scope: Scope, record: Record) -> Any:
         """Add a record to those of its windows that are open. It is late if there is none."""
-        plan = self._plans.get(record.timestamp_ms // self._grain_ms) or self._plan(record.timestamp_ms)
+        plan = self._plans.get(record.timestamp_ms // self._grain_ms) or self.plan(record.timestamp_ms)
         if plan[-1].bounds[-1][1] <= scope.watermark:
             return LATE
         if self._size_ms <= self._step_ms:
@@ -371,7 +376,7 @@ class FixedWindows(_WindowOperator):
         def update(record: Record) -> tuple[bytes, bytes] | Literal[False]:
             nonlocal start, end, address_end, entry_start
             if not start <= record.timestamp_ms < end:
-                _, bounds, address_end, entry_start = self._plan(record.timestamp_ms)[0]
+                _, bounds, address_end, entry_start = self.plan(record.timestamp_ms)[0]
                 start, end = bounds[0]
             # No timer is due, so a window that still has an entry is open, and the record is not late.
             entry = entries.get(address := SLOT_PREFIX + (record.key or b"") + address_end)
@@ -404,7 +409,7 @@ class FixedWindows(_WindowOperator):
         return self._early_results(scope.key, changed, self._codec.load) or []
 
 
-class SessionWindows(_WindowOperator):
+class SessionWindows(WindowOperator):
     """Windows that grow and merge. As in Flink, two sessions also merge if they only touch."""
 
     is_ordered = True

@@ -1,0 +1,61 @@
+"""Named aggregates, which a window takes in place of a function::
+
+    window = raftlog.windows.tumbling("1m", {"orders": agg.count(), "revenue": agg.sum("amount")})
+
+``field`` names a field of the record's JSON value, or of the result of ``value_deserializer``. A dot selects
+a nested field, as in "order.cents". All aggregates of a field skip null, as in SQL. A record in which a field
+has the wrong type, or is missing without ``optional=True``, counts in none of the window's aggregates, and
+becomes a dead letter. See docs/AGGREGATES.md.
+"""
+
+from __future__ import annotations
+
+from raftlog.client.processing.state import aggregates
+from raftlog.client.processing.state.aggregates import Aggregate
+
+__all__ = ["Aggregate", "count", "distinct", "first", "last", "max", "mean", "min", "quantile", "sum"]
+
+
+def count(field: str | None = None, *, optional: bool = False) -> Aggregate:
+    """Count the records, without parsing them, or the numbers, strings and booleans in a field."""
+    return aggregates.Count(field, optional)
+
+
+def sum(field: str, *, optional: bool = False) -> Aggregate:
+    """Add the numbers in a field, in their order of arrival. Integers stay exact at any size."""
+    return aggregates.Sum(field, optional)
+
+
+def mean(field: str, *, optional: bool = False) -> Aggregate:
+    """Divide the sum of the numbers in a field by their count."""
+    return aggregates.Mean(field, optional)
+
+
+def min(field: str, *, optional: bool = False) -> Aggregate:
+    """Keep the lowest number in a field."""
+    return aggregates.Min(field, optional)
+
+
+def max(field: str, *, optional: bool = False) -> Aggregate:
+    """Keep the highest number in a field."""
+    return aggregates.Max(field, optional)
+
+
+def first(field: str, *, optional: bool = False) -> Aggregate:
+    """Keep the number, string or boolean with the lowest event time. In a tie, the first to arrive wins."""
+    return aggregates.First(field, optional)
+
+
+def last(field: str, *, optional: bool = False) -> Aggregate:
+    """Keep the number, string or boolean with the highest event time. In a tie, the last to arrive wins."""
+    return aggregates.Last(field, optional)
+
+
+def distinct(field: str, *, optional: bool = False) -> Aggregate:
+    """Count the different strings and integers in a field exactly. The window stores all of them."""
+    return aggregates.Distinct(field, optional)
+
+
+def quantile(field: str, q: float, *, optional: bool = False) -> Aggregate:
+    """Estimate, within 1%, the lowest number in a field that a share ``q`` of the numbers does not exceed."""
+    return aggregates.Quantile(field, q, optional)

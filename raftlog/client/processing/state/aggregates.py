@@ -1,0 +1,265 @@
+"""The implementation of ``raftlog.agg``: how each aggregate adds values, merges, and is stored.
+
+An aggregate's *stored form* is JSON, and is either its result or an array that begins with a tag, such as
+``["agg.mean", 30, 2]``. Readers of the state can therefore compute the results without having the program.
+"""
+
+from __future__ import annotations
+
+import json
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Sequence
+from math import ceil, copysign, isfinite, log
+from types import NoneType
+from typing import Any, ClassVar, Final, TypeAlias
+
+from raftlog.errors import ConfigError
+from raftlog.record.fields import Field, name_of, path_of
+
+ByKey: TypeAlias = dict[bytes, Any]
+"""The stored form that each key has in one window."""
+
+_NUMBERS: Final = frozenset({int, float, NoneType})
+_SCALARS: Final = _NUMBERS | {str, bool}
+_ACCURACY: Final = 0.0099
+"""The relative error of a quantile's bucket. The rest of the promised 1% is left for rounding."""
+_GROWTH: Final = (1 + _ACCURACY) / (1 - _ACCURACY)
+_LOG_GROWTH: Final = log(_GROWTH)
+_BUCKET_OF_ONE: Final = 40_000
+"""With this offset, even the smallest positive float has a positive bucket, so buckets sort as numbers do."""
+
+
+class Aggregate(ABC):
+    """One value of a window's result. The functions of ``raftlog.agg`` create aggregates."""
+
+    _types: ClassVar[frozenset[type]] = _NUMBERS
+    _empty: ClassVar[int | None] = None
+    """The stored form, and the result, without any values."""
+    _needs_field: ClassVar[bool] = True
+
+    def __init__(self, field: str | None, optional: bool) -> None:
+        if not isinstance(optional, bool):
+            raise ConfigError(f"optional must be True or False, got {optional!r}")
+        has_field = field is not None or self._needs_field
+        self._field = Field(path_of(field), self._types, optional) if has_field else None
+
+    def __repr__(self) -> str:
+        # This is part of the identity of stored state, so it must not change. It omits ``optional``, which
+        # does not affect the meaning of what is stored.
+        name = "" if self._field is None else json.dumps(name_of(self._field.path), ensure_ascii=False)
+        return f"{type(self).__name__.lower()}({name})"
+
+    @abstractmethod
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        """Return the stored form with one more value, which is not null. ``stored`` may be changed in place.
+
+        Raises:
+            OverflowError: a float would become infinite.
+        """
+
+    def _fold(
+        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
+    ) -> None:
+        """Add many values to their keys. A faster override must give exactly the same stored forms."""
+        add = self._add
+        for key, value, at in zip(keys, values, times, strict=True):
+            by_key[key] = add(by_key[key], value, at)
+
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        """Combine the stored forms of two sessions, both of which have values."""
+        return self._add(earlier, later, 0)
+
+
+def _finite(total: Any) -> Any:
+    if type(total) is float and not isfinite(total):
+        raise OverflowError
+    return total
+
+
+class Count(Aggregate):
+    """Stored as its result."""
+
+    _types, _empty, _needs_field = _SCALARS, 0, False
+
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        return stored + 1
+
+    def _fold(
+        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
+    ) -> None:
+        for key, count in Counter(keys).items():
+            by_key[key] += count
+
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        return earlier + later
+
+
+class Sum(Aggregate):
+    """Stored as its result."""
+
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        return value if stored is None else _finite(stored + value)
+
+    def _fold(
+        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
+    ) -> None:
+        # The built-in sum() compensates rounding errors from Python 3.12 on, so its results would depend on
+        # where a batch ends.
+        for key, value in zip(keys, values, strict=True):
+            total = by_key[key]
+            by_key[key] = value if total is None else total + value
+        for total in by_key.values():  # a sum that has become infinite stays so
+            _finite(total)
+
+
+class Mean(Aggregate):
+    """Stored as the tag, the sum and the count."""
+
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        float(value)  # the result is a float, so this rejects an integer that is too large for one
+        if stored is None:
+            return ["agg.mean", value, 1]
+        stored[1] += value
+        stored[2] += 1
+        if type(stored[1]) is float:
+            _finite(stored[1])
+        return stored
+
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        return ["agg.mean", _finite(earlier[1] + later[1]), earlier[2] + later[2]]
+
+
+class Min(Aggregate):
+    """Stored as its result."""
+
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        return value if stored is None or value < stored else stored
+
+    def _fold(
+        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
+    ) -> None:
+        for key, value in zip(keys, values, strict=True):
+            if (stored := by_key[key]) is None or value < stored:
+                by_key[key] = value
+
+
+class Max(Aggregate):
+    """Stored as its result."""
+
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        return value if stored is None or value > stored else stored
+
+    def _fold(
+        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
+    ) -> None:
+        for key, value in zip(keys, values, strict=True):
+            if (stored := by_key[key]) is None or value > stored:
+                by_key[key] = value
+
+
+class First(Aggregate):
+    """Stored as the tag, the value and its event time."""
+
+    _types = _SCALARS
+
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        return ["agg.first", value, at] if stored is None or at < stored[2] else stored
+
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        return self._add(earlier, later[1], later[2])
+
+
+class Last(First):
+    """Stored as the tag, the value and its event time."""
+
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        return ["agg.last", value, at] if stored is None or at >= stored[2] else stored
+
+
+class Distinct(Aggregate):
+    """Stored as the tag and a list of the values, in the order in which they first arrived."""
+
+    _types, _empty = frozenset({int, str, NoneType}), 0
+
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        if not stored:
+            return ["agg.distinct", [value]]
+        if value not in stored[1]:
+            stored[1].append(value)
+        return stored
+
+    def _fold(
+        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
+    ) -> None:
+        seen = {key: dict.fromkeys(by_key[key][1] if by_key[key] else ()) for key in set(keys)}
+        for key, value in zip(keys, values, strict=True):
+            seen[key][value] = None
+        for key, some in seen.items():
+            by_key[key] = ["agg.distinct", list(some)]
+
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        return ["agg.distinct", list(dict.fromkeys(earlier[1] + later[1]))]
+
+
+class Quantile(Aggregate):
+    """Stored as the tag, ``q``, the lowest and the highest value, and the count in each bucket.
+
+    The buckets grow geometrically, as in DDSketch, so each has the same relative error.
+    """
+
+    def __init__(self, field: str, q: float, optional: bool) -> None:
+        super().__init__(field, optional)
+        if isinstance(q, bool) or not isinstance(q, int | float) or not 0 <= q <= 1:
+            raise ConfigError(f"q must be a number from 0 to 1, such as 0.99, got {q!r}")
+        self._q = float(q)
+
+    def __repr__(self) -> str:
+        return f"{super().__repr__()[:-1]}, {self._q})"
+
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        value = float(value)
+        if stored is None:
+            stored = ["agg.quantile", self._q, value, value, {}]
+        elif value < stored[2]:
+            stored[2] = value
+        elif value > stored[3]:
+            stored[3] = value
+        number = _BUCKET_OF_ONE + ceil(log(abs(value)) / _LOG_GROWTH) if value else 0
+        counts, bucket = stored[4], str(number if value > 0 else -number)
+        counts[bucket] = counts.get(bucket, 0) + 1
+        return stored
+
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        counts = dict(Counter(earlier[4]) + Counter(later[4]))
+        return ["agg.quantile", self._q, min(earlier[2], later[2]), max(earlier[3], later[3]), counts]
+
+
+def _quantile_of(q: float, lowest: float, highest: float, counts: dict[str, int]) -> float:
+    total = sum(counts.values())
+    rank = ceil(round(q * total, 9))  # without rounding, 0.07 * 100 would be above 7
+    if rank <= 1 or rank == total:
+        return lowest if rank <= 1 else highest
+    for bucket in sorted(map(int, counts)):
+        if (rank := rank - counts[str(bucket)]) <= 0:
+            break
+    middle = _GROWTH ** (abs(bucket) - _BUCKET_OF_ONE - 1) * (1 + _ACCURACY) if bucket else 0.0
+    return min(max(float(f"{copysign(middle, bucket):.5g}"), lowest), highest)
+
+
+_RESULTS: Final[dict[str, Callable[..., Any]]] = {
+    "agg.mean": lambda total, count: total / count,
+    "agg.first": lambda value, at: value,
+    "agg.last": lambda value, at: value,
+    "agg.distinct": len,
+    "agg.quantile": _quantile_of,
+}
+TAG_START: Final = b'["agg.'
+"""Encoded stored forms that do not contain these bytes are their own results."""
+
+
+def result_of(stored: Any) -> Any:
+    """Return the result for a stored form, or for a dict of them. A result stays as it is."""
+    if type(stored) is dict:
+        return {name: result_of(each) if type(each) is list else each for name, each in stored.items()}
+    return _RESULTS[stored[0]](*stored[1:]) if type(stored) is list else stored
