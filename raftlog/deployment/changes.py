@@ -43,7 +43,7 @@ def _continues_with(rollout: Rollout, timeout_s: float, stop_first: bool) -> boo
     """Return whether a deploy in progress satisfies a request for the same version with these options."""
     if rollout.phase == "withdrawing":
         return False
-    # The options no longer matter once the version has passed the gate.
+    # After the gate, only the timeout still matters, and ``with_options`` changes it.
     return rollout.phase == "confirming" or (rollout.timeout_s, rollout.stop_first) == (timeout_s, stop_first)
 
 
@@ -113,7 +113,10 @@ def _groups_to_inherit(declaration: Declaration) -> tuple[LoopId, ...]:
 def with_options(
     declaration: Declaration, number: int, timeout_s: float, replaces_groups: bool
 ) -> Declaration:
-    """Store the options of a deploy that outlast it."""
+    """Store the options of a deploy that outlast it, or that may change while it is being confirmed."""
+    rollout = declaration.rollout
+    if rollout is not None and (rollout.version, rollout.phase) == (number, "confirming"):
+        declaration = replace(declaration, rollout=replace(rollout, timeout_s=float(timeout_s)))
     inherited = () if replaces_groups else declaration.version(number).inherited
     return with_version(declaration, number, timeout_s=float(timeout_s), inherited=inherited)
 

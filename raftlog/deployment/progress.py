@@ -33,7 +33,9 @@ class Group(NamedTuple):
     loops: tuple[LoopReport, ...]
     """The group's loops in the current runs."""
     progress_at_s: float
-    """When the group last showed progress, in seconds since the watch began, or 0 if it has not."""
+    """When the group last showed progress, in seconds since the watch began. Until its first progress, the
+    value is 0 during a deploy, and otherwise the time at which the group appeared.
+    """
 
     @property
     def succeeded(self) -> int:
@@ -150,7 +152,8 @@ class Watcher:
                 shows_progress = has_grown or _has_nothing_waiting(loops, lags.get(key))
             else:  # A working program may no longer need this loop, which is fine while nothing waits.
                 shows_progress = any(job.loops for job in live) and not lags.get(key)
-            groups.append(Group(key, loops, watched_s if shows_progress else progress_at_s.get(key, 0.0)))
+            last_s = progress_at_s.get(key, 0.0 if is_confirming else watched_s)
+            groups.append(Group(key, loops, watched_s if shows_progress else last_s))
         self.watch = Watch(number, watched_s, tuple(groups))
 
 

@@ -20,6 +20,7 @@ from raftlog.client.extension import cluster_of
 from raftlog.deployment import changes, decide, describe, packages
 from raftlog.deployment.declaration import (
     DEPLOYMENTS_MAX,
+    PREPARE_TIMEOUT_S,
     Declaration,
     Package,
     PackageRef,
@@ -170,7 +171,9 @@ class Supervisor:
             longest_s = max(timeout_s, declaration.version(number).timeout_s)
             declaration = changes.with_options(declaration, number, longest_s, replaces_groups=True)
             ticket = DeployTicket(number, number != declaration.current or declaration.rollout is not None)
-            return self._begin(declaration, number, timeout_s, stop_first, request)
+            # Only a timeout below the default shows that the user does not want to wait for that long.
+            wait_s = timeout_s if timeout_s < PREPARE_TIMEOUT_S else longest_s
+            return self._begin(declaration, number, wait_s, stop_first, request)
 
         await self._change(name, change)
         return ticket

@@ -187,6 +187,19 @@ def test_a_source_that_a_failed_version_has_added_causes_no_lag_and_no_loss(site
     assert site.kit.with_log(scenario) == ((0, 20, 0), (0, 25, 0))
 
 
+@pytest.mark.slow
+def test_records_behind_the_watermark_of_a_failed_version_are_kept_as_late_records(site):
+    async def run(log, fn, lateness, timestamp_ms):
+        async with log.producer() as producer:
+            await producer.send("in", b"%d" % timestamp_ms, b"key", timestamp_ms=timestamp_ms)
+        settings = stage(fn=fn, state=STATE, event_time=raftlog.EventTime(lateness), retries=0, until="end")
+        await log.process(**settings).wait()
+
+    for version in ((works, "1h", 1000), (broken, "1s", 9000), (works, "1h", 2000), (works, "1h", 9500)):
+        site.kit.with_log(lambda log, version=version: run(log, *version))
+    assert [*map(site.read, ("out", "in.dead", "g.late"))] == [[b"1000", b"9500"], [b"9000"], [b"2000"]]
+
+
 @pytest.mark.parametrize(
     ("history", "expected"),
     [

@@ -6,6 +6,7 @@ import contextlib
 import pytest
 
 import raftlog
+from raftlog.deployment.declaration import PREPARE_TIMEOUT_S
 from raftlog.deployment.observed import NOT_STARTED
 from raftlog.telemetry import catalogue
 from tests.deployment.program_kit import broken, copy, hangs, pipeline, stage
@@ -142,6 +143,47 @@ def test_a_long_task_has_until_the_timeout_and_the_command_says_what_it_waits_fo
 def test_a_program_may_create_its_loops_slowly(busy, steps):
     assert busy.deploy(pipeline(*steps)) == RUNNING
     assert has_every_result_once(busy)
+
+
+@slow
+def test_repeating_a_deploy_raises_the_timeout_of_a_version_that_has_passed_the_gate(site):
+    site.start_traffic(every_s=1000)
+    program = pipeline(stage(fn=takes_long))
+    site.begin(program, code="same", timeout_s=20)
+    site.loop.run_for(40)
+    assert site.deploy(program, code="same", timeout_s=200)[0] == 0
+
+
+def test_a_rollback_gives_a_slow_version_the_timeout_that_it_was_deployed_with(deployments):
+    deployments.deploy("works", timeout_s=3600)
+    deployments.deploy("works")
+    deployments.call("rollback", "app", None, PREPARE_TIMEOUT_S, False, False, "back")
+    deployments.until(lambda: deployments.declaration().rollout.phase == "confirming")
+    assert deployments.declaration().rollout.timeout_s == 3600
+
+
+@slow
+def test_a_loop_that_is_created_long_after_the_start_gets_its_own_time(site):
+    site.start_traffic(every_s=1000)
+    assert site.deploy(pipeline(FIRST, 150, SECOND | {"fn": hangs}))[0] == 0
+    site.loop.run_for(150)
+    assert (site.kit.status().state, len(site.kit.status().loops)) == ("running", 2)
+    site.loop.run_for(120)
+    assert site.kit.status().state == "stalled"
+
+
+@slow
+@pytest.mark.parametrize("order", ["none", "key"])
+def test_a_delayed_task_stalls_a_version_only_if_another_waits_behind_it(site, order):
+    async def put(log):
+        async with log.queue("in", group="g") as queue:
+            await queue.put(b"first", key=b"key", delay=3600)
+            await queue.put(b"second", key=b"key")
+
+    assert site.deploy(pipeline(stage(order=order)))[0] == 0
+    site.kit.with_log(put)
+    site.loop.run_for(140)
+    assert site.kit.status().state == ("stalled" if order == "key" else "running")
 
 
 @slow
