@@ -29,6 +29,7 @@ from typing import Any, Literal, Self, Unpack
 
 from raftlog.client import connect as clusters
 from raftlog.client.admin.groups import GroupMethods
+from raftlog.client.admin.points import PointMethods
 from raftlog.client.admin.queues import WORKERS, QueueMethods
 from raftlog.client.admin.schedules import ScheduleMethods
 from raftlog.client.admin.security import SecurityMethods
@@ -166,7 +167,15 @@ async def shutdown(name: str = "default", force: bool = False) -> None:
     await asyncio.to_thread(clusters.shutdown, name, force)
 
 
-class Log(TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, TransactionMethods, SecurityMethods):
+class Log(
+    TopicMethods,
+    GroupMethods,
+    QueueMethods,
+    ScheduleMethods,
+    TransactionMethods,
+    SecurityMethods,
+    PointMethods,
+):
     """A handle to a cluster. This is the async version of :class:`raftlog.Log`.
 
     Args:

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.archive import cuts, log_salvage
+from raftlog.archive import cuts, log_salvage, point_settings
 from raftlog.broker.replication import message_codec
 from raftlog.client.processing import joins
 from raftlog.net import handshake, rpc
@@ -99,6 +99,7 @@ FILES: Final[dict[str, tuple[Any, type]]] = {
     "`.snap`": (snapshot_file, snapshot_file.LogSnapshot),
     "`.idx`, first part": (index, index.SegmentSummary),
     "a cut": (cuts, cuts.Cut),
+    "`points/policy`": (point_settings, point_settings.Policy),
     "the spare copy of the metadata": (log_salvage, log_salvage.SpareMetadata),
 }
 

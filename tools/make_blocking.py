@@ -20,6 +20,7 @@ SOURCES = {
     "schedules": "ScheduleMethods",
     "transactions": "TransactionMethods",
     "security": "SecurityMethods",
+    "points": "PointMethods",
 }
 PROPERTIES = ("kafka_servers",)
 HEAD = '''"""The methods with which ``raftlog.Log`` administers a cluster. They wait for asynchronous ones.

@@ -3,7 +3,10 @@
 
 A cut is removed one hour after its successor was created, so a reader that has started on it has an hour to
 finish. The hour is measured on the monotonic clock of the leader that created the successor. The store's
-clock is used only for cuts that the current leader did not create.
+clock is used only for cuts that the current leader did not create. Some cuts stay for longer, as restore
+points (:mod:`raftlog.archive.point_expiry`).
+
+Cuts are removed before anything that they need. A cut that exists is therefore complete, and can be marked.
 
 A tail that a retained cut references is never removed. This is decided by names alone, regardless of any
 clock, so the leader reads each retained cut once. An unreferenced tail is either left over from a failed
@@ -19,8 +22,9 @@ no tails.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from dataclasses import dataclass
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final
 
@@ -28,10 +32,13 @@ import msgspec
 
 from raftlog.archive.bucket import Bucket, ListedObject
 from raftlog.archive.cuts import TAILS, TAKEOVER, Cut, cut_name, cut_number, encode_cut, list_cuts, read_cut
+from raftlog.archive.point_expiry import CutSummary, point_expiries
+from raftlog.archive.point_settings import read_marks, read_policy, remove_marks
 from raftlog.errors import DamagedData
 
 KEPT_MS: Final = 3_600_000
 _CONCURRENT_READS: Final = 32
+_TAILS_PER_YIELD: Final = 5000
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +57,8 @@ class _CutInfo:
     """
     created_s: float | None = None
     """When this leader created the cut, by the event loop's clock, or None if another leader created it."""
+    summary: CutSummary | None = None
+    has_data: bool = False
 
 
 class KeptCuts:
@@ -63,17 +72,27 @@ class KeptCuts:
 
     Attributes:
         oldest: The number of the oldest retained cut, not counting takeover cuts, or 0 if not yet known.
+        oldest_ms: The time of the oldest cut that has data, or 0 if not yet known.
+        changing: Held while cuts are being removed. Hold it to change the marks or the policy.
         taken: The number of the cut with which this cluster took over the archive or first used it, or -1 if
             not yet known.
     """
 
     def __init__(self, bucket: Bucket) -> None:
         self.oldest = 0
+        self.oldest_ms = 0
+        self.changing: Final = asyncio.Lock()
         self.taken = -1
         self._bucket = bucket
         self._cuts: dict[int, _CutInfo] = {}
-        self._last_reference: dict[str, int] = {}
-        """Maps the name of each archived log file (tail) to the number of the last cut that references it."""
+        self._listed: list[CutSummary] = []
+        """The undamaged cuts of the last listing."""
+        self._first_recent = 0
+        """The number of the first cut of the last hour, as of that listing."""
+        self._references: dict[str, tuple[int, int]] = {}
+        """Maps the name of each archived log file (tail) to the first and the last cut that reference it. The
+        cuts in between reference it too, except for those that a restore has abandoned.
+        """
         self._unreferenced_tails: set[str] = set()
         """The archived log files (tails) that no cut referenced at the time of the last listing."""
         self._listed_s = 0.0
@@ -86,16 +105,22 @@ class KeptCuts:
         """
         self._add(cut, asyncio.get_running_loop().time())
         if began_s > self._listed_s:
-            self._garbage |= self._unreferenced_tails - self._last_reference.keys()
+            self._garbage.update(name for name in self._unreferenced_tails if name not in self._references)
             self._unreferenced_tails.clear()
 
     def _add(self, cut: Cut, created_s: float | None) -> None:
         is_permanent = cut.kind == TAKEOVER
         self._cuts[cut.number] = _CutInfo(
-            cut.cluster_id, is_permanent, cut if is_permanent and cut.tails else None, created_s
+            cut.cluster_id,
+            is_permanent,
+            cut if is_permanent and cut.tails else None,
+            created_s,
+            CutSummary.of(cut),
+            bool(cut.tails),
         )
         for tail in cut.tails:
-            self._last_reference[tail.name] = max(cut.number, self._last_reference.get(tail.name, 0))
+            first, last = self._references.get(tail.name, (cut.number, cut.number))
+            self._references[tail.name] = min(first, cut.number), max(last, cut.number)
 
     async def look(self) -> dict[str, int]:
         """List the archive to determine which cuts (cluster snapshots) to keep and which archived log files
@@ -109,13 +134,21 @@ class KeptCuts:
         """
         listed = await list_cuts(self._bucket)
         there = {cut_number(each.name) for each in listed}
-        for number in [each for each in self._cuts if each not in there and each < max(there, default=0)]:
+        newest = max(there, default=0)
+        for number in [each for each in self._cuts if each not in there and each < newest]:
             del self._cuts[number]  # Another leader has removed this cut.
         await self._read(sorted(there - self._cuts.keys()))
-        self.oldest = self._find_oldest_cut_to_keep(listed)
+        self._first_recent = self._find_first_recent_cut(listed)
+        self._listed = [
+            known.summary.stored_at(each.modified_ms)
+            for each in listed
+            if (known := self._cuts.get(cut_number(each.name))) and known.summary
+        ]
+        # Another leader may have used one of these files in a cut that this one has only now read.
+        self._garbage = {name for name in self._garbage if name not in self._references}
         self.taken = self._find_takeover_cut_number()
         sizes = {each.name: each.size async for part in self._bucket.list(TAILS) for each in part}
-        self._unreferenced_tails = sizes.keys() - self._last_reference.keys() - self._garbage
+        self._unreferenced_tails = sizes.keys() - self._references.keys() - self._garbage
         self._listed_s = asyncio.get_running_loop().time()
         return sizes
 
@@ -133,8 +166,8 @@ class KeptCuts:
         for start in range(0, len(numbers), _CONCURRENT_READS):
             await asyncio.gather(*map(read, numbers[start : start + _CONCURRENT_READS]))
 
-    def _find_oldest_cut_to_keep(self, listed: Sequence[ListedObject]) -> int:
-        """Return the number of the oldest cut (cluster snapshot) to keep.
+    def _find_first_recent_cut(self, listed: Sequence[ListedObject]) -> int:
+        """Return the number of the oldest cut (cluster snapshot) that stays even if it is not a point.
 
         A cut is kept until its successor is an hour old. Cut numbers give the order of creation. If a
         timestamp is later than that of a following cut, the store's clock must have been ahead, so the
@@ -172,27 +205,62 @@ class KeptCuts:
                 before = known.cluster_id
         return taken
 
-    async def remove_old(self) -> None:
-        """Remove the objects that the last :meth:`look` found to be unneeded. Old cuts (cluster snapshots)
-        are removed before the archived log files (tails) that they reference.
+    async def remove_old(self, confirm_leadership: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Remove the cuts (cluster snapshots) that had expired at the last :meth:`look`, and then the
+        archived log files (tails) that no other cut references.
+
+        Args:
+            confirm_leadership: Raises if there is a later leader, which may be marking one of these cuts.
 
         Raises:
             ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
+            DamagedData: The policy cannot be read. Nothing was removed.
         """
-        # If this call is slow, the next scan may move the limit. The files of cuts that have not been removed
-        # yet must stay nevertheless.
-        oldest = self.oldest
-        for number, known in list(self._cuts.items()):
-            if number < oldest and known.takeover is not None:
+        async with self.changing:
+            # If this call is slow, the next scan may move the limit. The files of cuts that have not been
+            # removed yet must stay nevertheless.
+            listed, first_recent = self._listed, self._first_recent
+            if not listed:
+                return
+            policy, marks = await read_policy(self._bucket), await read_marks(self._bucket)
+            if confirm_leadership is not None:
+                await confirm_leadership()
+            now_ms, expiries = listed[-1].time_ms, point_expiries(listed, policy, marks, KEPT_MS)
+            usable = [each for each in listed if self._cuts.get(each.number, _CutInfo()).has_data]
+            points = {each.number for each in usable if expiries.get(each.number, 0) > now_ms}
+            await self._remove_cuts(
+                [it.number for it in listed if it.number < first_recent and it.number not in points]
+            )
+            # An expired name stays for as long as its cut is a point, for example in a grace period.
+            await remove_marks(
+                self._bucket, (each for each in marks if each.expires_ms <= now_ms and each.cut not in points)
+            )
+            # Brokers remove volumes according to this number, so it moves only when the cuts are gone.
+            self.oldest = min([first_recent, *points])
+            self.oldest_ms = next((each.wall_ms for each in usable if each.number >= self.oldest), 0)
+        await self._remove_tails(sorted({*points, first_recent}), first_recent)
+
+    async def _remove_cuts(self, numbers: Sequence[int]) -> None:
+        expired = {number: self._cuts[number] for number in numbers if number in self._cuts}
+        for number, known in expired.items():
+            if known.takeover is not None:
                 bare = msgspec.structs.replace(known.takeover, tails=())
                 await self._bucket.put(cut_name(number), encode_cut(bare))
-                self._cuts[number] = _CutInfo(known.cluster_id)
-        old = [number for number, known in self._cuts.items() if number < oldest and not known.is_permanent]
+                self._cuts[number] = replace(known, takeover=None, has_data=False)
+        old = [number for number, known in expired.items() if not known.is_permanent]
         await self._bucket.remove([cut_name(number) for number in old])
         for number in old:
             self._cuts.pop(number, None)
-        tails = [name for name, last in self._last_reference.items() if last < oldest]
+
+    async def _remove_tails(self, kept: Sequence[int], first_recent: int) -> None:
+        """Remove the tails that only removed cuts referenced. ``kept`` is sorted up to ``first_recent``."""
+        tails = []
+        for count, (name, (first, last)) in enumerate(self._references.copy().items(), 1):
+            if last < first_recent and kept[bisect_left(kept, first)] > last:
+                tails.append(name)
+            if count % _TAILS_PER_YIELD == 0:
+                await asyncio.sleep(0)
         await self._bucket.remove([*tails, *sorted(self._garbage)])
         for name in tails:
-            self._last_reference.pop(name, None)
+            self._references.pop(name, None)
         self._garbage.clear()

@@ -26,7 +26,6 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from itertools import islice, takewhile
 from secrets import token_hex
 from typing import Final, NamedTuple, TypeAlias
@@ -34,6 +33,7 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 
 from raftlog.archive.bucket import Bucket, ListedObject
+from raftlog.archive.point_times import format_time
 from raftlog.errors import ArchiveUnavailable, CorruptFrame, DamagedData
 from raftlog.raft.types import Entry
 from raftlog.record.frame import Buffer
@@ -170,11 +170,25 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     """If not empty, the cluster has stopped using this folder. The value is its new archive URL, or
     ``NO_ARCHIVE``.
     """
+    era: int = 0
+    """A counter that increases when a topic has been deleted since the previous cut, and at each stop and
+    takeover. The last cut of an era is worth keeping. Releases before 1.3 leave the counter at 0.
+    """
+    contents_ms: int = 0
+    """In a cut that records a takeover, the time of the data that it lists. Otherwise 0."""
+    abandoned: tuple[tuple[int, int], ...] = ()
+    """The ranges (first, last) of earlier cuts from which this one does not descend, because a restore went
+    back to before them.
+    """
+
+    def has_abandoned(self, number: int) -> bool:
+        """Return whether a restore between that cut and this one went back to before that cut."""
+        return any(first <= number <= last for first, last in self.abandoned)
 
     @property
     def time(self) -> str:
         """``wall_ms`` formatted for messages."""
-        return f"{datetime.fromtimestamp(self.wall_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+        return format_time(self.wall_ms)
 
 
 def cut_name(number: int) -> str:
@@ -187,13 +201,17 @@ def cut_number(name: str) -> int:
     return int(name.rpartition("/")[2], 16)
 
 
-async def list_cuts(bucket: Bucket) -> list[ListedObject]:
+async def list_cuts(bucket: Bucket, first: int = 0) -> list[ListedObject]:
     """List all cuts (cluster snapshots) in ascending order, ignoring any other objects in their folder.
+
+    Args:
+        first: Skip the cuts before this number.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
-    found = [each async for part in bucket.list(CUTS) for each in part if _CUT_NAME.fullmatch(each.name)]
+    pages = bucket.list(CUTS, cut_name(first - 1)) if first else bucket.list(CUTS)
+    found = [each async for part in pages for each in part if _CUT_NAME.fullmatch(each.name)]
     return sorted(found)
 
 
@@ -218,13 +236,19 @@ async def newest_cut(bucket: Bucket) -> Cut | None:
     )
 
 
-async def newest_readable_cut(bucket: Bucket, cluster_id: str) -> Cut | None:
+async def newest_readable_cut(bucket: Bucket, cluster_id: str, known: int = 0) -> Cut | None:
     """Return the newest undamaged cut (cluster snapshot), or None if there are no cuts.
 
     If the newest cut is damaged, the result has the contents of an earlier cut and the number of the damaged
     one. The caller can then still derive the next free number from the result. If all cuts are damaged, the
     result is an empty cut that belongs to ``cluster_id``.
+
+    Args:
+        known: The number of a cut that the caller has seen. It saves listing all the older restore points.
     """
+    if known and (newer := await list_cuts(bucket, known)):
+        with suppress(DamagedData, FileNotFoundError):
+            return await read_cut(bucket, newer[-1].name)
     names = [each.name for each in await list_cuts(bucket)]
     for name in reversed(names):
         try:

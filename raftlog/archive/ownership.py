@@ -171,16 +171,20 @@ async def check_archive_unused(bucket: Bucket, cluster_id: str) -> None:
         )
 
 
-async def check_owner(bucket: Bucket, cluster_id: str) -> None:
-    """Check that no other cluster has taken over the archive.
+async def check_owner(bucket: Bucket, cluster_id: str, known: int = 0) -> int:
+    """Check that no other cluster has taken over the archive, and return the newest cut's number.
+
+    Args:
+        known: The result of an earlier call, which makes this one cheaper.
 
     Raises:
         ArchiveTaken: Another cluster has taken it over.
         ArchiveUnavailable, ArchiveRefused, DamagedData: The archive could not be read.
     """
-    cut = await newest_readable_cut(bucket, cluster_id)
+    cut = await newest_readable_cut(bucket, cluster_id, known)
     if cut is not None and cut.cluster_id != cluster_id:
         raise taken(bucket, cut.cluster_id)
+    return 0 if cut is None else cut.number
 
 
 async def take(
@@ -238,6 +242,8 @@ def takeover(before: Cut, cluster_id: str, now_ms: int) -> Cut:
         next_s=FIRST_CUT_S,
         follows_stop=before.kind == CLEAN_STOP,
         moved_to="",
+        era=before.era + 1,
+        contents_ms=before.contents_ms or before.wall_ms,
     )
 
 
@@ -299,6 +305,8 @@ async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail
             raise taken(bucket, newest.cluster_id, " meanwhile")
         number = 1 if newest is None else newest.number + 1
         cut = Cut(number, token_bytes(16), cluster_id, level, CLEAN_STOP, now_ms, tuple(tails))
+        if newest is not None:
+            cut = msgspec.structs.replace(cut, era=newest.era + 1, abandoned=newest.abandoned)
         if await try_create_cut(bucket, cut) is None:
             # The cut (cluster snapshot) was created. Had its number been in use, the loop would try the next
             # one.

@@ -17,6 +17,9 @@ TIMES_HELP: Final = (
     "a date and time (ISO 8601; UTC unless it has an offset, as in 2024-05-01T09:00+02:00), @MS "
     "(milliseconds since 1970), or a time ago (90s, 30m, 2h, 1d)"
 )
+POINT_HELP: Final = (
+    "a name, a cut number, or a time such as '2026-12-28 09:00Z', 'yesterday 14:30 Europe/Berlin' or '2h ago'"
+)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)
 

@@ -122,7 +122,12 @@ class SimCluster:
     def client(self, node: str) -> ClusterClient:
         """Create a client in its own simulated process. If none of its known addresses responds, the client
         looks up the current ones, as it would through Ray."""
-        return ClusterClient(self.runtime(node, node), self.bootstrap, node, self._find)
+        client = ClusterClient(self.runtime(node, node), self.bootstrap, node, self._find)
+        client.open_bucket = self._open_bucket  # type: ignore[method-assign]
+        return client
+
+    def _open_bucket(self, url: str) -> SimBucket:
+        return SimBucket(self.store, url.partition("://")[2])
 
     async def _find(self) -> Bootstrap:
         return self.bootstrap

@@ -17,6 +17,7 @@ from raftlog.net import (
     rpc_archive,
     rpc_cluster,
     rpc_losses,
+    rpc_points,
     rpc_queues,
     rpc_repair,
     rpc_restores,
@@ -227,6 +228,22 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
     ],
     rpc_restores.FinishRestoreRequest: [
         Row(lambda ids: rpc_restores.FinishRestoreRequest([]), (on_cluster(ALTER),))
+    ],
+    rpc_points.DescribePointsRequest: [
+        Row(lambda ids: rpc_points.DescribePointsRequest(), (on_cluster(DESCRIBE),))
+    ],
+    rpc_points.TakeCutRequest: [Row(lambda ids: rpc_points.TakeCutRequest(), (on_cluster(ALTER),))],
+    rpc_points.MarkPointRequest: [
+        Row(lambda ids: rpc_points.MarkPointRequest("a", 1, None), (on_cluster(ALTER),))
+    ],
+    rpc_points.UnmarkPointRequest: [
+        Row(lambda ids: rpc_points.UnmarkPointRequest("a"), (on_cluster(ALTER),))
+    ],
+    rpc_points.KeepPointsRequest: [
+        Row(lambda ids: rpc_points.KeepPointsRequest(3_600_000), (on_cluster(ALTER),))
+    ],
+    rpc_points.ExpirePointsRequest: [
+        Row(lambda ids: rpc_points.ExpirePointsRequest(0), (on_cluster(ALTER),))
     ],
     rpc_losses.StoreLossRequest: [
         Row(lambda ids: rpc_losses.StoreLossRequest(GROUP, "skipped", 1), (on_group(READ),))

@@ -25,6 +25,7 @@ from raftlog.broker.requests.fetch_sessions import FetchSessions
 from raftlog.broker.requests.loss_requests import LossRequests
 from raftlog.broker.requests.offsets import list_offsets
 from raftlog.broker.requests.permissions import PERMISSIONS, ROLES, Needs, PerPartition, UserAccess
+from raftlog.broker.requests.point_requests import PointRequests
 from raftlog.broker.requests.processor_requests import ProcessorRequests
 from raftlog.broker.requests.produce import MultiBatchResponse, answer_batch, split_batches
 from raftlog.broker.requests.producer_claims import ProducerClaim, ProducerClaims
@@ -133,6 +134,8 @@ class RequestDispatcher:
         self._handlers |= RestoreRequests(broker).handlers
         self._handlers |= QueueRequests(broker).handlers
         self._handlers |= ProcessorRequests(broker).handlers
+        self._points = PointRequests(broker)
+        self._handlers |= self._points.handlers
         self._losses = LossRequests(broker)
         self._handlers |= self._losses.handlers
         self._handlers |= ScheduleRequests(
@@ -461,8 +464,9 @@ class RequestDispatcher:
         )
 
     def _delete_topic(self, request: rpc.DeleteTopicRequest, payload: memoryview, reply: Reply) -> None:
-        self._broker.metadata.delete_topic(
-            request, partial(self._respond_after_deletion_completes, request.name, reply)
+        done = partial(self._respond_after_deletion_completes, request.name, reply)
+        self._points.save_and_delete(
+            request.name, partial(self._broker.metadata.delete_topic, request, done), reply
         )
 
     def _respond_after_deletion_completes(

@@ -33,6 +33,7 @@ from raftlog.net import rpc
 from raftlog.net import rpc_archive as archive
 from raftlog.net import rpc_cluster as admin
 from raftlog.net import rpc_losses as losses
+from raftlog.net import rpc_points as points
 from raftlog.net import rpc_processors as processors
 from raftlog.net import rpc_queues as queues
 from raftlog.net import rpc_repair as repair
@@ -713,6 +714,13 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     restores.FinishRestoreRequest: Needs(cluster(ALTER)),
     losses.StoreLossRequest: Needs(group(READ)),
     losses.AcknowledgeLossesRequest: Needs(cluster(ALTER)),
+    # Requests about restore points.
+    points.DescribePointsRequest: Needs(cluster(DESCRIBE)),
+    points.TakeCutRequest: Needs(cluster(ALTER)),
+    points.MarkPointRequest: Needs(cluster(ALTER)),
+    points.UnmarkPointRequest: Needs(cluster(ALTER)),
+    points.KeepPointsRequest: Needs(cluster(ALTER)),
+    points.ExpirePointsRequest: Needs(cluster(ALTER)),
     # Requests about task queues.
     queues.TakeTasksRequest: Needs(group(READ), partition(READ)),
     queues.SettleTasksRequest: Needs(group(READ), partition(READ), claim=_producer_of_tasks),

@@ -22,6 +22,7 @@ _TIMESTAMP_SUFFIXES: Final = (
     "last_ms",
     "next_ms",
     "start_ms",
+    "time_ms",
     "timestamp_ms",
     "update_ms",
 )

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
-from datetime import tzinfo
+from datetime import datetime, tzinfo
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
+from raftlog.archive.point import Point, PointName
 from raftlog.client.admin.descriptions import ClusterDescription, GroupDescription, TopicDescription
 from raftlog.client.admin.groups import GroupMethods, ResetTo
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, OfCluster
+from raftlog.client.admin.points import MarkedPoint, PointMethods, PointsDescription
 from raftlog.client.admin.queues import WORKERS, QueueDescription, QueueMethods
 from raftlog.client.admin.schedules import Missed, ScheduleDescription, ScheduleMethods
 from raftlog.client.admin.security import SecurityDescription, SecurityMethods
@@ -31,7 +33,14 @@ T = TypeVar("T")
 
 
 class AllMethods(
-    TopicMethods, GroupMethods, QueueMethods, ScheduleMethods, TransactionMethods, SecurityMethods, OfCluster
+    TopicMethods,
+    GroupMethods,
+    QueueMethods,
+    ScheduleMethods,
+    TransactionMethods,
+    SecurityMethods,
+    PointMethods,
+    OfCluster,
 ):
     """The asynchronous methods, for one client."""
 
@@ -659,3 +668,76 @@ class BlockingMethods(ABC):
             ConnectionLost, RequestTimeout: The limits may have been changed.
         """
         return self._call(self._admin().set_quota(limits, user=user, client_id=client_id, timeout=timeout))
+
+    def describe_points(self, timeout: float = CALL_TIMEOUT_S) -> PointsDescription:
+        """Return how long the archive keeps restore points, and their names."""
+        return self._call(self._admin().describe_points(timeout))
+
+    def points(self, topic: str | None = None) -> list[Point]:
+        """Return the restore points, oldest first. This process needs access to the archive's store.
+
+        Args:
+            topic: Return only the points that have this topic, with its id and its end offsets.
+        """
+        return self._call(self._admin().points(topic))
+
+    def find_point(self, point: PointName) -> Point:
+        """Return a restore point. This process needs access to the archive's store.
+
+        Args:
+            point: A name, a cut number, or a time, which selects the newest point at or before it.
+
+        Raises:
+            DataNotFound: There is no such point.
+        """
+        return self._call(self._admin().find_point(point))
+
+    def keep_points(self, duration: Span, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Keep a restore point for each hour, and one before each deletion of a topic.
+
+        Args:
+            duration: How long each point is kept, such as "7d", or in seconds. The minimum is "1h".
+                Shortening the duration gives up the older points that have no name.
+            timeout: The timeout in seconds.
+        """
+        self._call(self._admin().keep_points(duration, timeout))
+
+    def mark_point(
+        self,
+        name: str,
+        *,
+        at: PointName | None = None,
+        keep: Span | None = None,
+        timeout: float = CALL_TIMEOUT_S,
+    ) -> MarkedPoint:
+        """Save everything that has been acknowledged so far as a named restore point.
+
+        Args:
+            name: A letter, followed by any of the characters a-z A-Z 0-9 . _ -
+            at: Name this existing point instead of the present. If it has the name already, that is renewed.
+            keep: How long the point is kept from now on, such as "30d", or in seconds. The default is the
+                duration of ``keep_points``, but at least a day.
+            timeout: The timeout in seconds.
+
+        Raises:
+            ConfigError: Another point has this name, or the cluster has no archive.
+            Busy: The archive or a partition is unavailable. Nothing was marked.
+        """
+        return self._call(self._admin().mark_point(name, at=at, keep=keep, timeout=timeout))
+
+    def unmark_point(self, name: str, *, missing_ok: bool = False, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Remove a restore point's name. The point is then kept only as long as one without a name.
+
+        Raises:
+            DataNotFound: No point has this name, and ``missing_ok`` is False.
+        """
+        self._call(self._admin().unmark_point(name, missing_ok=missing_ok, timeout=timeout))
+
+    def expire_points(self, before: str | datetime, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Give up all restore points before a time, including those with names. This cannot be undone.
+
+        Args:
+            before: A time, such as "2026-12-28 09:00Z", "3d ago" or "now".
+            timeout: The timeout in seconds.
+        """
+        self._call(self._admin().expire_points(before, timeout))

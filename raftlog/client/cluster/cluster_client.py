@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
+from raftlog.archive.bucket import Bucket
 from raftlog.client.cluster.activity_reporter import ActivityReporter
 from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.connections import Bootstrap, Connections
@@ -502,6 +503,12 @@ class ClusterClient:
                 raise
 
         return await retry(attempt, random=self.runtime.random, deadline=deadline)
+
+    def open_bucket(self, url: str) -> Bucket:
+        """Open a folder of the cluster's archive. The simulator replaces this method."""
+        from raftlog.archive.open_bucket import open_bucket
+
+        return open_bucket(url, exists=True)
 
     async def call_leader(
         self,

@@ -68,6 +68,9 @@ class Site:
     def folder(self, url: str) -> SimBucket:
         return SimBucket(self.store, f"{url.removeprefix('sim://')}/sim")
 
+    def now_ms(self) -> int:
+        return self.cluster.loop.wall_ms("client")
+
     def run(self, work: Any) -> Any:
         return self.cluster.run(work, node="client", seconds=600.0)
 
@@ -166,7 +169,7 @@ class Site:
             cluster.run(broker.save_groups(), node=broker_name(broker_id), seconds=300.0)
             for broker_id, broker in cluster.brokers.items()
         ]
-        self.run(save(self.bucket, cluster.plan.cluster_id, FEATURE_LEVEL_MAX, tails, 0))
+        self.run(save(self.bucket, cluster.plan.cluster_id, FEATURE_LEVEL_MAX, tails, self.now_ms()))
         for broker_id in list(cluster.brokers):
             cluster.stop_broker(broker_id)
 
@@ -177,7 +180,11 @@ class Site:
         self.kill()
         seed = self.cluster.random.getrandbits(32)
         self.cluster.close()
-        return Site(seed, brokers, self.store, url or self.url)
+        following = Site(seed, brokers, self.store, url or self.url)
+        loop = following.cluster.loop
+        loop.run_for((self.now_ms() - following.now_ms()) / 1000)  # Every simulation begins at the same time.
+        self.store.move(loop.wall_ms)
+        return following
 
     def takeover(self, number: int | None = None) -> Takeover:
         cluster_id = self.cluster.plan.cluster_id
@@ -187,7 +194,7 @@ class Site:
     def restore(self, number: int | None = None) -> tuple[str, ...]:
         """Restore the cluster from the archive and start it. Return the messages about missing data."""
         cluster = self.cluster
-        cut: Cut = self.run(self.takeover(number).take(0, take_over=True))
+        cut: Cut = self.run(self.takeover(number).take(self.now_ms(), take_over=True))
         for broker_id, disk in cluster.disks.items():
             work = restore_broker(disk, cluster.plan, broker_id, self.bucket, cut, self.url)
             cluster.run(work, node=broker_name(broker_id), seconds=600.0)

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftlog.errors import RaftlogError
+from raftlog.net import rpc_points
 from raftlog.net.catalogue import REQUESTS
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import (
@@ -246,6 +247,12 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
         RestoreOffsetsRequest, topic_ids, numbers, names, group_offsets, st.booleans()
     ),
     FinishRestoreRequest: st.builds(FinishRestoreRequest, st.lists(topic_ids, max_size=2)),
+    rpc_points.DescribePointsRequest: st.builds(rpc_points.DescribePointsRequest),
+    rpc_points.TakeCutRequest: st.builds(rpc_points.TakeCutRequest, st.tuples(numbers, numbers)),
+    rpc_points.MarkPointRequest: st.builds(rpc_points.MarkPointRequest, names, numbers, st.none() | numbers),
+    rpc_points.UnmarkPointRequest: st.builds(rpc_points.UnmarkPointRequest, names),
+    rpc_points.KeepPointsRequest: st.builds(rpc_points.KeepPointsRequest, numbers),
+    rpc_points.ExpirePointsRequest: st.builds(rpc_points.ExpirePointsRequest, numbers),
     StoreLossRequest: st.builds(StoreLossRequest, names, st.just("skipped") | names, numbers),
     AcknowledgeLossesRequest: st.builds(
         AcknowledgeLossesRequest, st.dictionaries(numbers, numbers, max_size=2)

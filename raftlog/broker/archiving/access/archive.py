@@ -35,6 +35,7 @@ class Archive:
         self.bucket = bucket
         self._cluster_id = cluster_id
         self._next_owner_check_s = 0.0
+        self._checked_cut = 0
         self._faults: dict[str, str] = {}
         """Maps each kind of operation (VOLUMES, CUTS or REMOVALS) whose last attempt failed to the error
         message.
@@ -70,7 +71,7 @@ class Archive:
         now = asyncio.get_running_loop().time()
         with self.tracking_faults(VOLUMES):
             if now >= self._next_owner_check_s:
-                await self._check_owner()
+                await self.check_owner()
                 self._next_owner_check_s = now + OWNER_CHECK_S
             await self.bucket.put(volume_name(spec.topic_id, spec.partition, volume), *data)
         self.bytes_written += volume.length
@@ -101,7 +102,7 @@ class Archive:
         """
         try:
             yield
-        except (ArchiveUnavailable, ArchiveRefused) as error:
+        except (ArchiveUnavailable, ArchiveRefused, DamagedData) as error:
             self._faults[what] = error.message
             self.errors += what != REMOVALS
             raise
@@ -122,12 +123,13 @@ class Archive:
         """
         if names:
             with self.tracking_faults(REMOVALS):
-                await self._check_owner()
+                await self.check_owner()
                 await self.bucket.remove(names)
 
-    async def _check_owner(self) -> None:
+    async def check_owner(self) -> None:
+        """Raise ArchiveTaken if another cluster has taken over the archive."""
         try:
-            await check_owner(self.bucket, self._cluster_id)
+            self._checked_cut = await check_owner(self.bucket, self._cluster_id, self._checked_cut)
         except ArchiveTaken as error:
             self.taken_by = error.details["cluster_id"]
             raise

@@ -84,6 +84,8 @@ SCAN_INTERVAL_S: Final = 600.0
 """The interval between checks for archive objects that the newest cut needs but that are missing, and for
 objects that no cut needs.
 """
+TAILS_PER_SCAN_INTERVAL: Final = 20_000
+"""An archive with more tails is scanned less often, so that keeping more points costs no more requests."""
 MERGE_AFTER_TAILS: Final = 100
 """Once this many new tails (files of log entries in the archive) have accumulated, the brokers merge them by
 uploading their contents again in one go.
@@ -122,6 +124,11 @@ class CutMaker:
     Args:
         host: The broker.
         part: This broker's own participant in the cuts.
+
+    Attributes:
+        kept: Decides which cuts stay in the archive.
+        last_failure: Why the last attempt at a cut has failed, or an empty string.
+        held_bytes: The size of the archived log files (tails) that the newest cut does not need.
     """
 
     def __init__(self, host: CutMakerHost, part: CutParticipant) -> None:
@@ -157,7 +164,7 @@ class CutMaker:
         """
         assert host.archive is not None, "creating cuts requires an archive"
         self._url = host.archive.bucket.url
-        self._cut_retention = KeptCuts(host.archive.bucket)
+        self.kept = KeptCuts(host.archive.bucket)
         self._scrub = Scrub[Tail]()
         self._image = host.image
         """A copy of the cluster metadata, consistent with the log positions in the latest cluster
@@ -166,6 +173,14 @@ class CutMaker:
         self._spare_metadata_index = 0
         """The metadata index of the spare copy of the metadata that was last written to the archive."""
         self._last_scan_s = -SCAN_INTERVAL_S
+        self._scan_intervals = 1.0
+        self.held_bytes = 0
+        self.last_failure = ""
+        self._wanted_after = -1
+        """A caller of :meth:`take_cut` needs a cut from a later attempt than this, even when idle."""
+        self._last_success: tuple[int, Cut | None] = 0, None
+        """The last attempt that has created a cut, and that cut."""
+        self._has_new_cut = asyncio.Event()
         self._lost_tails: set[Tail] = set()
         """The archived log files (tails) of the newest cut that are damaged or missing."""
         self._tails_to_rewrite: set[Tail] = set()
@@ -190,10 +205,11 @@ class CutMaker:
             try:
                 async with asyncio.timeout(self._attempt_timeout_s):
                     await self._make_cut()
-                self._attempt_timeout_s = _TRY_S
+                self._attempt_timeout_s, self.last_failure = _TRY_S, ""
                 took_s = self._loop.time() - began_s
                 pause_s, min_pause_s = max(interval_s - took_s, 0.0), max(linger_s - took_s, 0.0)
             except (RaftlogError, TimeoutError) as error:
+                self.last_failure = str(error)
                 logger.info(
                     "broker %d: could not create an archive cut, will retry: %s", self._host.broker_id, error
                 )
@@ -204,6 +220,27 @@ class CutMaker:
                 pause_s = min(2 * max(min_pause_s, _RETRY_S), _RETRY_S_MAX) if is_costly else _RETRY_S
                 min_pause_s = pause_s
             min_pause_s = max(min_pause_s, _RUN_TO_PAUSE_RATIO * self._held_s)
+
+    @property
+    def attempt(self) -> int:
+        """The number of the last attempt at a cut (cluster snapshot) that has begun."""
+        return self._attempt
+
+    async def take_cut(self, after: int, wait_s: float) -> Cut | None:
+        """Request a cut (cluster snapshot) and return it, or None if it takes longer than ``wait_s``.
+
+        Args:
+            after: A value of :attr:`attempt`. The cut has everything that was acknowledged when it was read.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while self._last_success[0] <= after:
+                    self._wanted_after = max(self._wanted_after, after)
+                    self._local_participant.is_wanted.set()
+                    self._has_new_cut.clear()
+                    await self._has_new_cut.wait()
+                return self._last_success[1]
+        return None
 
     async def _sleep_between_cuts(self, pause_s: float, min_pause_s: float) -> None:
         """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
@@ -259,7 +296,10 @@ class CutMaker:
         if is_idle:
             assert self._newest_cut is not None, "unchanged marks imply that there is a previous cut"
             await self._notify(brokers, self._build_archived_request(self._newest_cut, len(left_out)))
-            if began_s < self._last_cut_s + IDLE_CUT_INTERVAL_S:
+            if (
+                began_s < self._last_cut_s + IDLE_CUT_INTERVAL_S
+                and self._last_success[0] > self._wanted_after
+            ):
                 return
         else:
             archived_tails = set(pieces.tails)
@@ -276,13 +316,15 @@ class CutMaker:
             self._unmerged_tails = [] if merged else [*self._unmerged_tails, *(tail for tail, _ in written)]
             pieces.forget(lambda group: group in needed)
         with archive.tracking_faults(CUTS):
-            newest = await self._create(archive.bucket, pieces.tails, tuple(sorted(left_out)), wall_ms)
-        self._cut_retention.created(newest, began_s)
+            newest = await self._create(archive.bucket, pieces, tuple(sorted(left_out)), wall_ms)
+        self.kept.created(newest, began_s)
         self._cut_index, self._marks, self._last_cut_s = pieces, marks, began_s
         archive.losses.written([tail.name for tail in self._tails_to_rewrite])
         self._tails_to_rewrite.clear()
         await self._notify(brokers, self._build_archived_request(newest, len(left_out)))
-        if self._loop.time() >= self._last_scan_s + SCAN_INTERVAL_S:
+        self._last_success = self._attempt, newest
+        self._has_new_cut.set()
+        if self._loop.time() >= self._last_scan_s + SCAN_INTERVAL_S * self._scan_intervals:
             self._last_scan_s = self._loop.time()
             self._host.spawn(self._scan_archive(archive, pieces.copy()))
             self._spare_metadata_index = (
@@ -320,7 +362,7 @@ class CutMaker:
             raise taken(bucket, cut.cluster_id)
 
     async def _create(
-        self, bucket: Bucket, tails: tuple[Tail, ...], left_out: tuple[Group, ...], wall_ms: int
+        self, bucket: Bucket, pieces: CutIndex, left_out: tuple[Group, ...], wall_ms: int
     ) -> Cut:
         """Create the next cut (cluster snapshot) in the archive.
 
@@ -330,6 +372,7 @@ class CutMaker:
             ArchiveTaken: Another cluster has created a cut with this number.
         """
         host, number = self._host, 1 if self._newest_cut is None else self._newest_cut.number + 1
+        before, had = self._newest_cut, self._cut_index or pieces
         cut = Cut(
             number,
             token_bytes(16),
@@ -337,9 +380,11 @@ class CutMaker:
             host.feature_level,
             RUNNING,
             wall_ms,
-            tails,
+            pieces.tails,
             int(IDLE_CUT_INTERVAL_S + host.config.archive_interval_ms / 1000),
             left_out,
+            era=1 if before is None else max(before.era + bool(had.topics - pieces.topics), 1),
+            abandoned=() if before is None else before.abandoned,
         )
         term, self._term = self._term, 0
         try:
@@ -378,13 +423,15 @@ class CutMaker:
             pieces: The log pieces of the newest cut.
         """
         try:
-            sizes, needed = await self._cut_retention.look(), pieces.sizes
+            sizes, needed = await self.kept.look(), pieces.sizes
+            self._scan_intervals = max(len(sizes) / TAILS_PER_SCAN_INTERVAL, 1.0)
+            self.held_bytes = max(sum(sizes.values()) - sum(needed.values()), 0)
             self._lost_tails |= {tail for tail, size in needed.items() if sizes.get(tail.name, 0) < size}
             for tail in self._scrub.next(needed):
                 if not await pieces.is_tail_intact(tail):
                     self._lost_tails.add(tail)
             with archive.tracking_faults(REMOVALS):
-                await self._cut_retention.remove_old()
+                await self.kept.remove_old(self._host.metadata.replica.confirm_leadership)
         except RaftlogError as error:
             logger.warning(
                 "broker %d: could not remove old cuts from the archive: %s", self._host.broker_id, error
@@ -415,7 +462,7 @@ class CutMaker:
         """Build the request that notifies brokers that the current cut (cluster snapshot) is in the
         archive.
         """
-        kept = self._cut_retention
+        kept = self.kept
         return ArchivedRequest(
             self._term, self._attempt, newest.number, kept.oldest, left_out=left_out, taken=kept.taken
         )

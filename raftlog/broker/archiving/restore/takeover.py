@@ -53,7 +53,7 @@ class Takeover:
                 f"the archive {self._bucket.url} has no cut {number} to restore from (a cut is a numbered "
                 "snapshot of the cluster)",
                 path=self._bucket.url,
-                hint="`raftlog archive cuts` lists the cuts of the last hour",
+                hint="`raftlog archive cuts` lists the points",
             )
         verified = await check_cut(self._bucket, older, repair=repair)
         self._verified_cut = msgspec.structs.replace(
@@ -124,6 +124,9 @@ class Takeover:
         """Try to create the next cut (cluster snapshot). Return it, or the competing cut if another cluster
         got its number first.
         """
+        if self._number is not None and self._number < newest.number:
+            abandoned = (*verified.abandoned, (self._number + 1, newest.number))
+            verified = msgspec.structs.replace(verified, abandoned=abandoned)
         cut = takeover(msgspec.structs.replace(verified, number=newest.number), self._cluster_id, now_ms)
         return await try_create_cut(self._bucket, cut) or cut
 

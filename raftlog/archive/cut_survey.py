@@ -1,0 +1,87 @@
+"""Looks up topics and their end offsets in a series of cuts (cluster snapshots)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.cuts import Cut, CutIndex, Piece, Tail, parse_piece, read_indexes, read_piece
+from raftlog.errors import DamagedData, IncompatibleVersion
+from raftlog.record.batch import BatchHeader
+from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES
+from raftlog.state.image import Topic
+from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID, MetadataState
+from raftlog.state.partition import PartitionState
+from raftlog.state.restored import restored_state
+
+_CONCURRENT_READS: Final = 8
+
+
+class CutSurvey:
+    """Visits one cut after another. Neighbouring cuts share most of their objects, which are read only once.
+
+    All methods raise DamagedData, ArchiveUnavailable or ArchiveRefused if the archive cannot be read.
+
+    Attributes:
+        metadata: The cluster's metadata as of the current cut.
+    """
+
+    def __init__(self, bucket: Bucket) -> None:
+        self.metadata = MetadataState()
+        self._bucket = bucket
+        self._index = CutIndex(bucket)
+        self._pieces: dict[Tail, list[Piece] | None] = {}
+        self._ends: dict[tuple[Tail, Piece], int | None] = {}
+
+    async def visit(self, cut: Cut) -> None:
+        """Make this the current cut."""
+        if cut.level > FEATURE_LEVEL_MAX:
+            raise IncompatibleVersion(
+                f"{self._bucket.url} was written at feature level {cut.level}, but this release supports "
+                f"only up to {FEATURE_LEVEL_MAX}"
+            )
+        unread = [tail for tail in cut.tails if tail not in self._pieces]
+        known = self._pieces | await read_indexes(self._bucket, unread)
+        self._pieces = {tail: known[tail] for tail in cut.tails}
+        self._ends = {place: end for place, end in self._ends.items() if place[0] in self._pieces}
+        index = CutIndex(self._bucket)
+        for tail, pieces in self._pieces.items():
+            if pieces is None:
+                raise DamagedData(
+                    f"cut {cut.number} needs {self._bucket.url}/{tail.name}, which is missing or damaged",
+                    path=tail.name,
+                    position=0,
+                )
+            index.add(tail, pieces)
+        if index.chain((METADATA_TOPIC_ID, 0))[-1:] != self._index.chain((METADATA_TOPIC_ID, 0))[-1:]:
+            self.metadata = restored_state(MetadataState, *await index.contents(METADATA_TOPIC_ID, 0))
+        self._index = index
+
+    async def end_offsets(self, topic: Topic) -> tuple[int, ...]:
+        """Return the offset after the last record of each partition, in the current cut."""
+        ends: list[int] = []
+        partitions = range(len(topic.partitions))
+        for start in partitions[::_CONCURRENT_READS]:
+            some = partitions[start : start + _CONCURRENT_READS]
+            ends += await asyncio.gather(*(self._end_offset(topic.topic_id, each) for each in some))
+        return tuple(ends)
+
+    async def _end_offset(self, topic_id: bytes, partition: int) -> int:
+        ends = [0]
+        for place in reversed(self._index.chain((topic_id, partition))):
+            if place not in self._ends:
+                self._ends[place] = await self._end_of_piece(*place)
+            if (end := self._ends[place]) is not None:
+                ends.append(end)
+                # A snapshot may be older than the entries of earlier pieces, unless it replaces them all.
+                if not place[1].index:
+                    break
+        return max(ends)
+
+    async def _end_of_piece(self, tail: Tail, piece: Piece) -> int | None:
+        snapshot, entries = parse_piece(await read_piece(self._bucket, tail, piece), tail, piece)
+        for entry in reversed(entries):
+            if entry.kind == BATCH:
+                return BatchHeader.parse(entry.frame, FRAME_HEADER_BYTES).next_offset
+        return None if snapshot is None else restored_state(PartitionState, snapshot, []).next_offset

@@ -1,0 +1,48 @@
+"""The description of a restore point. Every client imports this module, so it must stay cheap to import."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TypeAlias
+
+from raftlog.archive.point_times import format_time
+from raftlog.compat.growing_struct import GrowingStruct
+
+PointName: TypeAlias = str | int | datetime
+"""Selects a restore point: a name, a cut number, or a time such as "2026-12-28 09:00Z" or "2h ago"."""
+
+
+class Point(GrowingStruct, frozen=True):
+    """Describes a cut (a snapshot of the whole cluster) that the archive keeps."""
+
+    cut: int
+    """The number of the cut."""
+    time_ms: int
+    """The cut has everything that was acknowledged before this time."""
+    state: str
+    """What the cluster was doing: "running", "stopped", "started" or "left" (for another archive). The state
+    is "damaged" if the cut cannot be read.
+    """
+    names: tuple[str, ...] = ()
+    """The names with which the cut is marked."""
+    expires_ms: int = 0
+    """The cut is kept at least until this time, unless an administrator gives it up."""
+    is_abandoned: bool = False
+    """True if the cluster has since been restored to an earlier point. The cut can still be restored."""
+    left_out: tuple[str, ...] = ()
+    """The partitions, such as "orders[3]", that were unavailable. The cut lacks their newest records."""
+    missing: tuple[str, ...] = ()
+    """If the cut records a restore, the descriptions of what that restore has lost or left behind."""
+    topic_id: str = ""
+    """The id of the topic that was looked up, if any."""
+    end_offsets: tuple[int, ...] = ()
+    """The end offset of each partition of that topic."""
+    understood: str = ""
+    """If the point was selected by a time, that time in UTC."""
+
+    def __str__(self) -> str:
+        names = f" ({', '.join(self.names)})" if self.names else ""
+        text = f"cut {self.cut}{names} of {format_time(self.time_ms)}"
+        if self.understood:
+            text += f", the newest point at or before {self.understood}"
+        return text + ", which a restore has abandoned" * self.is_abandoned

@@ -1,0 +1,131 @@
+"""Stores which cuts (cluster snapshots) an archive keeps as restore points.
+
+::
+
+    points/policy                    how long points are kept
+    points/<name>@<cut>@<expiry>     a *mark*, which names a cut and keeps it until the expiry; empty
+
+These settings are in the archive and not in the cluster's metadata, because a restore rolls the metadata
+back. A mark has all its data in its object's name, so one listing reads all marks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftlog.archive.bucket import Bucket
+from raftlog.errors import ConfigError, DamagedData
+from raftlog.storage.checked_file import decode_checked_as, encode_checked
+
+POINTS: Final = "points"
+POLICY: Final = f"{POINTS}/policy"
+POINTS_LEVEL: Final = 10
+"""Below this feature level, the metadata leader may run a release that would delete the points."""
+BEFORE_RESTORE: Final = "before-restore"
+"""Each restore to a point marks what it replaces with this name, followed by "-" and the cut's number."""
+NAME_CHARS_MAX: Final = 150
+MARK_KEPT_MS: Final = 86_400_000
+"""By default, a mark lasts as long as the archive keeps points, but at least for this time."""
+_MAGIC: Final = b"RLOGKEEP"
+_VERSION: Final = 1
+_NAME: Final = re.compile(f"[A-Za-z][A-Za-z0-9._-]{{0,{NAME_CHARS_MAX - 1}}}")
+_MARK: Final = re.compile(f"{POINTS}/({_NAME.pattern})@([0-9]{{1,19}})@([0-9]{{1,19}})")
+_TIME_WORDS: Final = ("now", "today", "yesterday")
+
+
+class Policy(msgspec.Struct, frozen=True, array_like=True):
+    """Says how long an archive keeps its restore points."""
+
+    keep_ms: int = 0
+    """How long points are kept, or 0 if the archive keeps only the cuts of the last hour."""
+    expired_before_ms: int = 0
+    """An administrator has given up the cuts that were created before this time."""
+
+    @property
+    def mark_kept_ms(self) -> int:
+        """How long a mark lasts if its creator does not choose a duration."""
+        return max(self.keep_ms, MARK_KEPT_MS)
+
+
+class Mark(NamedTuple):
+    """A name for a cut (cluster snapshot), which keeps that cut until ``expires_ms``."""
+
+    name: str
+    cut: int
+    expires_ms: int
+
+    @property
+    def object_name(self) -> str:
+        return f"{POINTS}/{self.name}@{self.cut}@{self.expires_ms}"
+
+
+def is_name(text: str) -> bool:
+    """Return whether a string has the form of a mark's name. No cut number or time has that form."""
+    return _NAME.fullmatch(text) is not None and text.lower() not in _TIME_WORDS
+
+
+def check_name(name: object) -> None:
+    """Raise ConfigError unless a user may give this name to a mark."""
+    if not isinstance(name, str) or not is_name(name):
+        raise ConfigError(
+            f"the name of a point must begin with a letter, have at most {NAME_CHARS_MAX} of the characters "
+            f"a-z A-Z 0-9 . _ - and not be a time such as 'today', got {str(name)[:200]!r}"
+        )
+    if re.fullmatch(f"{BEFORE_RESTORE}(-[0-9]+)?", name):
+        raise ConfigError(f"the name {name!r} is reserved for `raftlog archive restore`: choose another one")
+
+
+async def read_policy(bucket: Bucket) -> Policy:
+    """Return the archive's policy, or the default if none has been set.
+
+    Raises:
+        DamagedData, ArchiveUnavailable, ArchiveRefused: The policy could not be read.
+    """
+    try:
+        return decode_checked_as(Policy, _MAGIC, _VERSION, await bucket.read(POLICY), POLICY)
+    except FileNotFoundError:
+        return Policy()
+    except DamagedData as error:
+        raise DamagedData(
+            f"{bucket.url}/{POLICY} is damaged, so all points are kept until you run "
+            "`raftlog archive keep DURATION` again",
+            path=POLICY,
+            position=0,
+        ) from error
+
+
+async def read_policy_or_default(bucket: Bucket) -> Policy:
+    """Return the archive's policy, or the default if it is damaged.
+
+    A damaged policy must not prevent a restore. Never use the result to decide what to delete.
+    """
+    try:
+        return await read_policy(bucket)
+    except DamagedData:
+        return Policy()
+
+
+async def write_policy(bucket: Bucket, policy: Policy) -> None:
+    """Replace the archive's policy."""
+    await bucket.put(POLICY, encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(policy)))
+
+
+async def read_marks(bucket: Bucket) -> list[Mark]:
+    """Return all marks, sorted. A name appears twice if its renewal was interrupted."""
+    found = [_MARK.fullmatch(each.name) async for page in bucket.list(POINTS) for each in page]
+    return sorted(Mark(each[1], int(each[2]), int(each[3])) for each in found if each)
+
+
+async def write_mark(bucket: Bucket, mark: Mark) -> None:
+    """Store a mark. The caller must make sure that its cut is not being removed."""
+    await bucket.put(mark.object_name, b"")
+
+
+async def remove_marks(bucket: Bucket, marks: Iterable[Mark]) -> None:
+    """Remove these marks. Their cuts stay until the metadata leader finds that nothing else keeps them."""
+    if names := [each.object_name for each in marks]:
+        await bucket.remove(names)

@@ -1,0 +1,261 @@
+"""Lists an archive's restore points, and finds the cut (cluster snapshot) that a user means.
+
+These functions only read, so they work beside a running cluster as well as for a stopped one. All of them
+raise ArchiveUnavailable or ArchiveRefused if a request to the store fails, and DataNotFound if the archive
+has no cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftlog.archive import cut_retention
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.cut_survey import CutSurvey
+from raftlog.archive.cuts import CLEAN_STOP, TAKEOVER, Cut, cut_name, cut_number, list_cuts, read_cut
+from raftlog.archive.point import Point, PointName
+from raftlog.archive.point_expiry import CutSummary, point_expiries
+from raftlog.archive.point_settings import (
+    BEFORE_RESTORE,
+    Mark,
+    Policy,
+    is_name,
+    read_marks,
+    read_policy_or_default,
+    write_mark,
+)
+from raftlog.archive.point_times import format_time, parse_past_time
+from raftlog.errors import ConfigError, DamagedData, DataNotFound
+
+__all__ = ["Point", "PointName", "last_point_with", "list_points", "mark_before_restore", "resolve_point"]
+
+_CONCURRENT_READS: Final = 32
+_STATES: Final = {CLEAN_STOP: "stopped", TAKEOVER: "started"}
+
+
+async def list_points(bucket: Bucket, topic: str | None = None) -> list[Point]:
+    """Return the archive's cuts, oldest first.
+
+    Args:
+        topic: Return only the cuts that have a topic of this name, with its id and end offsets. A cut that is
+            too damaged to tell is included, in the state "damaged".
+    """
+    catalogue = await _Catalogue.read(bucket)
+    points, summaries = [], []
+    async for number, cut in catalogue.walk(catalogue.numbers):
+        if cut is None:
+            points.append(Point(number, 0, "damaged", catalogue.names_of(number)))
+            continue
+        summaries.append(CutSummary.of(cut))
+        if catalogue.offers(cut) and (point := await catalogue.describe(cut, topic)):
+            points.append(point)
+    expiries = catalogue.expiries(summaries)
+    return [replace(each, expires_ms=expiries.get(each.cut, 0)) for each in points]
+
+
+async def resolve_point(bucket: Bucket, point: PointName, now_ms: int) -> tuple[Point, Cut]:
+    """Find the cut with this name or number, or the newest cut at or before this time.
+
+    Raises:
+        ConfigError: ``point`` is not a valid name, number or time.
+        DataNotFound: The archive has no such point.
+        DamagedData: The cut with this name or number is damaged.
+    """
+    if isinstance(point, bool) or not isinstance(point, str | int | datetime):
+        raise ConfigError(f"a point must be a name, a cut number or a time, got {point!r}")
+    if isinstance(point, str) and re.fullmatch("[0-9]{1,19}", point := point.strip()):
+        point = int(point)
+    catalogue, understood = await _Catalogue.read(bucket), ""
+    if isinstance(point, int):
+        cut = await catalogue.by_number(point)
+    elif isinstance(point, str) and is_name(point):
+        cut = await catalogue.by_number(await catalogue.number_of(point))
+    else:
+        time_ms = parse_past_time(point, now_ms)[-1]
+        cut, understood = await catalogue.by_time(time_ms), format_time(time_ms)
+    return replace(await catalogue.describe_one(cut), understood=understood), cut
+
+
+async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b"") -> tuple[Point, Cut]:
+    """Find the newest cut that has a topic of this name.
+
+    Args:
+        other_than: Skip the cuts in which the topic has this id.
+
+    Raises:
+        DataNotFound: No cut has the topic.
+        DamagedData: A newer cut than any that has the topic is too damaged to tell.
+    """
+    catalogue, checked = await _Catalogue.read(bucket), None
+    async for _, cut in catalogue.walk(catalogue.numbers[::-1]):
+        # No topic is deleted within an era, so the era's last cut has all of its topics.
+        if cut is None or not catalogue.offers(cut) or (cut.era and checked == (cut.cluster_id, cut.era)):
+            continue
+        checked = cut.cluster_id, cut.era
+        await catalogue.survey.visit(cut)
+        metadata = catalogue.survey.metadata
+        found = metadata.topics.get(topic)
+        if found is not None and not found.internal and found.topic_id != other_than:
+            return await catalogue.describe_one(cut, topic), cut
+    raise catalogue.not_found(f"no point with a topic {topic!r}{await catalogue.describe_oldest()}")
+
+
+async def mark_before_restore(bucket: Bucket, now_ms: int) -> None:
+    """Mark what a restore is replacing. Call this after the takeover, and before any broker starts."""
+    catalogue = await _Catalogue.read(bucket)
+    if number := await catalogue.last_saved():
+        mark = Mark(f"{BEFORE_RESTORE}-{number}", number, now_ms + catalogue.policy.mark_kept_ms)
+        await write_mark(bucket, mark)
+
+
+class _Catalogue:
+    """The numbers of an archive's cuts and its point settings, from which cuts are read on demand."""
+
+    def __init__(self, bucket: Bucket, numbers: list[int], policy: Policy, marks: list[Mark]) -> None:
+        self.numbers = numbers
+        self.policy = policy
+        self.survey = CutSurvey(bucket)
+        self._bucket = bucket
+        self._marks = marks
+        self._names: dict[int, set[str]] = {}
+        for mark in marks:
+            self._names.setdefault(mark.cut, set()).add(mark.name)
+        self._newest: Cut | None = None
+
+    @classmethod
+    async def read(cls, bucket: Bucket) -> _Catalogue:
+        numbers = [cut_number(each.name) for each in await list_cuts(bucket)]
+        if not numbers:
+            raise DataNotFound(f"there is no cluster in the archive {bucket.url}", path=bucket.url, hint="")
+        found = cls(bucket, numbers, await read_policy_or_default(bucket), await read_marks(bucket))
+        found._newest = await found._first_readable(numbers[::-1])
+        return found
+
+    async def walk(self, numbers: Sequence[int]) -> AsyncIterator[tuple[int, Cut | None]]:
+        """Yield each of these cuts that still exists, with its number. A damaged cut is None."""
+
+        async def read(number: int) -> list[tuple[int, Cut | None]]:
+            try:
+                return [(number, await read_cut(self._bucket, cut_name(number)))]
+            except DamagedData:
+                return [(number, None)]
+            except FileNotFoundError:
+                return []
+
+        start, count = 0, 1  # Many callers need only the first cut, so the batches start small.
+        while some := numbers[start : start + count]:
+            for found in await asyncio.gather(*map(read, some)):
+                for each in found:
+                    yield each
+            start, count = start + count, min(2 * count, _CONCURRENT_READS)
+
+    async def _first_readable(self, numbers: Sequence[int]) -> Cut | None:
+        for number in numbers:
+            with suppress(DamagedData, FileNotFoundError):
+                return await read_cut(self._bucket, cut_name(number))
+        return None
+
+    def offers(self, cut: Cut) -> bool:
+        """Return whether the cut has data that no administrator has given up."""
+        is_given_up = cut.wall_ms < self.policy.expired_before_ms and cut.number != self.numbers[-1]
+        return bool(cut.tails) and not is_given_up
+
+    def names_of(self, number: int) -> tuple[str, ...]:
+        return tuple(sorted(self._names.get(number, ())))
+
+    def not_found(self, what: str) -> DataNotFound:
+        bucket = self._bucket
+        return DataNotFound(
+            f"the archive {bucket.url} has {what}",
+            path=bucket.url,
+            hint="`raftlog archive cuts` lists the points",
+        )
+
+    async def last_saved(self) -> int:
+        """Return the number of the newest cut that is not a takeover, or 0 if there is none."""
+        async for number, cut in self.walk(self.numbers[::-1]):
+            if cut is not None and cut.kind != TAKEOVER:
+                return number
+        return 0
+
+    async def number_of(self, name: str) -> int:
+        numbers = {each.cut for each in self._marks if each.name == name}
+        if name == BEFORE_RESTORE:
+            numbers = {each.cut for each in self._marks if each.name == f"{name}-{each.cut}"}
+            # A restore counts only once its cluster has saved something. Otherwise, repeating an interrupted
+            # restore to this name would select the state that the user wants to leave.
+            numbers = numbers - {await self.last_saved()} or numbers
+        if not numbers:
+            raise self.not_found(f"no point named {name!r}")
+        return max(numbers)
+
+    async def by_number(self, number: int) -> Cut:
+        with suppress(FileNotFoundError):
+            if number in self.numbers and self.offers(cut := await read_cut(self._bucket, cut_name(number))):
+                return cut
+        raise self.not_found(f"no cut {number}")
+
+    async def by_time(self, time_ms: int) -> Cut:
+        # A takeover counts with the time at which it happened, because from then on the cluster had its data.
+        low, high = 0, len(self.numbers)
+        while low < high:
+            middle = (low + high) // 2
+            cut = await self._first_readable(self.numbers[middle:high])
+            low, high = (middle + 1, high) if cut is not None and cut.wall_ms <= time_ms else (low, middle)
+        async for _, cut in self.walk(self.numbers[:low][::-1]):
+            if cut is not None and cut.wall_ms <= time_ms and self.offers(cut):
+                return cut
+        raise self.not_found(f"no point at or before {format_time(time_ms)}{await self.describe_oldest()}")
+
+    async def describe_oldest(self) -> str:
+        async for _, cut in self.walk(self.numbers):
+            if cut is not None and self.offers(cut):
+                return f": its oldest point is cut {cut.number} of {cut.time}"
+        return ""
+
+    def expiries(self, cuts: Sequence[CutSummary]) -> dict[int, int]:
+        hour_ms = cut_retention.KEPT_MS
+        longer = point_expiries(cuts, self.policy, self._marks, hour_ms)
+        return {each.number: max(each.wall_ms + hour_ms, longer.get(each.number, 0)) for each in cuts}
+
+    async def describe_one(self, cut: Cut, topic: str | None = None) -> Point:
+        """Describe a cut with a lower bound for its expiry, which needs only the following cut."""
+        following = await self._first_readable(self.numbers[self.numbers.index(cut.number) + 1 :])
+        expiries = self.expiries([CutSummary.of(each) for each in (cut, following) if each is not None])
+        point = await self.describe(cut, topic)
+        assert point is not None, "the caller has found the topic in this cut"
+        return replace(point, expires_ms=expiries[cut.number])
+
+    async def describe(self, cut: Cut, topic: str | None) -> Point | None:
+        """Describe a cut without its expiry. Return None if a topic is given and the cut lacks it."""
+        point = Point(
+            cut.number,
+            cut.contents_ms or cut.wall_ms,
+            "left" if cut.moved_to else _STATES.get(cut.kind, "running"),
+            self.names_of(cut.number),
+            is_abandoned=self._newest is not None and self._newest.has_abandoned(cut.number),
+            missing=cut.missing,
+        )
+        if topic is None and not cut.left_out:
+            return point
+        try:
+            await self.survey.visit(cut)
+            names = {each.topic_id: each.name for each in self.survey.metadata.topics.values()}
+            left_out = (f"{names.get(topic_id, topic_id.hex())}[{index}]" for topic_id, index in cut.left_out)
+            point = replace(point, left_out=tuple(left_out))
+            if topic is None:
+                return point
+            found = self.survey.metadata.topics.get(topic)
+            if found is None or found.internal:
+                return None
+            ends = await self.survey.end_offsets(found)
+        except DamagedData as error:
+            return replace(point, state="damaged", missing=(*cut.missing, error.message))
+        return replace(point, topic_id=found.topic_id.hex(), end_offsets=ends)

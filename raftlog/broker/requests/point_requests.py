@@ -1,0 +1,209 @@
+"""Handles the requests that manage restore points, on the leader of the metadata group.
+
+The same broker removes old cuts (cluster snapshots), and one lock keeps it from removing a cut that it is
+marking.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Any, Final, Protocol
+
+from msgspec.structs import replace
+
+from raftlog.archive import cut_retention
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.cuts import cut_name, newest_cut, read_cut
+from raftlog.archive.point_settings import (
+    POINTS_LEVEL,
+    Mark,
+    check_name,
+    read_marks,
+    read_policy,
+    read_policy_or_default,
+    remove_marks,
+    write_mark,
+    write_policy,
+)
+from raftlog.broker.archiving.access.archive import Archive
+from raftlog.broker.archiving.cuts.cut_maker import CutMaker
+from raftlog.broker.hosting.host import CutMakerHost
+from raftlog.broker.requests.replies import fail_reply_on_error, respond_with
+from raftlog.errors import Busy, ConfigError, DamagedData, DataNotFound, NeedsUpgrade
+from raftlog.net import rpc_points as rpc
+from raftlog.net.rpc import Empty, Struct
+from raftlog.net.server import Reply
+from raftlog.util.units import format_duration
+
+logger = logging.getLogger("raftlog.broker")
+
+CUT_WAIT_S: Final = 3.0
+"""How long one request waits for a cut. A client closes a connection that is silent for ten seconds."""
+KEEP_MS_MAX: Final = 3650 * 86_400_000
+MARKS_MAX: Final = 10_000
+
+
+class PointHost(CutMakerHost, Protocol):
+    """The parts of the broker that these handlers need."""
+
+    @property
+    def cut_maker(self) -> CutMaker | None: ...
+    def check_archive_is_mine(self) -> None: ...
+
+
+class PointRequests:
+    """Handlers for the requests of ``raftlog.net.rpc_points``.
+
+    Attributes:
+        handlers: The handler for each request type.
+    """
+
+    def __init__(self, broker: PointHost) -> None:
+        self._broker = broker
+        self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
+            rpc.DescribePointsRequest: partial(self._serve, self._describe),
+            rpc.TakeCutRequest: partial(self._serve, self._take_cut),
+            rpc.MarkPointRequest: partial(self._serve, self._mark),
+            rpc.UnmarkPointRequest: partial(self._serve, self._unmark),
+            rpc.KeepPointsRequest: partial(self._serve, self._keep),
+            rpc.ExpirePointsRequest: partial(self._serve, self._expire),
+        }
+
+    def save_and_delete(self, topic: str, delete: Callable[[], None], reply: Reply) -> None:
+        """Call ``delete`` once a cut has the topic's last records, so that a restore brings all of them back.
+
+        A failing archive only delays the deletion, because deleting a topic may be the way to free a disk.
+        """
+        broker, cut_maker = self._broker, self._broker.cut_maker
+        if cut_maker is None or topic not in broker.metadata.replica.check_leading().topics:
+            delete()
+            return
+
+        async def work() -> None:
+            if await cut_maker.take_cut(cut_maker.attempt, CUT_WAIT_S) is None:
+                logger.warning("deleting topic %s, although the archive may lack its last records", topic)
+            with fail_reply_on_error(reply):
+                delete()
+
+        broker.spawn(work())
+
+    def _serve(
+        self, work: Callable[[Any], Coroutine[Any, Any, Struct]], request: Any, _: memoryview, reply: Reply
+    ) -> None:
+        self._broker.metadata.replica.check_leading()
+        if self._broker.archive is None and (self._broker.config.archive or self._broker.image.archive):
+            raise Busy(f"broker {self._broker.broker_id} has not begun to use the archive yet")
+        self._broker.spawn(respond_with(reply, partial(work, request)))
+
+    def _check_supported(self) -> tuple[Archive, CutMaker]:
+        broker = self._broker
+        if broker.archive is None or broker.cut_maker is None:
+            raise ConfigError(
+                "restore points need an archive, and this cluster has none",
+                hint="shut it down, and start it with `raftlog start --archive URL`",
+            )
+        if broker.feature_level < POINTS_LEVEL:
+            raise NeedsUpgrade(
+                f"restore points need feature level {POINTS_LEVEL}, but the cluster runs at level "
+                f"{broker.feature_level}",
+                level=broker.feature_level,
+                needed=POINTS_LEVEL,
+            )
+        broker.check_archive_is_mine()
+        return broker.archive, broker.cut_maker
+
+    @asynccontextmanager
+    async def _changing(self) -> AsyncIterator[Bucket]:
+        archive, cut_maker = self._check_supported()
+        replica = self._broker.metadata.replica
+        async with cut_maker.kept.changing:
+            await archive.check_owner()
+            await replica.confirm_leadership()
+            yield archive.bucket
+            # A later leader might have decided what to remove without seeing this change.
+            await replica.confirm_leadership()
+
+    async def _describe(self, request: rpc.DescribePointsRequest) -> rpc.DescribePointsResponse:
+        if self._broker.archive is None:
+            return rpc.DescribePointsResponse("", 0, {})
+        bucket = self._broker.archive.bucket
+        if request.only_url:
+            return rpc.DescribePointsResponse(bucket.url, 0, {})
+        policy, marks = await read_policy(bucket), await read_marks(bucket)
+        keep_ms = policy.keep_ms or cut_retention.KEPT_MS
+        return rpc.DescribePointsResponse(bucket.url, keep_ms, {each.name: each.cut for each in marks})
+
+    async def _take_cut(self, request: rpc.TakeCutRequest) -> rpc.TakeCutResponse:
+        _, cut_maker = self._check_supported()
+        ticket = self._broker.metadata.replica.node.term, cut_maker.attempt
+        if request.ticket[0] == ticket[0]:
+            ticket = min(ticket, request.ticket)
+        cut = await cut_maker.take_cut(ticket[1], CUT_WAIT_S)
+        if cut is None:
+            return rpc.TakeCutResponse(0, [], ticket, cut_maker.last_failure)
+        topics = ((self._broker.image.topic_by_id(topic_id), index) for topic_id, index in cut.left_out)
+        left_out = [f"{topic.name}[{index}]" for topic, index in topics if topic is not None]
+        return rpc.TakeCutResponse(cut.number, left_out, ticket, "")
+
+    async def _mark(self, request: rpc.MarkPointRequest) -> rpc.MarkPointResponse:
+        check_name(request.name)
+        if request.keep_ms is not None:
+            _check_duration(request.keep_ms, 1000)
+        async with self._changing() as bucket:
+            policy, marks, cut = await read_policy_or_default(bucket), await read_marks(bucket), None
+            earlier = [each for each in marks if each.name == request.name]
+            if earlier and earlier[-1].cut != request.cut:
+                raise ConfigError(
+                    f"the name {request.name!r} already belongs to cut {earlier[-1].cut}",
+                    hint="choose another name, or remove this one with `raftlog archive unmark`",
+                )
+            if len(marks) >= MARKS_MAX and not earlier:
+                raise ConfigError(f"an archive can have {MARKS_MAX:,} named points: unmark some first")
+            with suppress(FileNotFoundError):
+                cut = await read_cut(bucket, cut_name(request.cut))
+            if cut is None or not cut.tails or cut.wall_ms < policy.expired_before_ms:
+                raise DataNotFound(
+                    f"the archive {bucket.url} has no cut {request.cut}",
+                    path=bucket.url,
+                    hint="`raftlog archive cuts` lists the points",
+                )
+            expires_ms = self._broker.wall_ms() + (request.keep_ms or policy.mark_kept_ms)
+            mark = Mark(request.name, cut.number, expires_ms)
+            await write_mark(bucket, mark)
+            await remove_marks(bucket, (each for each in earlier if each != mark))
+        return rpc.MarkPointResponse(cut.contents_ms or cut.wall_ms, expires_ms)
+
+    async def _unmark(self, request: rpc.UnmarkPointRequest) -> Empty:
+        async with self._changing() as bucket:
+            await remove_marks(bucket, [it for it in await read_marks(bucket) if it.name == request.name])
+        return Empty()
+
+    async def _keep(self, request: rpc.KeepPointsRequest) -> Empty:
+        _check_duration(request.keep_ms, cut_retention.KEPT_MS)
+        keep_ms = 0 if request.keep_ms == cut_retention.KEPT_MS else request.keep_ms
+        async with self._changing() as bucket:
+            await write_policy(bucket, replace(await read_policy_or_default(bucket), keep_ms=keep_ms))
+        return Empty()
+
+    async def _expire(self, request: rpc.ExpirePointsRequest) -> Empty:
+        async with self._changing() as bucket:
+            policy, newest = await read_policy(bucket), await newest_cut(bucket)
+            # Never give up the newest cut, or those that have yet to be taken.
+            before_ms = min(request.before_ms, 0 if newest is None else newest.wall_ms)
+            if before_ms > policy.expired_before_ms:
+                await write_policy(bucket, replace(policy, expired_before_ms=before_ms))
+            for mark in sorted(await read_marks(bucket), key=lambda each: each.cut):
+                with suppress(FileNotFoundError, DamagedData):
+                    if (await read_cut(bucket, cut_name(mark.cut))).wall_ms >= before_ms:
+                        break
+                    await remove_marks(bucket, [mark])
+        return Empty()
+
+
+def _check_duration(keep_ms: int, min_ms: int) -> None:
+    if not min_ms <= keep_ms <= KEEP_MS_MAX:
+        shortest, longest, given = (format_duration(each / 1000) for each in (min_ms, KEEP_MS_MAX, keep_ms))
+        raise ConfigError(f"the time to keep a point must be from {shortest} to {longest}, got {given}")

@@ -1,0 +1,204 @@
+"""Keeps, names and lists restore points: the cuts (cluster snapshots) that a cluster's archive retains."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import datetime
+from typing import Final, TypeVar
+
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.point import Point, PointName
+from raftlog.archive.point_times import parse_past_time
+from raftlog.client.admin.display import Description
+from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.errors import Busy, ConfigError, DataNotFound, IncompatibleVersion, NeedsUpgrade
+from raftlog.net import rpc_points as rpc
+from raftlog.net.rpc import Request, Struct
+from raftlog.util.units import Span, seconds_of
+
+R = TypeVar("R", bound=Struct)
+
+_SECONDS_MAX: Final = 10**12
+
+
+class PointsDescription(Description, frozen=True):
+    """Describes which restore points a cluster keeps."""
+
+    archive: str
+    """The URL of the cluster's folder in its archive, or an empty string if it has no archive."""
+    keep_ms: int
+    """How long points are kept. The default is an hour, and the value is 0 without an archive."""
+    marks: dict[str, int]
+    """The number of the cut (cluster snapshot) that each name stands for."""
+
+    @property
+    def keeps_points(self) -> bool:
+        """Whether the archive keeps points for longer than the default."""
+        from raftlog.archive.cut_retention import KEPT_MS
+
+        return self.keep_ms > KEPT_MS
+
+
+class MarkedPoint(Description, frozen=True):
+    """Describes a restore point that has just been given a name."""
+
+    name: str
+    """The point's name."""
+    cut: int
+    """The number of the cut (cluster snapshot)."""
+    time_ms: int
+    """The point has everything that was acknowledged before this time."""
+    expires_ms: int
+    """When the name expires."""
+
+
+class PointMethods(ClusterMethods):
+    """The methods for restore points. Only an administrator may call those that change something."""
+
+    async def describe_points(self, timeout: float = CALL_TIMEOUT_S) -> PointsDescription:
+        """Return how long the archive keeps restore points, and their names."""
+        found = await _call(self._cluster, rpc.DescribePointsRequest(), timeout)
+        return PointsDescription(found.archive, found.keep_ms, found.marks)
+
+    async def points(self, topic: str | None = None) -> list[Point]:
+        """Return the restore points, oldest first. This process needs access to the archive's store.
+
+        Args:
+            topic: Return only the points that have this topic, with its id and its end offsets.
+        """
+        from raftlog.archive.points import list_points
+
+        return await list_points(await open_archive(self._cluster), topic)
+
+    async def find_point(self, point: PointName) -> Point:
+        """Return a restore point. This process needs access to the archive's store.
+
+        Args:
+            point: A name, a cut number, or a time, which selects the newest point at or before it.
+
+        Raises:
+            DataNotFound: There is no such point.
+        """
+        from raftlog.archive.points import resolve_point
+
+        cluster = self._cluster
+        return (await resolve_point(await open_archive(cluster), point, cluster.runtime.wall_ms()))[0]
+
+    async def keep_points(self, duration: Span, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Keep a restore point for each hour, and one before each deletion of a topic.
+
+        Args:
+            duration: How long each point is kept, such as "7d", or in seconds. The minimum is "1h".
+                Shortening the duration gives up the older points that have no name.
+            timeout: The timeout in seconds.
+        """
+        await _call(self._cluster, rpc.KeepPointsRequest(duration_ms(duration, "duration")), timeout)
+
+    async def mark_point(
+        self,
+        name: str,
+        *,
+        at: PointName | None = None,
+        keep: Span | None = None,
+        timeout: float = CALL_TIMEOUT_S,
+    ) -> MarkedPoint:
+        """Save everything that has been acknowledged so far as a named restore point.
+
+        Args:
+            name: A letter, followed by any of the characters a-z A-Z 0-9 . _ -
+            at: Name this existing point instead of the present. If it has the name already, that is renewed.
+            keep: How long the point is kept from now on, such as "30d", or in seconds. The default is the
+                duration of ``keep_points``, but at least a day.
+            timeout: The timeout in seconds.
+
+        Raises:
+            ConfigError: Another point has this name, or the cluster has no archive.
+            Busy: The archive or a partition is unavailable. Nothing was marked.
+        """
+        from raftlog.archive.point_settings import check_name
+
+        check_name(name)
+        keep_ms = None if keep is None else duration_ms(keep, "keep")
+        if at is None:
+            taken = await _take_cut(self._cluster, timeout)
+            if taken.left_out:
+                raise Busy(
+                    f"the point {name!r} was not marked, because it would lack the newest records of "
+                    f"{len(taken.left_out)} unavailable partition(s), such as {taken.left_out[0]}",
+                    hint="`raftlog health` says what is wrong",
+                )
+            cut = taken.cut
+        else:
+            cut = at if type(at) is int else (await self.find_point(at)).cut
+        marked = await _call(self._cluster, rpc.MarkPointRequest(name, cut, keep_ms), timeout)
+        return MarkedPoint(name, cut, marked.time_ms, marked.expires_ms)
+
+    async def unmark_point(
+        self, name: str, *, missing_ok: bool = False, timeout: float = CALL_TIMEOUT_S
+    ) -> None:
+        """Remove a restore point's name. The point is then kept only as long as one without a name.
+
+        Raises:
+            DataNotFound: No point has this name, and ``missing_ok`` is False.
+        """
+        if not missing_ok and name not in (found := await self.describe_points(timeout)).marks:
+            raise DataNotFound(
+                f"there is no point named {name!r}",
+                path=found.archive,
+                hint="`raftlog archive cuts` lists the points",
+            )
+        await _call(self._cluster, rpc.UnmarkPointRequest(name), timeout)
+
+    async def expire_points(self, before: str | datetime, timeout: float = CALL_TIMEOUT_S) -> None:
+        """Give up all restore points before a time, including those with names. This cannot be undone.
+
+        Args:
+            before: A time, such as "2026-12-28 09:00Z", "3d ago" or "now".
+            timeout: The timeout in seconds.
+        """
+        before_ms = parse_past_time(before, self._cluster.runtime.wall_ms())[0]
+        await _take_cut(self._cluster, timeout)  # The newest cut always stays, so it must not be an old one.
+        await _call(self._cluster, rpc.ExpirePointsRequest(before_ms), timeout)
+
+
+async def open_archive(cluster: ClusterClient) -> Bucket:
+    """Return the cluster's folder in its archive, for reading with this process's own credentials.
+
+    Raises:
+        ConfigError: The cluster has no archive.
+    """
+    found = await _call(cluster, rpc.DescribePointsRequest(only_url=True), CALL_TIMEOUT_S)
+    if not found.archive:
+        raise ConfigError(
+            "restore points need an archive, and this cluster has none",
+            hint="shut it down, and start it with `raftlog start --archive URL`",
+        )
+    return cluster.open_bucket(found.archive)
+
+
+def duration_ms(given: Span, name: str) -> int:
+    """Convert the time for which points are kept to milliseconds. Raises ConfigError."""
+    seconds = seconds_of(given, name)
+    if not isinstance(seconds, int | float) or not 0 < seconds < _SECONDS_MAX:
+        raise ConfigError(f"{name} must be a positive, finite duration such as '7d', got {given!r}")
+    return round(seconds * 1000)
+
+
+async def _take_cut(cluster: ClusterClient, timeout: float) -> rpc.TakeCutResponse:
+    loop = asyncio.get_running_loop()
+    deadline, taken = loop.time() + timeout, await _call(cluster, rpc.TakeCutRequest(), timeout)
+    while not taken.cut:
+        if loop.time() >= deadline:
+            why = taken.failure or "the upload has not finished"
+            raise Busy(f"no cut (cluster snapshot) was saved within {timeout:g} s: {why}")
+        taken = await _call(cluster, rpc.TakeCutRequest(taken.ticket), timeout)
+    return taken
+
+
+async def _call(cluster: ClusterClient, request: Request[R], timeout: float) -> R:
+    try:
+        response, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=timeout)
+    except IncompatibleVersion as error:
+        raise NeedsUpgrade("restore points need brokers of release 1.3 or later") from error
+    return response

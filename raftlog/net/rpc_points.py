@@ -1,0 +1,91 @@
+"""RPCs that manage the archive's restore points. They go to the leader of the metadata, and may be repeated.
+
+A *cut* is a snapshot of the cluster in the archive. Brokers of release 1.2 reject these requests with
+IncompatibleVersion.
+"""
+
+from __future__ import annotations
+
+from raftlog.net.rpc import Empty, Request, Struct
+
+
+class DescribePointsResponse(Struct, frozen=True):
+    archive: str
+    """The URL of the cluster's folder in the archive, or an empty string if there is no archive."""
+    keep_ms: int
+    marks: dict[str, int]
+    """The cut that each name stands for."""
+
+
+class DescribePointsRequest(Request[DescribePointsResponse], frozen=True):
+    """Requests how long the archive keeps points, and their names."""
+
+    only_url: bool = False
+    """If True, the broker does not read the archive, and leaves the other fields of the response empty."""
+
+    api = 90
+    response = DescribePointsResponse
+
+
+class TakeCutResponse(Struct, frozen=True):
+    cut: int
+    """The number of the cut, or 0 if it is not in the archive yet."""
+    left_out: list[str]
+    """The partitions, such as "orders[3]", whose newest records the cut lacks."""
+    ticket: tuple[int, int]
+    failure: str
+    """Why the last attempt at a cut has failed, or an empty string."""
+
+
+class TakeCutRequest(Request[TakeCutResponse], frozen=True):
+    """Requests a cut with everything that has been acknowledged so far, and waits a few seconds for it."""
+
+    ticket: tuple[int, int] = (0, 0)
+    """The ticket of the previous response, to keep waiting for the same cut instead of a further one."""
+
+    api = 91
+    response = TakeCutResponse
+
+
+class MarkPointResponse(Struct, frozen=True):
+    time_ms: int
+    expires_ms: int
+
+
+class MarkPointRequest(Request[MarkPointResponse], frozen=True):
+    """Gives a cut a name, or renews that name."""
+
+    name: str
+    cut: int
+    keep_ms: int | None
+    """How long the name lasts, or None for the default."""
+
+    api = 92
+    response = MarkPointResponse
+
+
+class UnmarkPointRequest(Request[Empty], frozen=True):
+    """Removes a name, if it exists."""
+
+    name: str
+
+    api = 93
+    response = Empty
+
+
+class KeepPointsRequest(Request[Empty], frozen=True):
+    """Sets how long the archive keeps points."""
+
+    keep_ms: int
+
+    api = 94
+    response = Empty
+
+
+class ExpirePointsRequest(Request[Empty], frozen=True):
+    """Gives up the cuts that were created before a time, together with their names."""
+
+    before_ms: int
+
+    api = 95
+    response = Empty

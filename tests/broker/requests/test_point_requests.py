@@ -1,0 +1,121 @@
+"""An administrator keeps, names, lists and gives up restore points of a simulated cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftlog.archive.cuts import cut_name
+from raftlog.archive.point_settings import POLICY
+from raftlog.archive.points import last_point_with
+from raftlog.broker.archiving.cuts import cut_maker
+from raftlog.broker.requests import point_requests
+from raftlog.errors import Busy, ConfigError, DataNotFound, NeedsUpgrade
+from simulator.environment.short_intervals import KEPT_S, UPKEEP, hurried
+from tests.broker.archiving.archive_kit import Site, close_clusters
+
+__all__ = ["close_clusters"]
+
+
+@pytest.fixture
+def site(close_clusters: None) -> Iterator[Site]:
+    with hurried(UPKEEP):
+        site = Site(1)
+        site.create("orders")
+        site.write("orders", range(5))
+        site.save()
+        yield site
+
+
+def test_a_marked_point_outlives_the_hour_and_restores_what_was_acknowledged(site: Site) -> None:
+    marked = site.ask(lambda log: log.mark_point("v8"))
+    site.write("orders", range(5, 9))
+    site.cluster.loop.run_for(2 * KEPT_S)
+    first, second, *_ = site.ask(lambda log: log.points("orders"))
+    assert (first.cut, first.names, first.end_offsets) == (marked.cut, ("v8",), (5,))
+    assert first.expires_ms == marked.expires_ms
+    assert (second.cut > marked.cut + 1, second.end_offsets) == (True, (9,))
+    restored = site.next()
+    restored.restore(marked.cut)
+    assert restored.read("orders") == (list(range(5)), [])
+    points = restored.ask(lambda log: log.points())
+    (started,) = (each for each in points if each.state == "started")
+    assert started.time_ms == marked.time_ms
+    assert all(each.is_abandoned == (marked.cut < each.cut < started.cut) for each in points)
+
+
+def test_a_deleted_topic_keeps_its_last_records_until_its_points_are_given_up(site: Site) -> None:
+    site.ask(lambda log: log.mark_point("v8"))
+    site.write("orders", [5])
+    site.ask(lambda log: log.delete_topic("orders"))
+    site.ask(lambda log: log.keep_points("7d"))  # This is still in time after the mistake.
+    site.cluster.loop.run_for(2 * KEPT_S)
+    point, _ = site.run(last_point_with(site.bucket, "orders"))
+    assert point.end_offsets == (6,)
+    site.ask(lambda log: log.expire_points("now"))
+    assert site.ask(lambda log: log.points("orders")) == []
+    assert site.ask(lambda log: log.describe_points()).marks == {}
+    with pytest.raises(DataNotFound):
+        site.ask(lambda log: log.mark_point("late", at=point.cut))
+    site.cluster.loop.run_for(KEPT_S)
+    assert not site.bucket.has(cut_name(point.cut))
+
+
+def test_a_name_is_renewed_but_never_moved(site: Site) -> None:
+    marked = site.ask(lambda log: log.mark_point("v8", keep="30d"))
+    with pytest.raises(ConfigError, match=f"already belongs to cut {marked.cut}"):
+        site.ask(lambda log: log.mark_point("v8"))
+    renewed = site.ask(lambda log: log.mark_point("v8", at="v8", keep="2d"))
+    assert site.ask(lambda log: log.find_point("v8")).expires_ms == renewed.expires_ms < marked.expires_ms
+    site.ask(lambda log: log.unmark_point("v8"))
+    with pytest.raises(DataNotFound, match="no point named 'v8'"):
+        site.ask(lambda log: log.unmark_point("v8"))
+
+
+def test_bad_input_and_a_low_feature_level_change_nothing(site: Site, monkeypatch) -> None:
+    for name in ("", "8", "2h", "a/b", "../a", "today", "before-restore", "a" * 151, None):
+        with pytest.raises(ConfigError, match="name"):
+            site.ask(lambda log, name=name: log.mark_point(name))
+    for duration in (7, "0s", -1, "inf", "soon", "9999d", None):
+        with pytest.raises(ConfigError):
+            site.ask(lambda log, duration=duration: log.keep_points(duration))
+    monkeypatch.setattr(point_requests, "POINTS_LEVEL", 1000)
+    with pytest.raises(NeedsUpgrade):
+        site.ask(lambda log: log.keep_points("7d"))
+    assert not [name for name in site.store.objects if "/points/" in name]
+
+
+@pytest.mark.slow
+def test_a_damaged_policy_stops_all_removals_until_it_is_set_again(site: Site) -> None:
+    site.ask(lambda log: log.keep_points(KEPT_S))
+    site.flip(POLICY, -1)
+    first = site.save().number
+    site.cluster.loop.run_for(3 * KEPT_S)
+    assert site.ask(lambda log: log.find_point(first)).cut == first
+    assert "archive keep" in site.ask(lambda log: log.describe_cluster()).brokers[0].archive_unremoved
+    site.ask(lambda log: log.keep_points(KEPT_S))
+    site.cluster.loop.run_for(KEPT_S)
+    assert not site.bucket.has(cut_name(first))
+
+
+@pytest.mark.slow
+def test_an_outage_of_the_store_fails_a_mark_but_not_a_deletion(site: Site) -> None:
+    site.store.is_away = True
+    with pytest.raises(Busy, match="the store is away"):
+        site.ask(lambda log: log.mark_point("v8"))
+    site.ask(lambda log: log.delete_topic("orders"))
+    assert site.ask(lambda log: log.topics()) == []
+
+
+@pytest.mark.slow
+def test_a_cut_that_lacks_a_partition_is_not_marked(close_clusters: None, monkeypatch) -> None:
+    monkeypatch.setattr(cut_maker, "OMIT_PARTITION_AFTER_S", 1.0)
+    site = Site(1, 3)
+    site.ask(lambda log: log.create_topic("thin", partitions=3, replication_factor=1))
+    site.save()
+    site.cluster.kill_broker(2)
+    with pytest.raises(Busy, match=r"would lack the newest records.*thin\[\d\]"):
+        site.ask(lambda log: log.mark_point("v8"))
+    (left_out,) = site.ask(lambda log: log.points())[-1].left_out
+    assert left_out.startswith("thin[")
