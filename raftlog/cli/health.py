@@ -75,6 +75,13 @@ def health(
             "was started yet. Otherwise print the reason, and exit with 4.",
         ),
     ] = False,
+    allow_shutdown: Annotated[
+        bool,
+        flag_option(
+            "--allow-shutdown",
+            help="With --ready, also exit with 0 after `raftlog shutdown`, so that nodes can be drained.",
+        ),
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Report in one line whether the cluster is healthy and, if not, what is wrong and what to do.
@@ -86,8 +93,10 @@ def health(
     if ready:
         if probe:
             raise typer.BadParameter("--ready and --probe are mutually exclusive")
-        _report_readiness(ctx, cluster, as_json)
+        _report_readiness(ctx, cluster, as_json, allow_shutdown)
         return
+    if allow_shutdown:
+        raise typer.BadParameter("--allow-shutdown needs --ready")
     from raftlog.client.admin.health import check
 
     with connected(ctx, cluster, explain=False) as log:
@@ -154,10 +163,10 @@ def _find_local_fault(log: Log, stored: Mapping[int, str | None]) -> str:
     return why
 
 
-def _report_readiness(ctx: typer.Context, cluster: str, as_json: bool) -> None:
+def _report_readiness(ctx: typer.Context, cluster: str, as_json: bool, allow_shutdown: bool) -> None:
     from raftlog.cli.ready import check_readiness
 
-    found = check_readiness(ctx, cluster, _find_local_fault)
+    found = check_readiness(ctx, cluster, _find_local_fault, allow_shutdown=allow_shutdown)
     if as_json:
         print_json({"ready": found.is_ready, "says": found.says})
     else:

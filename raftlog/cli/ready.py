@@ -40,7 +40,11 @@ class Readiness(NamedTuple):
 
 
 def check_readiness(
-    ctx: typer.Context, cluster: str, find_fault: Callable[[Log, Mapping[int, str | None]], str]
+    ctx: typer.Context,
+    cluster: str,
+    find_fault: Callable[[Log, Mapping[int, str | None]], str],
+    *,
+    allow_shutdown: bool = False,
 ) -> Readiness:
     """Check whether the brokers of this machine are running and in sync.
 
@@ -49,6 +53,7 @@ def check_readiness(
         cluster: The cluster's name.
         find_fault: Asks a running cluster why this machine is not ready, and returns "" if it is. The second
             argument is ``stored`` of :func:`raftlog.client.admin.readiness.why_not_ready`.
+        allow_shutdown: Count the machine as ready if the cluster was shut down on purpose.
 
     Raises:
         RaftlogError: Ray, the metadata actor or all brokers do not respond.
@@ -60,6 +65,8 @@ def check_readiness(
             cluster
         )
     except NotRunning as error:
+        if allow_shutdown and _was_shut_down(cluster, error):
+            return Readiness(True, f"ready: cluster {cluster!r} was stopped with `raftlog shutdown`")
         if error.details.get("is_waiting"):
             # The error's default hint recommends `raftlog start`, which would bootstrap on empty disks.
             reason = format_error_for_shell(error) if "hint" in error.details else error.message
@@ -71,6 +78,17 @@ def check_readiness(
     with log:
         why = find_fault(log, cluster_ids)
     return Readiness(not why, f"not ready: {why}" if why else "ready")
+
+
+def _was_shut_down(cluster: str, error: NotRunning) -> bool:
+    """Return whether a cluster that is not running was shut down on purpose."""
+    data_dir = configured_data_dir(cluster)
+    if not error.details.get("is_absent") or data_dir is None:
+        return bool(error.details.get("is_shut_down"))  # An automatic start has compared all nodes' records.
+    from raftlog.actors.start_records import read_here  # This imports Ray.
+
+    record = read_here(data_dir)
+    return record is not None and record.is_shut_down
 
 
 def _without_cluster(error: NotRunning, stored: Sequence[int]) -> Readiness:

@@ -10,6 +10,7 @@ import pytest
 from typer.testing import CliRunner
 from waiting import until_passes
 
+from raftlog.actors.start_records import StartRecord, write_here
 from raftlog.cli import health, ready
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
@@ -80,6 +81,16 @@ def test_data_directory_may_come_from_the_options_file(stopped, volume, monkeypa
     assert probe(ABSENT)[0] == 0
     monkeypatch.setenv("RAFTLOG_OPTIONS", str(options))
     assert probe(ABSENT)[0] == 4
+
+
+@pytest.mark.parametrize("is_shut_down", [False, True])
+def test_only_a_deliberate_shutdown_can_count_as_ready(stopped, volume, is_shut_down) -> None:
+    write_here(str(volume), StartRecord("id", 1, {}, is_shut_down))
+    for error in (ABSENT, NotRunning("down", is_waiting=True, is_shut_down=is_shut_down)):
+        assert probe(error)[0] == 4
+        assert probe(error, "--allow-shutdown")[0] == (0 if is_shut_down else 4)
+    # This node may have missed a later start.
+    assert probe(NotRunning("only 1 of 3 disks are there", is_waiting=True), "--allow-shutdown")[0] == 4
 
 
 def test_damaged_identity_file_still_counts_as_a_broker(stopped, volume) -> None:
