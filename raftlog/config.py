@@ -1040,6 +1040,7 @@ class Environment(Settings):
     log_level: LogLevel = "INFO"
     log_format: LogFormat = "text"
     kafka_login: environment.KafkaLogin = "optional"
+    broker_config: str | None = None
 
     @classmethod
     def read(cls, environ: Mapping[str, str] | None = None) -> Environment:

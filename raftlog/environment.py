@@ -78,6 +78,11 @@ class Environment:
     """RAFTLOG_KAFKA_LOGIN: with "required" in the environment of a Ray node, that node's brokers reject Kafka
     clients that have not logged in, whatever the cluster's options and security settings say.
     """
+    broker_config: str | None = None
+    """RAFTLOG_BROKER_CONFIG: a JSON object of broker settings. In the environment of a Ray node, it replaces
+    all of the cluster's broker settings except the archive. Set it on every node with brokers or on none. The
+    Helm chart sets it, so that a pod's settings change together with its files.
+    """
 
     def __post_init__(self) -> None:
         if not isinstance(self.cluster, str) or not re.fullmatch(CLUSTER_PATTERN, self.cluster):

@@ -31,6 +31,7 @@ from raftlog.actors.data_dirs import (
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
 from raftlog.actors.node_drain import wait_until_node_stops
+from raftlog.actors.node_settings import settings_on_node
 from raftlog.actors.options import NAMESPACE, Actor, broker_name
 from raftlog.actors.own_session import enter_own_session
 from raftlog.archive.bucket import Bucket
@@ -383,7 +384,7 @@ class BrokerHost:
         """
         if self._broker is not None:
             return self._info(self._broker)
-        launch = self._launch
+        launch = await self.launch()
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
         open_files.raise_open_file_limit()
         raise_gc_thresholds()
@@ -461,9 +462,10 @@ class BrokerHost:
 
     async def launch(self) -> BrokerLaunch:
         """Return this actor's constructor arguments, from which a restarted metadata actor learns the
-        cluster's settings.
+        cluster's settings. If the node has broker settings of its own, the result has those.
         """
-        return self._launch
+        config = settings_on_node(self._launch.config, Environment.read())
+        return msgspec.structs.replace(self._launch, config=config)
 
     async def learn(self, addresses: dict[int, Address]) -> None:
         """Store the addresses of other brokers."""

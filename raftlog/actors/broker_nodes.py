@@ -8,8 +8,11 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from ray.exceptions import RayError
+
 from raftlog.actors import start_records
-from raftlog.actors.broker_processes import RayBrokerProcesses
+from raftlog.actors.broker_processes import PING_TIMEOUT_S, RayBrokerProcesses
+from raftlog.actors.node_settings import differing_settings, why_overridden
 from raftlog.actors.reservations import Reservations, oversized_reservation_warning
 
 logger = logging.getLogger("raftlog.actors")
@@ -41,6 +44,17 @@ class BrokerNodes:
         spec = self._processes.spec
         warning = oversized_reservation_warning(spec.broker_cpus, spec.broker_memory, self._broker_counts())
         return [warning] if warning else []
+
+    async def overridden_settings(self) -> list[str]:
+        """Return a warning if a broker that has just been started lacks the requested settings."""
+        for broker_id, (actor, _) in sorted(self._processes.running.items()):
+            try:
+                launch = await asyncio.wait_for(actor.launch.remote(), PING_TIMEOUT_S)
+            except (RayError, TimeoutError):
+                continue  # The controller deals with a broker that has ended.
+            if names := differing_settings(self._processes.spec.config, launch.config):
+                return [f"broker {broker_id} lacks the requested settings: {why_overridden(names)}"]
+        return []
 
     async def run(self) -> None:
         """Follow the brokers to new nodes, until cancelled."""

@@ -418,6 +418,7 @@ class ClusterHost:
         if not processes.spec.ephemeral:
             awaited_clusters.remove(processes.spec.name)
         user_warnings += archive.warnings + await self._broker_nodes.after_start()
+        user_warnings += [] if running else await self._broker_nodes.overridden_settings()
         # ``host`` is set if the program has started its own Ray, which has no node to drain.
         if processes.spec.host is None and (old_ray := sigterm_warning(ray.__version__)):
             user_warnings.append(old_ray)

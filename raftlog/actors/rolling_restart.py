@@ -23,6 +23,7 @@ from raftlog.actors.broker import BrokerInfo
 from raftlog.actors.broker_processes import CALL_TIMEOUT_S, FAILED_AGAIN, ClusterSpec
 from raftlog.actors.data_dirs import resolve_data_dir
 from raftlog.actors.label_selectors import excluded_node_ids
+from raftlog.actors.node_settings import differing_settings, why_overridden
 from raftlog.actors.options import Actor, restart_lock_options
 from raftlog.actors.ray_connection import last_line
 from raftlog.actors.start_records import dropped_options_warning
@@ -32,7 +33,6 @@ from raftlog.client.admin.health import look_at
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.log import Log
-from raftlog.config import BrokerConfig
 from raftlog.errors import Busy, ConfigError, NotRunning, RaftlogError, RequestTimeout
 from raftlog.telemetry.visible import redact_address, shell_command
 
@@ -145,7 +145,7 @@ class RollingRestart:
                 broker.id
                 for broker in described.brokers
                 if (broker.state != "lost" or broker.replicas)
-                and not (if_changed and self._has_settings(broker.id, spec))
+                and not (if_changed and self._missing_settings(broker.id, spec) == [])
             ]
             if not (brokers or has_changed):
                 return []
@@ -160,6 +160,8 @@ class RollingRestart:
             for done, broker_id in enumerate(brokers):
                 if error := self._restart_broker(broker_id):
                     self._undo(previous, broker_id, error, brokers[:done])
+                if missing := self._missing_settings(broker_id, spec):
+                    self._undo(previous, broker_id, why_overridden(missing), brokers[:done])
                 self._wait_until_in_sync()
                 self._report(f"broker {broker_id} has restarted and is ready")
             return brokers
@@ -189,19 +191,16 @@ class RollingRestart:
                     hint=f"move them away first with {shell_command('raftlog drain', str(broker.id))}",
                 )
 
-    def _has_settings(self, broker_id: int, spec: ClusterSpec) -> bool:
-        """Return whether a broker runs with the settings in ``spec``. A broker that is down gets them when it
-        starts, but may be starting with the previous ones at this moment.
+    def _missing_settings(self, broker_id: int, spec: ClusterSpec) -> list[str] | None:
+        """Return the settings in which a broker differs from ``spec``, or None if the broker is down. Such a
+        broker may be starting with the previous settings at this moment.
         """
         try:
             actor = launch.broker_actor(self._name, broker_id)
             config = launch.call_actor(actor, "launch", timeout=CALL_TIMEOUT_S).config
         except (NotRunning, RayError):
-            return False
-        return (
-            BrokerConfig.model_validate(config).comparable()
-            == BrokerConfig.model_validate(spec.config).comparable()
-        )
+            return None
+        return differing_settings(spec.config, config)
 
     def _replace_metadata_actor(self, spec: ClusterSpec, failing_broker: int | None = None) -> None:
         # If this process ended before the new actor exists, nothing would supervise the brokers, and programs

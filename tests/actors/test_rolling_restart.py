@@ -55,7 +55,7 @@ class Cluster:
         self.configs = dict.fromkeys(range(3), RUNNING.config)
         self.pids = dict.fromkeys(range(3), 0)
         self.stopped = []
-        self.cannot_start = self.never_catches_up = None
+        self.node_settings = self.cannot_start = self.never_catches_up = None
         brokers = [
             SimpleNamespace(id=each, archive="s3://a/c", state="alive", replicas=1, node_id="n")
             for each in range(3)
@@ -82,7 +82,7 @@ class Cluster:
     def stop(self, broker_id):
         self.stopped.append(broker_id)
         self.pids[broker_id] += 1
-        self.configs[broker_id] = self.spec.config
+        self.configs[broker_id] = self.node_settings or self.spec.config
 
     def call(self, actor, method, timeout):
         if method == "launch":
@@ -142,6 +142,13 @@ def test_the_previous_options_return_if_a_broker_does_not_start(cluster):
         cluster.restart(num_partitions=6)
     assert cluster.stopped == [1, 2]
     assert cluster.spec.config == RUNNING.config
+
+
+def test_settings_that_a_node_overrides_are_rejected(cluster):
+    cluster.node_settings = RUNNING.config
+    with pytest.raises(ConfigError, match="RAFTLOG_BROKER_CONFIG on its node overrides num_partitions"):
+        cluster.restart(num_partitions=6)
+    assert (cluster.stopped, cluster.spec.config) == ([1], RUNNING.config)
 
 
 def test_an_archive_that_was_removed_from_the_options_file_is_never_ignored(cluster):

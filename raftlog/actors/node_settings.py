@@ -1,0 +1,65 @@
+"""Applies RAFTLOG_BROKER_CONFIG, with which a node chooses the settings of its own brokers.
+
+Some settings belong to a node's files, as ``tls_cert_file`` does. In a pod's environment, they change
+together with the pod's image and mounts, so no broker gets the settings of one revision in a pod of another.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+
+from raftlog.config import BrokerConfig
+from raftlog.environment import Environment
+from raftlog.errors import ConfigError
+
+
+def settings_on_node(of_cluster: dict[str, object], environment: Environment) -> dict[str, object]:
+    """Return the settings of a broker whose node has this environment.
+
+    Raises:
+        ConfigError: RAFTLOG_BROKER_CONFIG is invalid.
+    """
+    if environment.broker_config is None:
+        return of_cluster
+    try:
+        given = msgspec.json.decode(environment.broker_config, type=dict[str, object])
+        own = BrokerConfig(**BrokerConfig.given_in(given)).model_dump(exclude_unset=True)
+    except (msgspec.DecodeError, ConfigError) as error:
+        raise ConfigError(
+            f"RAFTLOG_BROKER_CONFIG must be a JSON object of broker settings: {error}"
+        ) from None
+    if "archive" in own:
+        raise ConfigError("RAFTLOG_BROKER_CONFIG cannot set the archive, which belongs to the whole cluster")
+    shared = {"archive": of_cluster["archive"]} if "archive" in of_cluster else {}
+    return {"log_format": environment.log_format, "log_level": environment.log_level} | own | shared
+
+
+def check_options_file(path: Path) -> None:
+    """Raise ConfigError if brokers with this installation's packages would reject an options file.
+
+    The Helm chart calls this function before it gives the settings to any pod, so the name must stay.
+    """
+    from raftlog.client.cluster.options_file import with_options_file
+    from raftlog.client.cluster.start_options import StartOptions
+    from raftlog.kafka import check_installed
+
+    config = BrokerConfig(**BrokerConfig.given_in(with_options_file(StartOptions(options_file=path)).config))
+    if config.kafka_port is not None:
+        check_installed()
+
+
+def differing_settings(wanted: Mapping[str, object], actual: Mapping[str, object]) -> list[str]:
+    """Return the names of the settings in which two brokers would differ."""
+    first, second = (BrokerConfig.model_validate(each).comparable() for each in (wanted, actual))
+    return [name for name in first if first[name] != second[name]]
+
+
+def why_overridden(names: list[str]) -> str:
+    """Explain why a broker that has just started lacks the requested values of these settings."""
+    return (
+        f"RAFTLOG_BROKER_CONFIG on its node overrides {', '.join(names)}; change that variable, or the "
+        "values of the Helm chart that sets it"
+    )
