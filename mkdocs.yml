@@ -89,6 +89,7 @@ nav:
   - Run a cluster:
       - docs/DEPLOY.md
       - docs/KUBERNETES.md
+      - docs/GITOPS.md
       - docs/RAYCLUSTER.md
       - docs/CONNECT.md
       - docs/NODES.md

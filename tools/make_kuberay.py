@@ -49,12 +49,12 @@ _RAYCLUSTER: Final = """\
 # raftlog on Kubernetes without Helm: three brokers, a head and Redis. docs/KUBERNETES.md is the manual.
 #
 #     docker build -f deploy/kuberay/Dockerfile -t YOUR_IMAGE . && docker push YOUR_IMAGE
-#     kubectl delete job raftlog-apply --ignore-not-found
+#     kubectl delete job,configmap -l app=raftlog-setup
 #     sed 's|{image}|YOUR_IMAGE|' deploy/kuberay/raycluster.yaml | kubectl apply -f -
-#     kubectl wait job/raftlog-apply --for=condition=Complete --timeout=30m
+#     kubectl wait job -l app=raftlog-setup --for=condition=Complete --timeout=30m
 #
 # The same commands install the cluster and upgrade it.
-# The options are under `options.yaml` in the ConfigMap below.
+# For other options, generate your own manifest with `helm template`: see docs/GITOPS.md.
 """
 _ROCKSDB: Final = """\
 # raycluster.yaml without Redis: Ray's head keeps its state in RocksDB, on a claim that KubeRay creates.
@@ -72,17 +72,17 @@ _FIRST_KINDS: Final = ("RayCluster", "PersistentVolumeClaim", "PodDisruptionBudg
 
 
 def find_helm() -> str | None:
-    """Return the path of Helm, on PATH or in the cache of ``make kubernetes``, or None."""
-    cached = Path.home() / ".cache/raftlog/kubernetes/conda/bin"
-    return shutil.which("helm") or shutil.which("helm", path=cached)
+    """Return the path of Helm, on PATH or where .ci/run or ``make kubernetes`` has installed it, or None."""
+    folders = (None, DEPLOY.parent / ".venv/helm/bin", Path.home() / ".cache/raftlog/kubernetes/conda/bin")
+    return next(filter(None, (shutil.which("helm", path=folder) for folder in folders)), None)
 
 
-def render(*arguments: str, release: str = "raftlog") -> str:
+def render(*arguments: str, release: str = "raftlog", chart: Path = CHART) -> str:
     """Return the output of ``helm template`` for the chart, with these further arguments."""
     helm = find_helm()
     if helm is None:
         raise FileNotFoundError("helm is not on PATH; install it, for example from conda-forge")
-    done = subprocess.run([helm, "template", release, CHART, *arguments], capture_output=True, text=True)
+    done = subprocess.run([helm, "template", release, chart, *arguments], capture_output=True, text=True)
     if done.returncode:
         raise ValueError(done.stderr.strip())
     return done.stdout

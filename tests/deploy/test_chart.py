@@ -1,7 +1,10 @@
 """The Helm chart turns its values into the right objects, and rejects values that cannot work."""
 
+import functools
+import importlib.metadata
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -9,11 +12,12 @@ import sys
 import pytest
 import yaml
 
+from raftlog.actors.node_settings import differing_settings, settings_on_node
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.connect import checked_options
-from raftlog.config import BrokerConfig
-from tests.deploy.fake_kuberay import reconcile
-from tools.make_kuberay import DEPLOY, find_helm, render
+from raftlog.environment import Environment
+from tests.deploy.fake_kuberay import ray_cluster, reconcile
+from tools.make_kuberay import CHART, DEPLOY, find_helm, render
 
 needs_helm = pytest.mark.skipif(not find_helm(), reason="Helm is not installed")
 GPU = {"maxReplicas": 8, "resources": {"limits": {"nvidia.com/gpu": 1}}}
@@ -21,7 +25,12 @@ GPU = {"maxReplicas": 8, "resources": {"limits": {"nvidia.com/gpu": 1}}}
 
 def objects(release="raftlog", **values):
     arguments = [f"--set-json={key}={json.dumps(value)}" for key, value in values.items()]
-    found = yaml.safe_load_all(render(*arguments, release=release))
+    return rendered(*arguments, release=release)
+
+
+@functools.cache
+def rendered(*arguments, **options):
+    found = yaml.load_all(render(*arguments, **options), getattr(yaml, "CSafeLoader", yaml.SafeLoader))
     return {(each["kind"], each["metadata"]["name"]): each for each in found if each}
 
 
@@ -32,10 +41,29 @@ def groups(found):
     }
 
 
+def without_hooks(found):
+    return {
+        key: each
+        for key, each in found.items()
+        if "helm.sh/hook" not in each["metadata"].get("annotations", {})
+    }
+
+
+def apply_job(found):
+    (name,) = [name for kind, name in without_hooks(found) if kind == "Job"]
+    return name
+
+
+def pod_templates(found):
+    others = {name: each["spec"] for (kind, name), each in found.items() if kind in ("Job", "StatefulSet")}
+    return {name: each["template"] for name, each in (groups(found) | others).items()}
+
+
 def revisions(**values):
     found = groups(objects(**values))
     return {
-        name: each["template"]["metadata"]["annotations"][reconcile.REVISION] for name, each in found.items()
+        name: each["template"]["metadata"]["annotations"][ray_cluster.REVISION]
+        for name, each in found.items()
     }
 
 
@@ -87,19 +115,119 @@ def test_the_values_reach_the_options_file_and_the_setup_job():
 
 
 @needs_helm
-def test_raftlog_accepts_the_options_before_and_after_the_kafka_port_opens(tmp_path):
-    found = objects(kafka={"enabled": True}, options={"config": {"kafka_advertised": "broker-{broker_id}"}})
-    options, path = found["ConfigMap", "raftlog-setup"]["data"]["options.yaml"], tmp_path / "options.yaml"
-    for text, port in ((reconcile.without_kafka_port(options), None), (options, 9092)):
-        path.write_text(text)
-        config = checked_options(StartOptions(options_file=path)).config
-        assert BrokerConfig.model_validate(config).kafka_port == port
+def test_a_brokers_pod_has_the_settings_of_its_revision_and_requires_kafka_logins(tmp_path):
+    config = {"tls_cert_file": "/$(HOME)/$$", "tls_key_file": "/key", "internal_segment_bytes": 1 << 30}
+    found = objects(kafka={"enabled": True}, archive={"url": "s3://a"}, options={"config": config})
+    path = tmp_path / "options.yaml"
+    path.write_text(found["ConfigMap", apply_job(found)]["data"]["options.yaml"])
+    reconcile.check_image(importlib.metadata.version("ray"), path)
+    (container,) = pod_templates(found)["broker-0"]["spec"]["containers"]
+    environment = Environment.read(
+        {each["name"]: each["value"].replace("$$", "$") for each in container["env"]}
+    )
+    assert environment.kafka_login == "required"
+    settings = settings_on_node({"archive": "s3://a", "num_partitions": 7}, environment)
+    assert differing_settings(checked_options(StartOptions(options_file=path)).config, settings) == []
+
+
+def test_the_job_rejects_an_image_that_does_not_fit_the_values(tmp_path, monkeypatch):
+    path, ray_version = tmp_path / "options.yaml", importlib.metadata.version("ray")
+    path.write_text("config: {num_partitons: 3}")
+    with pytest.raises(reconcile.Failed, match="but rayVersion is 1"):
+        reconcile.check_image("1", path)
+    with pytest.raises(reconcile.Failed, match="num_partitons"):
+        reconcile.check_image(ray_version, path)
+    monkeypatch.setitem(sys.modules, "raftlog.actors.node_settings", None)  # Release 1.2 lacks this module.
+    with pytest.raises(reconcile.Failed, match="same release as the chart"):
+        reconcile.check_image(ray_version, path)
 
 
 @needs_helm
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"kafka": {"enabled": True}},
+        {"user": {"name": "ann"}},
+        pytest.param({"options": {"replace_after": "1h"}}, marks=pytest.mark.slow),
+        pytest.param({"archive": {"url": "s3://a"}}, marks=pytest.mark.slow),
+        pytest.param({"createCluster": False}, marks=pytest.mark.slow),
+        pytest.param({"setup": {"priorityClassName": "high"}}, marks=pytest.mark.slow),
+    ],
+)
+def test_a_changed_value_starts_a_new_job_without_any_hook(values):
+    found = without_hooks(objects(**values))
+    digest = found["RayCluster", "raftlog"]["metadata"]["annotations"][ray_cluster.DIGEST]
+    assert apply_job(found) == f"raftlog-apply-{digest}" != apply_job(objects())
+    job = found["Job", apply_job(found)]["spec"]
+    assert "ttlSecondsAfterFinished" not in job
+    pod = job["template"]["spec"]
+    files = found["ConfigMap", pod["volumes"][0]["configMap"]["name"]]["data"]
+    assert yaml.safe_load(files["release.yaml"])["digest"] == digest
+    assert all(
+        (kind, pod["serviceAccountName"]) in found for kind in ("ServiceAccount", "Role", "RoleBinding")
+    )
+    assert "raftlog-setup" not in {name for _, name in found}, (
+        "a rollback to 1.2 deletes objects of this name"
+    )
+
+
+@needs_helm
+def test_the_default_pods_meet_the_pod_security_level_restricted():
+    found = objects(workerGroups={"gpu": GPU})
+    restricted = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+    assert found["RayCluster", "raftlog"]["spec"]["autoscalerOptions"]["securityContext"] == restricted
+    for pod in (each["spec"] for each in pod_templates(found).values()):
+        assert pod["securityContext"]["runAsNonRoot"]
+        assert pod["securityContext"]["runAsUser"] > 0
+        assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+        assert [each["securityContext"] for each in pod["containers"]] == [restricted]
+        kinds = {key for volume in pod.get("volumes", ()) for key in volume}
+        assert kinds <= {"name", "configMap", "secret", "persistentVolumeClaim"}
+
+
+@needs_helm
+def test_the_platforms_values_reach_all_objects_and_a_group_can_override_them():
+    own = {"podSecurityContext": {"runAsNonRoot": False, "runAsUser": 0}, "priorityClassName": "low"}
+    found = objects(
+        commonLabels={"team": 7},
+        commonAnnotations={"note": "a: b"},
+        podLabels={"cost": 12345678},
+        podAnnotations={"mesh": False},
+        priorityClassName="high",
+        workerGroups={"gpu": GPU | own | {"podLabels": {"cost": None}}},
+    )
+    for metadata in (each["metadata"] for each in found.values()):
+        assert (metadata["labels"]["team"], metadata["annotations"]["note"]) == ("7", "a: b")
+    for name, pod in pod_templates(found).items():
+        spec, metadata = pod["spec"], pod["metadata"]
+        assert metadata["annotations"]["mesh"] == "false"
+        actual = (
+            metadata["labels"].get("cost"),
+            spec["priorityClassName"],
+            spec["securityContext"]["runAsNonRoot"],
+        )
+        assert actual == ((None, "low", False) if name == "gpu" else ("12345678", "high", True))
+
+
+@needs_helm
+def test_the_chart_works_as_a_dependency(tmp_path):
+    shutil.copytree(CHART, tmp_path / "charts/raftlog")
+    dependency = {"name": "raftlog", "version": "*", "condition": "raftlog.enabled"}
+    parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}
+    (tmp_path / "Chart.yaml").write_text(json.dumps(parent))
+    found = rendered(
+        "--set=raftlog.enabled=true,raftlog.fullnameOverride=log,global.a=1", release="shop", chart=tmp_path
+    )
+    assert "reconcile.py" in found["ConfigMap", apply_job(found)]["data"]
+    assert "shop" not in json.dumps(list(found.values())), "the parent's objects may have the release's name"
+    assert not rendered("--set=raftlog.enabled=false", chart=tmp_path)
+
+
+@needs_helm
+@pytest.mark.slow
 def test_only_changes_of_a_pod_change_its_revision():
     before = revisions()
-    unrelated = revisions(brokers={"count": 4}, kafka={"enabled": True}, options={"replace_after": "1m"})
+    unrelated = revisions(brokers={"count": 4}, commonLabels={"a": "b"}, options={"replace_after": "1m"})
     assert unrelated.items() > before.items()
 
     def changed(**values):
@@ -107,7 +235,9 @@ def test_only_changes_of_a_pod_change_its_revision():
             name for name, revision in revisions(**values).items() if before.get(name, revision) != revision
         ]
 
-    assert changed(image="raftlog:next") == list(before)
+    assert changed(image="raftlog:next") == changed(restartedAt=1) == list(before)
+    assert changed(kafka={"enabled": True}) == ["broker-0", "broker-1", "broker-2"]
+    assert changed(head={"podAnnotations": {"a": "b"}}) == ["headgroup"]
     assert changed(brokers={"rayStartParams": {"num-cpus": 2}}) == ["broker-0", "broker-1", "broker-2"]
     assert changed(workerGroups={"gpu": GPU}) == ["headgroup"], "only the head's pod should change"
 
@@ -120,6 +250,7 @@ def test_the_users_groups_scale_and_get_no_brokers():
     assert (group["minReplicas"], group["maxReplicas"]) == (0, 8)
     assert group["rayStartParams"] == {"object-store-memory": "1000000000"}
     assert "labels" not in group
+    assert "replicas" not in group, "this field belongs to the autoscaler"
     assert group["template"]["metadata"]["labels"] != found["Service", "raftlog"]["spec"]["selector"]
 
 
@@ -127,7 +258,7 @@ def test_the_users_groups_scale_and_get_no_brokers():
 def test_each_hook_has_its_program_and_permissions_before_it_starts():
     hooks = {key: each["metadata"].get("annotations", {}) for key, each in objects().items()}
     hooks = {key: each for key, each in hooks.items() if "helm.sh/hook" in each}
-    jobs = [hooks.pop(("Job", f"raftlog-{phase}")) for phase in ("prepare", "apply", "remove")]
+    jobs = [hooks.pop(("Job", f"raftlog-{phase}")) for phase in ("prepare", "remove")]
     assert {kind for kind, _ in hooks} == {"ServiceAccount", "Role", "RoleBinding", "ConfigMap"}
     for job in jobs:
         for needed in hooks.values():
@@ -153,6 +284,13 @@ def test_each_hook_has_its_program_and_permissions_before_it_starts():
         ({"kafka": {"enabled": True, "port": 9090}}, "must differ"),
         ({"brokers": {"resources": {"requests": {"cpu": 8}}}}, "requests 8 of cpu, but its limit is 4"),
         ({"head": {"resources": {"limits": {"memory": "4G"}}}}, "4Gi of memory, but its limit is 4G"),
+        ({"env": [{"name": "REDIS_PASSWORD", "value": "x"}]}, "env cannot contain REDIS_PASSWORD"),
+        ({"env": [{"name": "RAFTLOG_KAFKA_LOGIN", "value": "optional"}]}, "always requires logins"),
+        ({"workerGroups": {"gpu": GPU | {"labels": {"kind": "a b"}}}}, 'got "kind": "a b"'),
+        ({"brokers": {"rayStartParams": {"labels": "a=b"}}}, "KubeRay rejects it"),
+        ({"podLabels": {"app": "shop"}}, "reserved"),
+        ({"native": {"port": None}}, "port"),
+        ({"enabled": False}, "condition: raftlog.enabled"),
     ],
 )
 def test_wrong_values_are_rejected(values, message):

@@ -21,7 +21,13 @@ from tools import make_kuberay
 
 KUBERAY = Path(__file__).parents[2] / "deploy/kuberay"
 REGENERATE = "run python -m tools.make_kuberay"
-SECURITY_CONTEXT = {"fsGroup": 100, "fsGroupChangePolicy": "OnRootMismatch"}
+SECURITY_CONTEXT = {
+    "fsGroup": 100,
+    "fsGroupChangePolicy": "OnRootMismatch",
+    "runAsNonRoot": True,
+    "runAsUser": 1000,
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
 
 
 class Strict(BaseModel):
@@ -31,6 +37,7 @@ class Strict(BaseModel):
 class Metadata(Strict):
     name: str
     labels: dict[str, str] = {}
+    annotations: dict[str, str] = {}
 
 
 class Probe(Strict):
@@ -46,6 +53,7 @@ class Container(Strict):
     image_pull_policy: str
     command: list[str]
     args: list[str]
+    security_context: dict[Literal["allowPrivilegeEscalation", "capabilities"], Any]
     resources: dict[Literal["requests", "limits"], dict[str, str]]
     env: list[dict[Literal["name", "value"], str]] = []
     env_from: list[dict[Literal["secretRef"], dict[str, str | bool]]] = []
@@ -63,7 +71,9 @@ class SpreadConstraint(Strict):
 
 class PodSpec(Strict):
     containers: list[Container]
-    security_context: dict[Literal["fsGroup", "fsGroupChangePolicy"], int | str] = {}
+    security_context: dict[
+        Literal["fsGroup", "fsGroupChangePolicy", "runAsNonRoot", "runAsUser", "seccompProfile"], Any
+    ]
     affinity: dict[str, Any] = {}
     topology_spread_constraints: list[SpreadConstraint] = []
     volumes: list[dict[str, Any]] = []
@@ -164,7 +174,11 @@ class PrometheusRule(Strict):
 
 
 def documents() -> list[dict[str, Any]]:
-    return list(yaml.safe_load_all((KUBERAY / "raycluster.yaml").read_text()))
+    return list(
+        yaml.load_all(
+            (KUBERAY / "raycluster.yaml").read_text(), getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+        )
+    )
 
 
 def of_kind(kind: str) -> list[dict[str, Any]]:
@@ -242,7 +256,8 @@ def test_no_claim_is_deleted_with_the_release():
 
 def test_the_manifest_holds_no_secret_and_no_state_that_applying_it_again_would_reset():
     assert not of_kind("Secret")
-    assert [each["metadata"]["name"] for each in of_kind("ConfigMap")] == ["raftlog-setup"]
+    (files,), (job,) = of_kind("ConfigMap"), of_kind("Job")
+    assert files["metadata"]["name"] == job["metadata"]["name"]
 
 
 def test_only_the_head_starts_raftlog_and_never_creates_a_cluster():
@@ -290,7 +305,7 @@ def test_the_disruption_budget_allows_one_eviction_among_the_head_and_the_broker
     assert budget["spec"]["minAvailable"] == len(expression["values"]) - 1
     for group in groups:
         probe = group.template.spec.containers[0].readiness_probe
-        assert probe.exec["command"] == ["raftlog", "health", "--ready"]
+        assert probe.exec["command"] == ["raftlog", "health", "--ready", "--allow-shutdown"]
         assert probe.failure_threshold > 1, "one slow check would block evictions"
         assert probe.period_seconds * probe.failure_threshold <= 30
 
@@ -352,4 +367,8 @@ def test_without_redis_only_the_storage_of_the_head_differs():
     assert "raftlog-redis" not in [each["metadata"]["name"] for each in others]
     assert cluster["spec"]["gcsFaultToleranceOptions"] == {"backend": "rocksdb", "storage": {"size": "8Gi"}}
     assert cluster["spec"]["headGroupSpec"]["template"]["spec"]["securityContext"] == SECURITY_CONTEXT
+    for group in cluster["spec"]["workerGroupSpecs"]:
+        annotations = group["template"]["metadata"]["annotations"]
+        assert annotations["raftlog/head-state"] == "rocksdb 8Gi"
+        annotations["raftlog/head-state"] = "redis"
     assert cluster["spec"]["workerGroupSpecs"] == documents()[0]["spec"]["workerGroupSpecs"]

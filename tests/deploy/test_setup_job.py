@@ -17,7 +17,8 @@ GROUPS = ["headgroup", "broker-0", "broker-1", "broker-2"]
 def new_world(monkeypatch):
     def create():
         world = World()
-        monkeypatch.setattr(reconcile, "time", types.SimpleNamespace(sleep=world.tick))
+        for module in (apis, reconcile):
+            monkeypatch.setattr(module, "time", types.SimpleNamespace(sleep=world.tick))
         return world
 
     return create
@@ -56,7 +57,7 @@ def install_1_1(world, ray_version="2.61.0"):
     world.wait()
 
 
-def test_the_first_installation_creates_one_cluster_with_a_user_and_then_opens_the_kafka_port(new_world):
+def test_the_first_installation_creates_one_cluster_with_a_user(new_world):
     for world in interrupted_everywhere(new_world, lambda _: None, install):
         assert (world.created, world.users, world.deleted) == (1, {"admin"}, [])
         assert world.options == world.objects[STATE]["data"]["options.yaml"] == release().options
@@ -128,7 +129,7 @@ def test_the_users_workers_are_replaced_last_and_removed_with_their_group(world)
     assert (set(world.revisions()), world.drained) == (set(GROUPS), set())
 
 
-@pytest.mark.parametrize("change", [{"ray_version": "2.62.0"}, {"fault_tolerance": "none"}])
+@pytest.mark.parametrize("change", [{"ray_version": "2.62.0"}, {"head_state": "none"}])
 def test_some_changes_recreate_the_raycluster_with_the_same_data(new_world, change):
     wanted = release(**change)
     for world in interrupted_everywhere(new_world, install, lambda world: world.helm(wanted, "two")):
@@ -176,6 +177,7 @@ def test_rejected_options_do_not_reach_the_automatic_start(world):
     assert world.objects[STATE]["data"]["options.yaml"] == release().options
 
 
+@pytest.mark.slow
 def test_a_cluster_from_1_1_gets_a_rolling_upgrade(new_world):
     for world in interrupted_everywhere(new_world, install_1_1, install):
         assert (world.deleted, world.created) == (GROUPS, 0)
@@ -217,3 +219,121 @@ def test_a_phase_starts_again_when_the_head_was_unavailable(world, monkeypatch):
     monkeypatch.setattr(world, "run", flaky)
     reconcile.run(world.setup(release(config={"a": 1})), "apply")
     assert "a: 1" in world.options
+
+
+@pytest.mark.parametrize("history", ["this chart", "the chart of 1.2", "lost", "another user"])
+def test_a_removed_first_user_does_not_return(world, history):
+    if history == "the chart of 1.2":
+        del world.objects[STATE]["data"]["users"]
+    elif history == "lost":
+        del world.objects[STATE]
+    elif history == "another user":
+        world.helm(release(user="ann"))
+        assert world.users == {"admin", "ann"}
+    world.users.clear()
+    world.helm(release(), "two")
+    install(world)
+    assert not world.users
+
+
+def test_a_cluster_from_1_1_gets_the_first_user_besides_its_own(new_world):
+    world = new_world()
+    install_1_1(world)
+    world.users.add("ann")
+    install(world)
+    assert world.users == {"admin", "ann"}
+
+
+@pytest.mark.parametrize("phase", ["prepare", "apply"])
+@pytest.mark.parametrize("change", [{"config": {}}, {"config": {"archive": "s3://b"}}, {"user": ""}])
+def test_a_value_that_cannot_be_removed_is_rejected_before_any_pod_is_replaced(new_world, phase, change):
+    world, values = new_world(), {"config": {"archive": "s3://a"}}
+    world.helm(release(**values))
+    wanted = release(**values | change)
+    world.apply_manifest(wanted, "two")
+    with pytest.raises(reconcile.Failed, match="check_values"):
+        reconcile.run(world.setup(wanted), phase)
+    assert not world.deleted
+    # The operator follows the error's advice.
+    world.archive, world.users = reconcile.option(wanted.options, "archive"), set()
+    world.helm(wanted, "two")
+    assert world.deleted == GROUPS
+
+
+@pytest.mark.parametrize(
+    ("image", "message"), [("invalid", "has not accepted"), ("forbidden", "PodSecurity")]
+)
+def test_no_pod_is_deleted_if_it_cannot_be_replaced(world, image, message):
+    with pytest.raises(reconcile.Failed, match=message):
+        world.helm(release(), image)
+    install(world)
+    assert not world.deleted
+
+
+def test_the_raycluster_stays_if_kuberay_would_reject_its_successor(world):
+    spec = {"headGroupSpec": {"template": {"spec": {"image": "invalid"}}}}
+    with pytest.raises(reconcile.Failed, match="has not accepted"):
+        world.helm(release(head_state="rocksdb 8Gi", cluster_spec=spec))
+    assert (world.is_up, len(world.pods), world.trial) == (True, 4, None)
+
+
+@pytest.mark.parametrize("head_state", ["none", "rocksdb 16Gi"])
+def test_without_hooks_another_store_for_the_head_is_rejected(new_world, head_state):
+    world, wanted = new_world(), release(head_state=head_state)
+    world.helm(release(head_state="rocksdb 8Gi"))
+    world.apply_manifest(wanted)
+    with pytest.raises(reconcile.Failed, match=f"from rocksdb 8Gi to {head_state}: run `kubectl delete"):
+        world.setup(wanted).apply()
+
+
+@pytest.mark.parametrize("broken_pods", [1, 2])
+def test_a_broker_that_cannot_start_ends_the_upgrade_and_a_rollback_repairs_it(world, broken_pods):
+    with pytest.raises(reconcile.Failed, match="check_starts"):
+        world.helm(release(), "no certificate")
+    assert world.deleted == GROUPS[:2]
+    if broken_pods == 2:  # A node fails, and KubeRay replaces its pod from the new template.
+        world.pods = {name: pod for name, pod in world.pods.items() if pod["group"] != "broker-1"}
+        world.wait()
+    install(world)
+    assert world.revisions() == dict.fromkeys(GROUPS, "one")
+    assert world.deleted[2:] == GROUPS[: 1 + broken_pods]
+
+
+def test_corrected_values_replace_the_pods_of_a_first_installation_that_never_started(new_world):
+    world = new_world()
+    world.apply_manifest(release(), "unpullable")
+    world.redis_pod = "unpullable"
+    world.wait()
+    install(world)
+    assert (world.created, world.redis_pod, world.revisions()) == (1, "one", dict.fromkeys(GROUPS, "one"))
+
+
+def test_a_job_does_nothing_while_the_raycluster_has_other_values(world):
+    world.apply_manifest(release(digest="second"), "two")
+    with pytest.raises(AssertionError, match="is still waiting"):
+        world.setup(release(digest="third")).apply()
+    assert (world.deleted, len(world.jobs)) == ([], 2)
+
+
+def test_a_job_stops_when_a_later_upgrade_has_changed_the_raycluster(world, monkeypatch):
+    monkeypatch.setattr(world, "wait", lambda: world.apply_manifest(release(digest="later"), "three"))
+    with pytest.raises(apis.Unavailable, match="other values"):
+        world.helm(release(), "two")
+    assert not world.deleted
+
+
+def test_earlier_jobs_are_deleted_so_that_their_values_can_be_applied_again(world):
+    world.apply_manifest(release(digest="second"))
+    world.jobs["raftlog-apply-later"] = "99999"
+    world.setup(release(digest="second")).apply()
+    assert list(world.jobs) == ["raftlog-apply-second", "raftlog-apply-later"]
+    world.setup(release(digest="second")).prepare()
+    assert not world.jobs
+
+
+def test_logins_are_required_before_a_pod_of_a_running_cluster_gets_the_kafka_port(new_world):
+    world = new_world()
+    world.helm(release(kafka=False))
+    with pytest.raises(reconcile.Failed):
+        world.helm(release(), "no certificate")
+    assert world.is_login_required

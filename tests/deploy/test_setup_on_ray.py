@@ -12,7 +12,7 @@ import yaml
 from ray_nodes import BIN, LOOPBACK, PATIENT, SECRET, free_port, keep_to_itself, kill_tree, start_node
 
 import raftlog
-from tests.deploy.fake_kuberay import apis, on_head, reconcile
+from tests.deploy.fake_kuberay import apis, on_head
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 pytest.importorskip("aiohttp_cors", reason="the job API is part of ray[default]")
@@ -49,15 +49,21 @@ def test_the_steps_create_secure_and_shrink_a_cluster(head, tmp_path, capsys):
     password_file.write_text(PASSWORD)
     config = {"kafka_port": 0, "native_port": native_port}
     options = {"data_dir": "$VOLUME/raftlog", "label_selector": {"raftlog/role": "broker"}, "config": config}
+    without_kafka_port = yaml.safe_dump(options | {"config": {"native_port": native_port}})
     options = yaml.safe_dump(options)
 
     assert head.run("find_brokers") == on_head.EXIT_NO_BROKERS
     assert head.run("command", arguments=["autostart"], options=options) == 0
     create = ["autostart", "--create", "--nodes", "2"]
-    assert head.run("command", arguments=create, options=reconcile.without_kafka_port(options)) == 0
-    assert head.run("find_brokers") == 0
+    assert head.run("command", arguments=create, options=without_kafka_port) == 0
+    assert head.run("find_brokers") == head.run("find_brokers", except_hosts=[]) == 0
+    assert head.run("find_brokers", except_hosts=["127.0.0.1"]) == on_head.EXIT_NO_BROKERS
+    assert head.run("check_starts") == 0
     for _ in range(2):
-        assert head.run("secure", user="ann", password_file=str(password_file), require_login=True) == 0
+        assert (
+            head.run("secure", user="ann", add="if_new", password_file=str(password_file), require_login=True)
+            == 0
+        )
     assert head.run("healthy", groups=GROUPS) == 0
 
     with raftlog.connect(servers=f"127.0.0.1:{native_port}", user="ann", password=PASSWORD) as log:

@@ -1,7 +1,7 @@
 # The values of raftlog's Helm chart. docs/KUBERNETES.md explains how to install, change and remove a cluster.
 
-# The image for all Ray pods, built from deploy/kuberay/Dockerfile. Use a new tag for each build: pods are replaced only
-# when this value changes.
+# The image for all Ray pods, built from deploy/kuberay/Dockerfile. Build it from the same release of raftlog as this
+# chart, and use a new tag for each build: a new image under the old tag replaces no pod.
 image: raftlog:1.2.0
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -12,6 +12,13 @@ rayVersion: "2.61.0"
 # Whether the first installation creates a cluster if it finds empty volumes. Later installations and upgrades never do.
 # Set this to false if you are going to restore a cluster from its archive.
 createCluster: true
+
+# Any change of this string replaces all Ray pods, one at a time. Use it after you have rotated a Secret.
+restartedAt: ""
+
+# Replaces the release's name in the names of all objects. Set it if this chart is a dependency of another chart. Never
+# change it later: the volume claims have this name too, so another name means another, empty cluster.
+fullnameOverride: ""
 
 brokers:
   # Each broker has its own pod and volume, and needs its own Kubernetes node.
@@ -37,7 +44,7 @@ head:
   # rocksdb is alpha in Ray, and needs KubeRay 1.7 with the feature gate GCSFaultToleranceEmbeddedStorage.
   # Changing this value restarts the whole Ray cluster.
   faultTolerance: redis
-  storage: # The volume of Redis or RocksDB. It cannot be changed later.
+  storage: # The volume of Redis or RocksDB. Redis's cannot be changed later, and changing RocksDB's restarts Ray.
     size: 8Gi
     className: ""
   resources:
@@ -53,14 +60,15 @@ redis:
   imagePullPolicy: IfNotPresent
   resources:
     requests: { cpu: 100m, memory: 256Mi }
+  podSecurityContext: { runAsUser: 999, fsGroup: 999 } # The user and the group "redis" of that image.
 
 # The entries of raftlog's options file. The chart adds data_dir, label_selector, the archive and the ports.
 options:
   replace_after: 10m # Replacing a pod can take minutes. Until this time has passed, its replicas are not copied elsewhere.
-  config: {} # Any broker setting.
+  config: {} # Any broker setting. A change replaces the brokers' pods, one at a time.
 
 archive:
-  url: "" # For example, s3://bucket/folder. Adding it to a running cluster takes a further step: see the manual.
+  url: "" # For example, s3://bucket/folder. Adding, changing or removing it later takes a further step: see the manual.
   # A Secret whose keys become environment variables of all Ray pods, such as AWS_REGION, AWS_ACCESS_KEY_ID and
   # AWS_SECRET_ACCESS_KEY. The default is RELEASE-archive, which does not have to exist.
   existingSecret: ""
@@ -74,7 +82,8 @@ kafka:
   enabled: false
   port: 9092
 
-# The first user, for Kafka clients and for Python clients outside Ray. The user is added if it does not exist.
+# The first user, for Kafka clients and for Python clients outside Ray. Each name is added only once, so a user that you
+# remove stays removed. The chart itself removes no user: after a change of the name, both users exist.
 user:
   name: admin # An empty name adds no user.
   # A Secret with the key "password". By default, the chart generates the Secret RELEASE-user.
@@ -100,9 +109,28 @@ env: []
 volumes: []
 volumeMounts: []
 
+# These five apply to all pods. You can also set them under head, brokers, redis, setup and each worker group, where
+# their entries take precedence. The defaults meet the Pod Security level "restricted". To remove an entry, set it to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 1000 # The user "ray" of Ray's images.
+  fsGroup: 100 # The group of that user, who has to write to the volumes.
+  fsGroupChangePolicy: OnRootMismatch # Otherwise, every mount makes the cluster's secret readable by the group.
+  seccompProfile: { type: RuntimeDefault }
+securityContext: # For each container, including Ray's autoscaler.
+  allowPrivilegeEscalation: false
+  capabilities: { drop: [ALL] }
+podLabels: {}
+podAnnotations: {}
+priorityClassName: ""
+
+# These apply to the objects that the chart renders, such as the RayCluster, the Services and the brokers' claims, but not to pods.
+commonLabels: {}
+commonAnnotations: {}
+
 # The Jobs that create the cluster, replace pods one at a time and drain brokers.
 setup:
-  # With false, the chart renders one ordinary Job instead of Helm hooks, for use with `kubectl apply`.
+  # With false, the chart renders no Helm hooks, for use with `kubectl apply`.
   hooks: true
   resources:
-    requests: { cpu: 50m, memory: 64Mi }
+    requests: { cpu: 50m, memory: 128Mi }

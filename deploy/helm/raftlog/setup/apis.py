@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import http.client
 import json
+import math
 import os
 import shlex
 import ssl
@@ -12,6 +13,7 @@ import time
 import urllib.error
 import urllib.request
 import uuid
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +21,11 @@ ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 POLL_S: Final = 2.0
 _JOB_PREFIX: Final = "raftlog-setup-"
 _FINISHED: Final = ("SUCCEEDED", "FAILED", "STOPPED")
+_GROUPS: Final = {"rayclusters": "apis/ray.io/v1", "jobs": "apis/batch/v1", "statefulsets": "apis/apps/v1"}
+
+
+class Failed(Exception):
+    """The phase cannot succeed until somebody changes something."""
 
 
 class Unavailable(Exception):
@@ -31,6 +38,23 @@ class Rejected(Exception):
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
         self.status = status
+
+
+def wait(why_not: Callable[[], str], timeout_s: float = math.inf) -> bool:
+    """Call ``why_not`` until it returns an empty string, and print each new reason that it gives.
+
+    Returns:
+        False if the time has run out.
+    """
+    previous, waited_s = "", 0.0
+    while reason := why_not():
+        if waited_s >= timeout_s:
+            return False
+        if reason != previous:
+            print(f"waiting: {reason}")
+        previous, waited_s = reason, waited_s + POLL_S
+        time.sleep(POLL_S)
+    return True
 
 
 def request(method: str, url: str, token: str, body: Any = None, tls: ssl.SSLContext | None = None) -> Any:
@@ -70,7 +94,7 @@ class Kubernetes:
 
     def call(self, method: str, path: str, body: Any = None) -> Any:
         """Send a request, and return the response, or None if the object does not exist."""
-        api = "apis/ray.io/v1" if path.startswith("rayclusters") else "api/v1"
+        api = _GROUPS.get(path.partition("?")[0].partition("/")[0], "api/v1")
         url = f"{self._server}/{api}/namespaces/{self._namespace}/{path}"
         # The kubelet renews the token, so it is read for each request.
         return request(method, url, (ACCOUNT / "token").read_text().strip(), body, self._tls)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 EXIT_NO_BROKERS: Final = 10
 START_TIMEOUT_S: Final = 300.0
+CALL_TIMEOUT_S: Final = 60.0
 POLL_S: Final = 2.0
 
 
@@ -60,14 +61,87 @@ def why_not_in_sync(log: Log) -> str:
     return ""
 
 
-def find_brokers() -> None:
-    """Exit with ``EXIT_NO_BROKERS`` if Ray has no broker actor. This does not need the metadata actor."""
+def attach_ray() -> None:
+    """Attach this process to the Ray cluster, unless it is attached."""
     import ray
 
-    ray.init(address="auto", logging_level=logging.ERROR, log_to_driver=False)
+    if not ray.is_initialized():
+        ray.init(address="auto", logging_level=logging.ERROR, log_to_driver=False)
+
+
+def find_brokers(except_hosts: list[str] | None = None) -> None:
+    """Exit with ``EXIT_NO_BROKERS`` if Ray has no broker actor. This does not need the metadata actor.
+
+    With ``except_hosts``, the brokers at these addresses do not count, nor do those that have not started.
+    """
+    import ray
+    from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError
+
+    def counts(name: str) -> bool:
+        if except_hosts is None:
+            return True
+        try:
+            info = ray.get(ray.get_actor(name, "raftlog").info.remote(), timeout=CALL_TIMEOUT_S)
+        except (ValueError, ActorDiedError, ActorUnschedulableError):
+            return False
+        except RayError:
+            return True  # A broker that does not respond could be anywhere.
+        return info is not None and info.address[1] not in except_hosts
+
+    attach_ray()
     actors = ray.util.list_named_actors(all_namespaces=True)
-    if not any(each["namespace"] == "raftlog" and ":broker-" in each["name"] for each in actors):
+    names = [each["name"] for each in actors if each["namespace"] == "raftlog" and ":broker-" in each["name"]]
+    if not any(map(counts, names)):
         sys.exit(EXIT_NO_BROKERS)
+
+
+def check_starts() -> None:
+    """Fail if a broker keeps rejecting its settings, for example because its pod lacks a file."""
+    import ray
+    from ray.exceptions import RayError
+
+    def errors() -> dict[int, str]:
+        try:
+            actor = ray.get_actor("default:metadata", "raftlog")
+            brokers = ray.get(actor.brokers.remote(), timeout=CALL_TIMEOUT_S)
+        except (ValueError, RayError):
+            return {}
+        return {broker: why for broker, why in brokers.items() if "ConfigError: " in str(why)}
+
+    attach_ray()
+    first, deadline = errors(), time.monotonic() + CALL_TIMEOUT_S
+    # An error may come from a pod that has been replaced since. Its text names the process, so a different
+    # text shows that a new attempt has failed too.
+    while first and (latest := errors()) and time.monotonic() < deadline:
+        for broker, why in latest.items():
+            if why != first.get(broker):
+                reason = why.rpartition("ConfigError: ")[2]
+                sys.exit(f"broker {broker} does not start: {reason}; correct the values, or roll back")
+        time.sleep(POLL_S)
+
+
+def check_values(archive: str | None, removed_user: str) -> None:
+    """Fail if the cluster has another archive than this one, or still has this user."""
+    from raftlog.archive.open_bucket import open_bucket
+
+    def check(log: Log) -> str:
+        brokers = [each for each in log.describe_cluster().brokers if each.state != "lost"]
+        if not brokers:
+            return "no broker responds"
+        in_use = max(broker.archive for broker in brokers)
+        if in_use != (open_bucket(f"{archive.rstrip('/')}/{log.name}").url if archive else ""):
+            sys.exit(
+                f"archive.url is {archive or 'empty'}, but the cluster uses {in_use or 'no archive'}: undo "
+                'the change, or follow "Add, move or remove the archive" in docs/runbooks/kubernetes.md'
+            )
+        if removed_user in log.describe_security().users:
+            sys.exit(
+                f"user.name is empty, but the user {removed_user} still exists, and the chart removes no "
+                "user: undo the change, or first run `raftlog users remove` on the head"
+            )
+        return ""
+
+    wait(check, START_TIMEOUT_S)
 
 
 def settle() -> None:
@@ -86,6 +160,8 @@ def healthy(groups: list[str]) -> None:
     def why_not(log: Log) -> str:
         served = {each.worker_group for each in log.describe_cluster().brokers if each.state != "lost"}
         missing = [group for group in groups if group not in served]
+        if missing:
+            check_starts()
         return f"no broker runs in {', '.join(missing)}" if missing else why_not_in_sync(log)
 
     wait(why_not)
@@ -135,14 +211,21 @@ def undrain(groups: list[str]) -> None:
     wait(cancel, START_TIMEOUT_S)
 
 
-def secure(user: str, password_file: str, require_login: bool) -> None:
-    """Add the first user unless it exists, and require logins if asked to."""
+def secure(user: str, add: str, password_file: str, require_login: bool) -> None:
+    """Add the first user, and require logins if asked to.
+
+    ``add`` is "always", "never", or "if_new" for a cluster that neither has users nor requires logins.
+    """
 
     def apply(log: Log) -> str:
         security = log.describe_security()
+        is_new = not security.users and security.settings.login != "required"
         if user and user not in security.users:
-            log.add_user(user, Path(password_file).read_text().removesuffix("\n"))
-            print(f"added the user {user}")
+            if add == "always" or (add == "if_new" and is_new):
+                log.add_user(user, Path(password_file).read_text().removesuffix("\n"))
+                print(f"added the user {user}")
+            else:
+                print(f"the user {user} does not exist, and is not added again; `raftlog users add` adds it")
         if require_login and security.settings.login != "required":
             log.alter_security({"login": "required"})
             print("logins are now required")

@@ -3,12 +3,12 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}-brokers
-  labels: { {{ include "raftlog.label" . }} }
+  name: {{ include "raftlog.name" . }}-brokers
+  {{- include "raftlog.metadata" (dict "root" .) | nindent 2 }}
 spec:
   minAvailable: {{ int .Values.brokers.count }}
   selector:
-    matchLabels: { ray.io/cluster: {{ .Release.Name | quote }} }
+    matchLabels: { ray.io/cluster: {{ include "raftlog.name" . | quote }} }
     matchExpressions:
       - key: ray.io/group
         operator: In

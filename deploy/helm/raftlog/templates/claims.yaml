@@ -3,11 +3,10 @@
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
-  name: {{ $.Release.Name }}-data-{{ $number }}
-  labels: { {{ include "raftlog.label" $ }} }
-  annotations: # The data outlives the release.
-    helm.sh/resource-policy: keep
-    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+  name: {{ include "raftlog.name" $ }}-data-{{ $number }}
+  # The annotations let the data outlive the release.
+  {{- $keep := dict "helm.sh/resource-policy" "keep" "argocd.argoproj.io/sync-options" "Prune=false,Delete=false" }}
+  {{- include "raftlog.metadata" (dict "root" $ "annotations" $keep) | nindent 2 }}
 spec:
   accessModes: [ReadWriteOnce]
   {{- with $.Values.brokers.storage.className }}

@@ -1,18 +1,21 @@
-{{- $name := .Release.Name }}
-{{- if not (regexMatch "^[a-z][-a-z0-9]{0,39}$" $name) }}
-  {{- fail (printf "the release name must begin with a letter, and have at most 40 letters, digits and hyphens, got %q" $name) }}
-{{- end -}}
+{{- include "raftlog.checkRelease" . -}}
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:
-  name: {{ $name }}
-  labels: { {{ include "raftlog.label" . }} }
+  name: {{ include "raftlog.name" . }}
+  {{- include "raftlog.metadata" (dict "root" . "annotations" (dict "raftlog/digest" (include "raftlog.digest" .))) | nindent 2 }}
 spec:
+  {{- include "raftlog.clusterSpec" . }}
+
+{{- define "raftlog.clusterSpec" }}
+  {{- $name := include "raftlog.name" . }}
   rayVersion: {{ .Values.rayVersion | quote }}
   enableInTreeAutoscaling: {{ include "raftlog.autoscaling" . | empty | not }}
-  {{- if and (include "raftlog.autoscaling" .) .Values.autoscalerOptions }}
+  {{- if include "raftlog.autoscaling" . }}
+  {{- $options := deepCopy (.Values.autoscalerOptions | default dict) }}
+  {{- $context := include "raftlog.merged" (list (dict "root" . "group" $options) "securityContext") | fromJson }}
   autoscalerOptions:
-    {{- toYaml .Values.autoscalerOptions | nindent 4 }}
+    {{- toYaml (set $options "securityContext" $context) | nindent 4 }}
   {{- end }}
   authOptions:
     mode: token
@@ -59,7 +62,10 @@ spec:
       {{- fail (printf "workerGroups.%s: minReplicas must not be greater than maxReplicas" $groupName) }}
     {{- end }}
     - groupName: {{ $groupName | quote }}
+      {{- /* In a group that can change its size, this field belongs to Ray's autoscaler. */}}
+      {{- if eq (int $group.minReplicas) (int $group.maxReplicas) }}
       replicas: {{ int $group.minReplicas }}
+      {{- end }}
       minReplicas: {{ int $group.minReplicas }}
       maxReplicas: {{ int $group.maxReplicas }}
       {{- with $group.labels }}
@@ -69,3 +75,4 @@ spec:
       template:
         {{- include "raftlog.podTemplate" (dict "root" $ "role" "worker" "group" $group) | nindent 8 }}
     {{- end }}
+{{- end }}

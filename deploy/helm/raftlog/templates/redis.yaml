@@ -1,10 +1,11 @@
 {{- if eq .Values.head.faultTolerance "redis" }}
-{{- $name := printf "%s-redis" .Release.Name -}}
+{{- $name := printf "%s-redis" (include "raftlog.name" .) }}
+{{- $pod := dict "root" . "role" "redis" "group" (merge (pick .Values.head "nodeSelector" "tolerations") .Values.redis) -}}
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels: { {{ include "raftlog.label" . }} }
+  {{- include "raftlog.metadata" (dict "root" .) | nindent 2 }}
 spec:
   selector: { app: {{ $name }} }
   ports:
@@ -16,7 +17,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: { {{ include "raftlog.label" . }} }
+  {{- include "raftlog.metadata" (dict "root" .) | nindent 2 }}
 spec:
   serviceName: {{ $name }}
   replicas: 1
@@ -24,7 +25,7 @@ spec:
     matchLabels: { app: {{ $name }} }
   template:
     metadata:
-      labels: { app: {{ $name }} }
+      {{- include "raftlog.podMetadata" $pod | nindent 6 }}
     spec:
       containers:
         - name: redis
@@ -35,13 +36,14 @@ spec:
             - name: REDIS_PASSWORD
               valueFrom:
                 secretKeyRef: { name: {{ $name }}, key: password }
+          securityContext: {{ include "raftlog.merged" (list $pod "securityContext") }}
           resources:
             {{- toYaml .Values.redis.resources | nindent 12 }}
           ports:
             - { name: redis, containerPort: 6379 }
           volumeMounts:
             - { name: data, mountPath: /data }
-      {{- include "raftlog.scheduling" (list .Values .Values.head) | replace "\n" "\n      " }}
+      {{- include "raftlog.podFields" $pod | nindent 6 }}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -3,22 +3,22 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
-  labels: { {{ include "raftlog.label" . }} }
+  name: {{ include "raftlog.name" . }}
+  {{- include "raftlog.metadata" (dict "root" .) | nindent 2 }}
 spec:
   publishNotReadyAddresses: true
-  selector: { app: {{ .Release.Name }}-broker }
+  selector: { app: {{ include "raftlog.name" . }}-broker }
   ports:
     - { name: native, port: {{ int .Values.native.port }} }
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-kafka
-  labels: { {{ include "raftlog.label" . }} }
+  name: {{ include "raftlog.name" . }}-kafka
+  {{- include "raftlog.metadata" (dict "root" .) | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: { app: {{ .Release.Name }}-broker }
+  selector: { app: {{ include "raftlog.name" . }}-broker }
   ports:
     - { name: kafka, port: {{ int .Values.kafka.port }} }

@@ -1,84 +1,101 @@
 {{- /*
-The setup Jobs, with their program and permissions. setup/reconcile.py says what each phase does. As Helm hooks, the
-account and its permissions exist only while a Job needs them.
-*/ -}}
-{{- define "raftlog.setupMetadata" -}}
-name: {{ .root.Release.Name }}-{{ .name | default "setup" }}
-labels: { {{ include "raftlog.label" .root }} }
-{{- if .root.Values.setup.hooks }}
-annotations:
-  helm.sh/hook: {{ .events | default "pre-install,pre-upgrade,pre-rollback,post-install,post-upgrade,post-rollback,pre-delete" }}
-  helm.sh/hook-weight: {{ .events | empty | ternary "0" "1" | quote }}
-  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-{{- end }}
-{{- end }}
+The setup Jobs, with their program and permissions. setup/reconcile.py says what each phase does.
 
-{{- $name := .Release.Name }}
-{{- $metadata := include "raftlog.setupMetadata" (dict "root" .) -}}
+The Job of the phase "apply" and everything that it needs are ordinary objects, so GitOps tools notice every changed
+value, and Helm starts the Job without waiting for the pods. The hooks need their own account and ConfigMap, because they
+run before ordinary objects exist. No ordinary object may be named RELEASE-setup: the hooks of the chart of raftlog 1.2
+would delete it in a rollback.
+*/ -}}
+{{- $name := include "raftlog.name" . }}
+{{- $digest := include "raftlog.digest" . }}
+{{- $labels := dict "app" (printf "%s-setup" $name) }}
+{{- $hookEvents := dict "prepare" "pre-install,pre-upgrade,pre-rollback" "remove" "pre-delete" }}
+{{- $policy := "before-hook-creation,hook-succeeded" }}
+
+{{- range $isHook := .Values.setup.hooks | ternary (list false true) (list false) }}
+{{- $account := printf "%s-%s" $name ($isHook | ternary "setup" "apply") }}
+{{- $files := $isHook | ternary $account (printf "%s-%s" $account $digest) }}
+{{- $hook := dict "helm.sh/hook" (values $hookEvents | sortAlpha | join ",") "helm.sh/hook-weight" "0" "helm.sh/hook-delete-policy" $policy }}
+{{- $metadata := include "raftlog.metadata" (dict "root" $ "labels" $labels "annotations" ($isHook | ternary $hook (dict))) }}
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
+  name: {{ $account }}
   {{- $metadata | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
+  name: {{ $account }}
   {{- $metadata | nindent 2 }}
-rules: # Kubernetes cannot restrict "create" and "list" by name, and the names of the pods are random.
-  - { apiGroups: [""], resources: [pods], verbs: [list, delete] }
+rules: # Kubernetes cannot restrict "create" and "list" by name, and the names of pods and Jobs vary.
   - { apiGroups: [""], resources: [configmaps, secrets], verbs: [create] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-state], verbs: [get, patch] }
   - { apiGroups: [""], resources: [secrets], resourceNames: [{{ $name | quote }}], verbs: [get] } # Ray's token
-  {{- if .Values.setup.hooks }}
-  - { apiGroups: [ray.io], resources: [rayclusters], resourceNames: [{{ $name | quote }}], verbs: [get, patch, delete] }
-  - { apiGroups: [ray.io], resources: [rayclusters/status], resourceNames: [{{ $name | quote }}], verbs: [patch] }
+  - { apiGroups: [batch], resources: [jobs], verbs: [list, delete] }
+  {{- if $isHook }}
+  - { apiGroups: [""], resources: [pods], verbs: [list] }
+  - { apiGroups: [ray.io], resources: [rayclusters], verbs: [create] }
+  - { apiGroups: [ray.io], resources: [rayclusters], resourceNames: [{{ $name | quote }}, {{ $name }}-trial], verbs: [get, patch, delete] }
+  - { apiGroups: [ray.io], resources: [rayclusters/status], resourceNames: [{{ $name | quote }}, {{ $name }}-trial], verbs: [patch] }
   {{- else }}
-  - { apiGroups: [ray.io], resources: [rayclusters], resourceNames: [{{ $name | quote }}], verbs: [get] }
+  - { apiGroups: [""], resources: [pods], verbs: [get, list, delete, create] } # The Job creates pods only in a dry run.
+  - { apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}-redis], verbs: [get] }
+  - { apiGroups: [ray.io], resources: [rayclusters], resourceNames: [{{ $name | quote }}], verbs: [get, patch] }
+  - { apiGroups: [ray.io], resources: [rayclusters/status], resourceNames: [{{ $name | quote }}], verbs: [patch] }
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
+  name: {{ $account }}
   {{- $metadata | nindent 2 }}
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-setup }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $account }} }
 subjects:
-  - { kind: ServiceAccount, name: {{ $name }}-setup }
+  - { kind: ServiceAccount, name: {{ $account }} }
 ---
 apiVersion: v1
 kind: ConfigMap
 metadata:
+  name: {{ $files }}
   {{- $metadata | nindent 2 }}
 data:
   options.yaml: |
-    {{- include "raftlog.options" . | nindent 4 }}
+    {{- include "raftlog.options" $ | nindent 4 }}
   release.yaml: |
     name: {{ $name | quote }}
-    brokers: {{ int .Values.brokers.count }}
-    ray_version: {{ .Values.rayVersion | quote }}
-    fault_tolerance: {{ .Values.head.faultTolerance }}
-    may_create: {{ .Values.createCluster }}
-    user: {{ .Values.user.name | quote }}
-    generates_password: {{ empty .Values.user.existingSecret }}
-  {{- range $path, $_ := .Files.Glob "setup/*.py" }}
+    digest: {{ $digest | quote }}
+    brokers: {{ int $.Values.brokers.count }}
+    ray_version: {{ $.Values.rayVersion | quote }}
+    head_state: {{ include "raftlog.headState" $ | quote }}
+    may_create: {{ $.Values.createCluster }}
+    user: {{ $.Values.user.name | default "" | quote }}
+    generates_password: {{ empty $.Values.user.existingSecret }}
+    {{- if $isHook }}
+    cluster_spec: {{ include "raftlog.clusterSpec" $ | fromYaml | toJson }}
+    {{- end }}
+  {{- range $path, $_ := $.Files.Glob "setup/*.py" }}
   {{ base $path }}: |
     {{- $.Files.Get $path | trim | nindent 4 }}
   {{- end }}
-
-{{- $phases := dict "apply" "post-install,post-upgrade,post-rollback" }}
-{{- if .Values.setup.hooks }}
-  {{- $_ := set $phases "prepare" "pre-install,pre-upgrade,pre-rollback" }}
-  {{- $_ := set $phases "remove" "pre-delete" }}
-{{- end }}
-{{- range $phase, $events := $phases }}
+{{- range $phase, $events := $isHook | ternary $hookEvents (dict "apply" "") }}
+{{- $annotations := $isHook | ternary (merge (dict "helm.sh/hook" $events "helm.sh/hook-weight" "1") $hook) (dict) }}
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- include "raftlog.setupMetadata" (dict "root" $ "name" $phase "events" $events) | nindent 2 }}
+  name: {{ $isHook | ternary (printf "%s-%s" $name $phase) $files }}
+  {{- include "raftlog.metadata" (dict "root" $ "labels" (merge (dict "raftlog/phase" $phase) $labels) "annotations" $annotations) | nindent 2 }}
 spec:
-  {{- if not $.Values.setup.hooks }}
-  ttlSecondsAfterFinished: 600
-  {{- end }}
+  {{- include "raftlog.jobSpec" (dict "root" $ "phase" $phase "account" $account "files" $files) }}
+{{- end }}
+{{- end }}
+
+{{- /* The Job has no time to live, because a GitOps tool would recreate it each time that it disappears. */}}
+{{- define "raftlog.jobSpec" }}
+  {{- $values := .root.Values }}
+  {{- $pod := dict "root" .root "role" "setup" "group" (merge (pick $values.head "nodeSelector" "tolerations") $values.setup) }}
   backoffLimit: 4
   podFailurePolicy:
     rules: # The program exits with 2 if another attempt would fail in the same way.
@@ -86,23 +103,24 @@ spec:
         onExitCodes: { operator: In, values: [2] }
   template:
     metadata:
-      labels: { app: {{ $name }}-setup }
+      {{- include "raftlog.podMetadata" $pod | nindent 6 }}
     spec:
-      serviceAccountName: {{ $name }}-setup
+      serviceAccountName: {{ .account }}
       restartPolicy: Never
       terminationGracePeriodSeconds: 1 # The program may be interrupted at any point.
       containers:
         - name: setup
-          image: {{ $.Values.image }}
-          imagePullPolicy: {{ $.Values.imagePullPolicy }}
-          command: [python, -u, /etc/raftlog/setup/reconcile.py, {{ $phase }}]
+          image: {{ $values.image }}
+          imagePullPolicy: {{ $values.imagePullPolicy }}
+          command: [python, -u, /etc/raftlog/setup/reconcile.py, {{ .phase }}]
           terminationMessagePolicy: FallbackToLogsOnError
+          securityContext: {{ include "raftlog.merged" (list $pod "securityContext") }}
           resources:
-            {{- toYaml $.Values.setup.resources | nindent 12 }}
+            {{- toYaml $values.setup.resources | nindent 12 }}
           volumeMounts:
             - { name: setup, mountPath: /etc/raftlog/setup, readOnly: true }
       volumes:
         - name: setup
-          configMap: { name: {{ $name }}-setup }
-      {{- include "raftlog.scheduling" (list $.Values $.Values.head) | replace "\n" "\n      " }}
+          configMap: { name: {{ .files }} }
+      {{- include "raftlog.podFields" $pod | nindent 6 }}
 {{- end }}

@@ -1,0 +1,61 @@
+"""What the chart's values ask for, and the checks that need nothing but the new image."""
+
+from __future__ import annotations
+
+import importlib.metadata
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import yaml
+from apis import Failed
+
+
+@dataclass(frozen=True)
+class Release:
+    """The contents of the Job's ConfigMap."""
+
+    name: str
+    digest: str
+    """A digest of the chart and its values. The RayCluster has it as an annotation once it is up to date."""
+    brokers: int
+    ray_version: str
+    head_state: str
+    """Where the head keeps Ray's state: "redis", "none", or "rocksdb" with the volume's size and class."""
+    may_create: bool
+    user: str
+    generates_password: bool
+    options: str
+    cluster_spec: dict[str, Any] | None = None
+    """The new spec of the RayCluster. Only the hooks get it, because they run before it is applied."""
+
+    @classmethod
+    def read(cls, folder: Path) -> Release:
+        """Return the release that the files in this folder describe."""
+        settings = yaml.safe_load((folder / "release.yaml").read_text())
+        return cls(**settings, options=(folder / "options.yaml").read_text())
+
+
+def option(options: str, name: str) -> Any:
+    """Return ``kafka_port`` or ``archive`` from an options file, which can have them in two places."""
+    parsed = yaml.safe_load(options)
+    return parsed.get(name, (parsed.get("config") or {}).get(name))
+
+
+def check_image(ray_version: str, options_file: Path) -> None:
+    """Raise Failed unless this image has the right Ray, and a raftlog that accepts the options."""
+    if (found := importlib.metadata.version("ray")) != ray_version:
+        raise Failed(f"the image has Ray {found}, but rayVersion is {ray_version}")
+    try:
+        from raftlog.actors.node_settings import check_options_file
+        from raftlog.errors import ConfigError
+    except ImportError as error:
+        # An older raftlog would ignore the pods' settings, including the one that requires Kafka logins.
+        raise Failed(
+            f"the image's raftlog does not work with this chart ({error}): build the image from the same "
+            "release as the chart"
+        ) from None
+    try:
+        check_options_file(options_file)
+    except ConfigError as error:
+        raise Failed(f"the value `options` or `kafka` is invalid: {error}") from None
