@@ -24,17 +24,48 @@ from tests.kubernetes.rig.machines import until
 CHART = ROOT / "deploy/helm/raftlog"
 VALUES = Path(__file__).with_name("values.yaml")
 RAY_PODS = "ray.io/cluster=raftlog,ray.io/node-type in (head,worker)"
-_WAIT = ("--wait", "--timeout=30m")
+_WAIT = ("--wait", "--wait-for-jobs", "--timeout=30m")
 
 
-def helm(action: str, *options: str, **values: object) -> None:
+def helm(action: str, *options: str, chart: Path = CHART, **values: object) -> None:
     """Run ``helm install`` or ``helm upgrade``, with ``values`` in addition to those in values.yaml."""
     files = ("--values", VALUES, "--values", "-")
-    machines.run("helm", action, "raftlog", CHART, *files, *_WAIT, *options, input=json.dumps(values))
+    machines.run("helm", action, "raftlog", chart, *files, *_WAIT, *options, input=json.dumps(values))
+
+
+def roll_back() -> None:
+    machines.run("helm", "rollback", "raftlog", *_WAIT)
 
 
 def uninstall() -> None:
-    machines.run("helm", "uninstall", "raftlog", *_WAIT)
+    machines.run("helm", "uninstall", "raftlog", "--wait", "--timeout=30m")
+
+
+def render(**values: object) -> list[dict]:
+    """Return the objects that a GitOps tool compares, which excludes the hooks."""
+    files = ("--values", VALUES, "--values", "-")
+    text = machines.run("helm", "template", "raftlog", CHART, "--no-hooks", *files, input=json.dumps(values))
+    return [each for each in yaml.safe_load_all(text) if each]
+
+
+def sync(objects: list[dict]) -> None:
+    """Apply rendered objects without Helm and without pruning, and wait for their Job if they have one."""
+    kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", input=yaml.safe_dump_all(objects))
+    for name in [each["metadata"]["name"] for each in objects if each["kind"] == "Job"]:
+        query = ("get", "job", name, "--output=jsonpath={.status.conditions[*].type}")
+        ended = until(
+            f"the Job {name} ends", lambda q=query: {"Complete", "Failed"} & set(kubectl(*q).split())
+        )
+        assert ended == {"Complete"}, setup_log()
+
+
+def setup_log() -> str:
+    return kubectl("logs", "--selector=app=raftlog-setup", "--tail=-1")
+
+
+def enforce_pod_security(level: str) -> None:
+    """Set the level that new pods must meet. Running pods stay."""
+    kubectl("label", "--overwrite", "namespace", "default", f"pod-security.kubernetes.io/enforce={level}")
 
 
 def on_head(*command: object, input: str = "") -> str:
@@ -51,8 +82,12 @@ def install(**values: object) -> None:
     """Install the chart, and start the producers."""
     helm("install", **values)
     create_topic(TOPIC)
+    producers.start(first_password())
+
+
+def first_password() -> str:
     password = kubectl("get", "secret", "raftlog-user", "--output=jsonpath={.data.password}")
-    producers.start(base64.b64decode(password).decode())
+    return base64.b64decode(password).decode()
 
 
 def is_as_installed() -> bool:
@@ -74,6 +109,18 @@ def head_pod() -> Pod:
 
 def broker_pods() -> list[Pod]:
     return pods("app=raftlog-broker")
+
+
+def delete_ray_cluster() -> None:
+    kubectl("delete", "raycluster", "raftlog", "--timeout=10m")
+    until("the RayCluster's pods have ended", lambda: not pods(RAY_PODS))
+
+
+def pods_that_say(text: str) -> set[str]:
+    """Return the brokers' pods whose events have a failed readiness probe with this text in its output."""
+    failures = get("events", "--field-selector=reason=Unhealthy")
+    saying = {event["involvedObject"]["name"] for event in failures if text in event["message"]}
+    return saying & {pod.name for pod in broker_pods()}
 
 
 def brokers() -> list[dict]:
@@ -124,6 +171,7 @@ def step(
     began, replicas = time.time(), volumes.replicas()
     yield
     wait_until_healthy(brokers)
+    producers.wait_for_progress()
     acknowledged = producers.check_records()
     replaced = replicas - volumes.replicas()
     assert moves_replicas or not replaced, f"replicas were moved or copied: {replaced}"
@@ -176,6 +224,7 @@ def remove_everything() -> None:
             machines.set_power(node, is_on=True)
     until("all nodes are ready", lambda: ready_nodes() == set(machines.NODES))
     kubectl("uncordon", *machines.NODES)
+    enforce_pod_security("privileged")
     kubectl("delete", "rayjobs,rayclusters,jobs,statefulsets", "--all", "--wait=false")
     # KubeRay's finalizers would wait for a head and a Redis that may never come.
     for name in kubectl("get", "rayjobs,rayclusters", "--output=name").split():

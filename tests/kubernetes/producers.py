@@ -36,13 +36,19 @@ class Record(NamedTuple):
     offset: int
 
 
-def start(password: str, servers: Sequence[str] = ("raftlog:9090",)) -> None:
-    """Start the producers' pods. They never restart, so each client has to reconnect by itself."""
+def start(password: str, servers: Sequence[str] = ("raftlog:9090",), authorities: str = "") -> None:
+    """Start the producers' pods. They never restart, so each client has to reconnect by itself.
+
+    With ``authorities``, which are certificates in PEM, the producers use TLS.
+    """
     shutil.rmtree(_FOLDER, ignore_errors=True)
     _FOLDER.mkdir()
     _FOLDER.chmod(0o777)
     shutil.copy(cache.ROOT / "tests/kubernetes/programs/client.py", _FOLDER)
     environment = {"LOGIN": USER, "PASSWORD": password, "SERVERS": ",".join(servers), "PYTHONPATH": "/kafka"}
+    if authorities:
+        (_FOLDER / "ca.pem").write_text(authorities)
+        environment["RAFTLOG_CA_FILE"] = "/producers/ca.pem"
     apply(*(_pod(kind, environment) for kind in KINDS))
     wait_for_progress()
 
@@ -84,7 +90,6 @@ def check_records() -> int:
     Returns:
         The number of acknowledged records.
     """
-    wait_for_progress()
     acknowledged = [each for kind in KINDS for each in outcomes(kind) if not each.error]
     records = read(TOPIC)
     twice = [value for value, count in Counter(each.value for each in records).items() if count > 1]

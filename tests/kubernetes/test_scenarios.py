@@ -12,10 +12,20 @@ import json
 import pytest
 
 from tests.kubernetes import earlier_release, installation, pipeline, producers, rig, volumes
-from tests.kubernetes.installation import RAY_PODS, broker_pods, head_pod, helm, on_head, raftlog, step
+from tests.kubernetes.installation import (
+    RAY_PODS,
+    broker_pods,
+    delete_ray_cluster,
+    head_pod,
+    helm,
+    on_head,
+    pods_that_say,
+    raftlog,
+    step,
+)
 from tests.kubernetes.rig import images, machines
 from tests.kubernetes.rig.cache import ROOT
-from tests.kubernetes.rig.kubectl import Pod, emptied_volumes, get, kubectl, pods, ready_nodes
+from tests.kubernetes.rig.kubectl import emptied_volumes, kubectl, pods, ready_nodes, uids
 from tests.kubernetes.rig.machines import STEADY_NODE, until
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(3600)]
@@ -210,10 +220,6 @@ def drain_and_replace_a_pod(*options: str) -> None:
     kubectl("delete", "pod", broker["pod"], "--ignore-not-found")
 
 
-def uids(some_pods: list[Pod]) -> set[str]:
-    return {pod.uid for pod in some_pods}
-
-
 def node_with_a_broker() -> str:
     return min(pod.node for pod in broker_pods() if pod.node != STEADY_NODE)
 
@@ -223,18 +229,6 @@ def cut_power(node: str) -> None:
     machines.set_power(node, is_on=False)
     producers.wait_for_progress()
     until(f"Kubernetes notices that {node} is gone", lambda: node not in ready_nodes())
-
-
-def delete_ray_cluster() -> None:
-    kubectl("delete", "raycluster", "raftlog", "--timeout=10m")
-    until("the RayCluster's pods have ended", lambda: not pods(RAY_PODS))
-
-
-def pods_that_say(text: str) -> set[str]:
-    """Return the brokers' pods whose events have a failed readiness probe with this text in its output."""
-    failures = get("events", "--field-selector=reason=Unhealthy")
-    saying = {event["involvedObject"]["name"] for event in failures if text in event["message"]}
-    return saying & {pod.name for pod in broker_pods()}
 
 
 def brokers_with_replicas() -> set[str]:

@@ -64,6 +64,12 @@ def produce_with_kafka() -> None:
     def done(value, partition, sent, error, message) -> None:
         report(value, partition, sent, None if error else message.offset(), error)
 
+    ca_file = os.environ.get("RAFTLOG_CA_FILE")
+    tls = {
+        "security.protocol": "SASL_SSL",
+        "ssl.ca.location": ca_file,
+        "ssl.endpoint.identification.algorithm": "none",
+    }
     producer = Producer(
         {
             "bootstrap.servers": "raftlog-kafka:9092",
@@ -72,6 +78,7 @@ def produce_with_kafka() -> None:
             "sasl.username": os.environ["LOGIN"],
             "sasl.password": os.environ["PASSWORD"],
             "enable.idempotence": True,
+            **(tls if ca_file else {}),
         }
     )
     for value, partition in numbered("kafka"):

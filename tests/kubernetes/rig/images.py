@@ -33,6 +33,9 @@ EARLIER_RAY = "2.60.0"
 CURRENT = f"raftlog:{VERSION}"
 CURRENT_ON_EARLIER_RAY = f"raftlog:{VERSION}-ray{EARLIER_RAY}"
 EARLIER = f"raftlog:{EARLIER_VERSION}"
+FIRST_WITH_CHART = "raftlog:1.2.0-released"
+FIRST_CHART_COMMIT = "f24dd41e"
+"""Release 1.2.0, whose chart did all of its work in Helm's hooks."""
 
 _DOCKERFILE = "deploy/kuberay/Dockerfile"
 _SOURCES = ("pyproject.toml", "README.md", "LICENSE", "raftlog", "deploy/pipeline.py", _DOCKERFILE)
@@ -59,6 +62,7 @@ def build(*, for_upgrades: bool = False) -> None:
         # table.
         extras = re.search(r"ARG EXTRAS=(.+)", (ROOT / _DOCKERFILE).read_text())[1] + ",tables"
         _export(_build_raftlog("current", base, RAY, _read_working_tree(), extras), CURRENT)
+        _export(_build_first_with_chart(), FIRST_WITH_CHART)
         if for_upgrades:
             base = _build(
                 "other-ray", _RECIPES / "other-ray.Dockerfile", _RECIPES, base=base, ray=EARLIER_RAY
@@ -101,16 +105,19 @@ def import_into(ctr: Sequence[object]) -> None:
         run(*ctr, "images", "import", "-", stdin=file)
 
 
-def read_earlier_release(*paths: str) -> dict[str, bytes]:
-    """Return the contents of the earlier release's files in ``paths``, by name."""
-    command = ["git", "-C", ROOT, "archive", RELEASES[EARLIER_VERSION], *paths]
-    done = subprocess.run(command, capture_output=True, check=False)
+def read_earlier_release(*paths: str, commit: str = RELEASES[EARLIER_VERSION]) -> dict[str, bytes]:
+    """Return the contents of an earlier release's files in ``paths``, by name."""
+    done = subprocess.run(["git", "-C", ROOT, "archive", commit, *paths], capture_output=True, check=False)
     if done.returncode:
-        raise RigError(
-            f"The upgrade needs release {EARLIER_VERSION} in Git's history: {done.stderr.decode()}"
-        )
+        raise RigError(f"The upgrade needs commit {commit} in Git's history: {done.stderr.decode()}")
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
         return {entry.name: archive.extractfile(entry).read() for entry in archive if entry.isfile()}
+
+
+def write_files(folder: Path, files: dict[str, bytes]) -> None:
+    for path, content in files.items():
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).write_bytes(content)
 
 
 def _read_working_tree() -> dict[str, bytes]:
@@ -129,15 +136,24 @@ def _build_pause() -> str:
         return _build("pause", _RECIPES / "pause.Dockerfile", Path(context), inputs=source)
 
 
+def _build_first_with_chart() -> str:
+    """Build release 1.2 on the dependencies of the working tree's image, and return the image."""
+    files = read_earlier_release(*_SOURCES, commit=FIRST_CHART_COMMIT)
+    # A head starts no broker of another version, which the test must cover whatever the tree's version is.
+    files["pyproject.toml"] = files["pyproject.toml"].replace(b'"1.2.0"', b'"1.2.0+released"', 1)
+    (base,) = [image for image in _cached() if image.startswith("localhost/current-dependencies:")]
+    with tempfile.TemporaryDirectory() as folder:
+        write_files(Path(folder), files)
+        return _build("first-with-chart", Path(folder, _DOCKERFILE), Path(folder), base=base, ray=RAY)
+
+
 def _build_raftlog(name: str, base: str, ray: str, files: dict[str, bytes], extras: str = "") -> str:
     """Run the project's Dockerfile on ``files``, and return the image."""
     project = tomllib.loads(files["pyproject.toml"].decode())["project"]
     requirements = project["dependencies"], project["optional-dependencies"]
     with tempfile.TemporaryDirectory() as folder:
         context = Path(folder)
-        for path, content in files.items():
-            (context / path).parent.mkdir(parents=True, exist_ok=True)
-            (context / path).write_bytes(content)
+        write_files(context, files)
         dockerfile = context / _DOCKERFILE
         options = {"ray": ray, "extras": extras}
         first = _build(f"{name}-first-build", dockerfile, context, base=base, inputs=requirements, **options)
@@ -172,7 +188,7 @@ def _build(
     instructions += [f"EXTRAS={extras}"] if extras else []
     digest = hashlib.sha256(repr((instructions, base, ray, inputs)).encode()).hexdigest()[:16]
     image = f"localhost/{name}:{digest}"
-    cached = _buildah("images", "--format", "{{.Name}}:{{.Tag}}").split()
+    cached = _cached()
     if image not in cached:
         say(f"building the image {name}")
         options = ["--from", base] if base else []
@@ -187,6 +203,10 @@ def _build(
             if outdated.startswith(f"localhost/{name}:"):
                 _buildah("rmi", outdated)
     return image
+
+
+def _cached() -> list[str]:
+    return _buildah("images", "--format", "{{.Name}}:{{.Tag}}").split()
 
 
 def _export(image: str, name: str) -> None:

@@ -66,6 +66,10 @@ def pods(selector: str) -> list[Pod]:
     ]
 
 
+def uids(some_pods: Iterable[Pod]) -> set[str]:
+    return {pod.uid for pod in some_pods}
+
+
 def provide_volumes() -> None:
     """Create the default storage class, and replace the volumes whose claims were deleted with empty ones.
 
