@@ -89,7 +89,6 @@ nav:
   - Run a cluster:
       - docs/DEPLOY.md
       - docs/KUBERNETES.md
-      - docs/GITOPS.md
       - docs/RAYCLUSTER.md
       - docs/CONNECT.md
       - docs/NODES.md
@@ -129,6 +128,7 @@ nav:
       - docs/runbooks/move-archive.md
       - docs/runbooks/back-to-kafka.md
       - docs/runbooks/kubernetes.md
+      - docs/runbooks/gitops.md
       - docs/runbooks/ray-up.md
   - Reference:
       - docs/reference/README.md

@@ -54,7 +54,7 @@ _RAYCLUSTER: Final = """\
 #     kubectl wait job -l app=raftlog-setup --for=condition=Complete --timeout=30m
 #
 # The same commands install the cluster and upgrade it.
-# For other options, generate your own manifest with `helm template`: see docs/GITOPS.md.
+# For other options, generate your own manifest with `helm template`: see docs/runbooks/gitops.md.
 """
 _ROCKSDB: Final = """\
 # raycluster.yaml without Redis: Ray's head keeps its state in RocksDB, on a claim that KubeRay creates.
