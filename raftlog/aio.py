@@ -312,7 +312,9 @@ class Log(
         def start(stage: PlannedStage) -> Processing:
             return Processing(self._connected(), *stage, source_for)
 
-        processing = start(stages[0]) if len(stages) == 1 else AioPipelineProcessing(stages, start)
+        processing = (
+            start(stages[0]) if len(stages) == 1 else AioPipelineProcessing(self._connected(), stages, start)
+        )
         self._loop_state().handles.append(processing)
         return processing
 

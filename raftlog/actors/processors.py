@@ -27,6 +27,7 @@ from raftlog.client.processing.outcome import STOP_S, Processing
 from raftlog.client.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
 from raftlog.client.processing.sync_processing import ThreadProcessing
 from raftlog.client.processing.work import ProcessStats, Work
+from raftlog.deployment.gate import GatedLoop
 from raftlog.errors import Closed, RequestTimeout
 from raftlog.net.network import ignore_exception
 
@@ -278,6 +279,11 @@ class ActorProcessing(Processing):
     def done(self) -> bool:
         """Return whether all workers have ended. See :class:`raftlog.Processing`."""
         return self._ended.done()
+
+    @property
+    def gated(self) -> GatedLoop | None:
+        """The place at the gate of a deployment, or None outside a deployment."""
+        return self._supervisor.gated
 
     @property
     def has_reached_end(self) -> bool:

@@ -242,7 +242,9 @@ class Log(BlockingMethods):
         stages = plan_stages(source, sink, group, fn, until, settings, actors=actors, is_autoscaled=is_pool)
         if len(stages) == 1:
             return self._start_stage(stages[0], actors, is_pool)
-        return PipelineProcessing(stages, lambda stage: self._start_stage(stage, actors, is_pool))
+        return PipelineProcessing(
+            self._connected(), stages, lambda stage: self._start_stage(stage, actors, is_pool)
+        )
 
     def _start_stage(
         self, stage: PlannedStage, actors: tuple[int, int] | None, is_pool: bool

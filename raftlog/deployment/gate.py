@@ -169,6 +169,12 @@ class GatedLoop:
         """Make the loop fail if the calling thread dies, because the loop's body runs on that thread."""
         self._gate.loop_of_thread[threading.current_thread()] = self
 
+    def stop_with(self, stop: Callable[[], object]) -> None:
+        """Replace the argument ``stop``. A pipeline does this to stop its stages in order."""
+        with self._gate.lock:
+            if self.state not in ("ended", "failed"):
+                self._stop = stop
+
     def exit_if_stopped(self) -> None:
         """Raise SystemExit if the supervisor has stopped the loop.
 

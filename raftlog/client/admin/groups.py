@@ -32,7 +32,7 @@ from raftlog.client.admin.group_status import queue_topic_of, status_of, with_al
 from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.admin.queues import QueueAdmin
-from raftlog.client.admin.stages import stages_in
+from raftlog.client.admin.stages import reject_stage, stages_in
 from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coordinator
@@ -79,6 +79,7 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.gap import offsets_between
 from raftlog.record.state_records import REGROUPED_SUFFIX, STATE_SUFFIX
 from raftlog.record.types import TopicPartition
+from raftlog.telemetry.visible import shell_command
 from raftlog.util.names import name_with_suffix, validate_topic_name
 
 log = logging.getLogger("raftlog.client")
@@ -245,16 +246,20 @@ class GroupMethods(ClusterMethods):
         """Delete a group and its committed offsets.
 
         If the group is a pipeline with :func:`raftlog.regroup`, its earlier stages are deleted too, with
-        their state and their internal topics.
+        their internal topics and the state of the whole pipeline.
 
         Raises:
             UnknownGroup, GroupNotEmpty, UnstableOffsets, ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
-        stages = stages_in((row.name for row in topics), group)
+        names = {row.name for row in topics}
+        if f"{group}{REGROUPED_SUFFIX}" in names:
+            reject_stage(group, "raftlog groups delete")
+        stages, has_used_stages = stages_in(names, group), False
         for stage in stages:
             described = await self._describe_consumer_group(stage)
+            has_used_stages |= described is not None  # a removed stage leaves at most its topic
             if described is not None and described.members:
                 raise GroupNotEmpty(
                     f"cannot delete group {group!r} while its stage {stage!r} has members: stop its workers",
@@ -265,16 +270,21 @@ class GroupMethods(ClusterMethods):
         except UnknownGroup:
             if not stages:  # otherwise an earlier call was interrupted, or the last stage has never started
                 raise
+        if has_used_stages and (state := name_with_suffix(group, STATE_SUFFIX)) in names:
+            try:  # the state cannot continue without the internal topics
+                await remove_topic(self._cluster, state, timeout)
+            except PermissionDenied as error:
+                log.warning("delete %r before you use the group %r again: %s", state, group, error)
         for stage in stages:
             await self._delete_stage(stage, timeout)
 
-    async def _delete_stage(self, stage: str, timeout: float) -> None:
+    async def _delete_stage(self, stage: str, timeout: float, *, keeps_records: bool = False) -> None:
         """Delete an earlier stage of a pipeline. Its internal topic identifies it, and so goes last."""
         with suppress(UnknownGroup):
             await self._delete_group(stage, timeout)
-        for name in (name_with_suffix(stage, STATE_SUFFIX), stage + REGROUPED_SUFFIX):
+        for suffix in (STATE_SUFFIX,) if keeps_records else (STATE_SUFFIX, REGROUPED_SUFFIX):
             with suppress(UnknownTopic):
-                await remove_topic(self._cluster, name, timeout)
+                await remove_topic(self._cluster, stage + suffix, timeout)
 
     async def _delete_group(self, group: str, timeout: float) -> None:
         attempts = UncertainAttempts()
@@ -327,6 +337,17 @@ class GroupMethods(ClusterMethods):
             timeout=timeout,
         )
 
+    async def _check_no_stage_reads(self, group: str, places: list[TopicPartition], timeout: float) -> None:
+        """Reject a reset that would move one stage of a pipeline alone, or that the stages would ignore."""
+        reject_stage(group, "raftlog groups rewind")
+        topics = (await self._cluster.metadata(None, timeout=timeout)).topics
+        for stage in stages_in((row.name for row in topics), group):
+            if await GroupAdmin(self._cluster).committed(stage, places, timeout):
+                raise ConfigError(
+                    f"group {group!r} reads {places[0].topic!r} through a regroup, which ignores a reset",
+                    hint=f"use {shell_command('raftlog groups rewind', group)}",
+                )
+
     async def reset_offsets(
         self,
         group: str,
@@ -358,6 +379,8 @@ class GroupMethods(ClusterMethods):
         """
         check_timeout(timeout)
         offsets = await self._targets(topic, to)
+        if not create:  # a rewind and the workers pass create=True, and keep the stages consistent
+            await self._check_no_stage_reads(group, list(offsets), timeout)
         if not create and await self._is_missing(group, timeout):
             unknown = await self._unknown_group_error(group)
             if create is not None:

@@ -6,7 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from raftlog.client.admin.descriptions import GroupDescription
-from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of, stage_of
+from raftlog.errors import ConfigError
+from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of, pipeline_of_stage, stage_of
 from raftlog.record.worker_status import FAILED, LOST, RUNNING, STUCK, WAITING
 from raftlog.telemetry.visible import shell_command, visible
 from raftlog.util.units import format_rounded_duration
@@ -19,6 +20,15 @@ _TROUBLE: Final = (FAILED, LOST, STUCK, WAITING)
 def stages_in(topics: Iterable[str], pipeline: str) -> list[str]:
     """Return the groups of a pipeline's earlier stages, given the names of all topics."""
     return sorted(stage_of(name) for name in topics if pipeline_of(name) == pipeline)
+
+
+def reject_stage(group: object, command: str) -> None:
+    """Raise ConfigError if the group is an earlier stage, and suggest the command for its pipeline."""
+    if isinstance(group, str) and (pipeline := pipeline_of_stage(group)):
+        raise ConfigError(
+            f"group {group!r} is a stage of the pipeline {pipeline!r}, and cannot be changed by itself",
+            hint=f"use {shell_command(command, pipeline)}",
+        )
 
 
 def by_pipeline(groups: Sequence[GroupDescription]) -> list[list[GroupDescription]]:
@@ -43,10 +53,25 @@ def _command(command: str, group: str, cluster: str, **options: str) -> str:
     return shell_command(command, group, **options, cluster=option)
 
 
-def backlogs(groups: Iterable[GroupDescription], cluster: str) -> Iterator[tuple[str, str]]:
-    """Yield the problem and the remedy for each running stage that does not keep up with the one before."""
+def describe_kept(topic: str, cluster: str = "default") -> tuple[str, str]:
+    """Return the problem and the remedy for an internal topic that has outlived its stage."""
+    return (
+        f"group {pipeline_of(topic)} has unprocessed records in {topic}, whose stage was removed before "
+        "they were finished",
+        f"to process them, run a version that has the regroup {stage_of(topic).rpartition('.')[2]!r} again; "
+        f"to drop them, run {_command('raftlog topics delete', topic, cluster)}",
+    )
+
+
+def backlogs(groups: Sequence[GroupDescription], cluster: str) -> Iterator[tuple[str, str]]:
+    """Yield the problem and the remedy for each stage that does not keep up, or has left records behind."""
+    names = {group.name for group in groups}
     for group in groups:
         internal = [each for each in group.offsets if pipeline_of(each.topic) is not None]
+        kept = {each.topic for each in internal if each.lag and stage_of(each.topic) not in names}
+        for topic in sorted(kept):
+            yield describe_kept(topic, cluster)
+        internal = [each for each in internal if each.topic not in kept]
         oldest = max(internal, key=lambda each: each.oldest_s or 0.0, default=None)
         if group.presence == RUNNING and oldest is not None and (oldest.oldest_s or 0.0) >= BACKLOG_MAX_S:
             yield (

@@ -130,7 +130,8 @@ def leaving(error: BaseException | None) -> Iterator[None]:
     except Exception as failure:  # re-raised, unless the block's own exception is propagating
         if error is None:
             raise
-        log.warning("closing after %r failed too: %r", error, failure)
+        if failure is not error:
+            log.warning("closing after %r failed too: %r", error, failure)
 
 
 class FirstError:

@@ -46,7 +46,7 @@ class AioProcessing:
 
     def _stop_from_thread(self) -> None:
         with suppress(RuntimeError):  # the event loop is closed
-            self._event_loop.call_soon_threadsafe(self._loop.stop)
+            self._event_loop.call_soon_threadsafe(self.request_stop)
 
     @property
     def closed(self) -> bool:

@@ -192,7 +192,8 @@ def _check_stateful(fn: object, work: Work, actors: tuple[int, int] | None) -> N
         raise ConfigError("a window writes its results as JSON, so value_serializer cannot be passed")
     if is_async(fn) or (config.state is not None and is_async(config.state.on_timer)):
         raise ConfigError(
-            "state and event_time require regular functions: make async calls in a separate stage"
+            "state and event_time require regular functions: make async calls in a separate log.process "
+            "without event_time, with a topic between them"
         )
     if len(set(work.source)) < len(work.source):
         raise ConfigError(f"the sources of a join must be different topics, got {work.source!r}")

@@ -23,12 +23,15 @@ from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.crash_counts import CrashCounts, WorkerDied
 from raftlog.client.processing.failure_policy import PROBES_MAX
 from raftlog.client.processing.group_reader import GroupReader
+from raftlog.client.processing.internal_topics import offsets_at
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.source import POLL_S, WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
+from raftlog.client.processing.state.layout import is_watermark
 from raftlog.client.processing.transaction_budget import TransactionBudget
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import RaftlogError
+from raftlog.net.rpc import OFFSET_LATEST
 from raftlog.record.types import Record, TopicPartition
 
 ROUND_S: Final = 1.0
@@ -52,6 +55,7 @@ class PartitionSource:
         self._work = work
         self._config = work.config
         self._calls = calls
+        self._regrouped = work.regrouped
         self._consumer: Consumer
         self._reader: GroupReader
         self._crash_counts: CrashCounts | None = None
@@ -104,6 +108,9 @@ class PartitionSource:
         if work.until_end:
             core = self._consumer._core
             core.poll_stop_offsets = await core.assignment.end_offsets()
+            # The previous stage has ended, but the markers of its last commit may still be in flight.
+            for name in self._regrouped:
+                core.poll_stop_offsets |= await offsets_at(self._cluster, name, OFFSET_LATEST)
 
     async def _close(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if error is None:
@@ -243,6 +250,10 @@ class PartitionSource:
 
     def _add_pending(self, records: list[Record]) -> list[Item[Record]]:
         items: list[Item[Record]] = []
+        if self._regrouped and any(map(is_watermark, records)):
+            # Even without event time, there is a start record, and an earlier version may have left more.
+            records = [each for each in records if not (is_watermark(each) and each.topic in self._regrouped)]
+            self._calls.changed.set()  # the room is not used up, so poll again at once
         for place, run in groupby(records, _PLACE_OF):
             some = list(map(Item, run))
             self._pending.setdefault(place, deque()).extend(some)

@@ -2,22 +2,33 @@
 
 Without ``until``, all stages run at once, and the end of one stops the others. With ``until``, a stage starts
 when the one before has reached its end, so that no stage has to guess whether more records will come.
+
+Running stages stop in order, and each one first gets some time to finish the records of those before it. The
+next version of the program may have other stages, and could not process these records.
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import threading
+import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.process_client import ProcessClient
 from raftlog.client.processing.aio_processing import AioProcessing
+from raftlog.client.processing.internal_topics import wait_until_caught_up
 from raftlog.client.processing.outcome import STOP_S, Processing, log_failure, not_ended
 from raftlog.client.processing.stages import PlannedStage, combined_stats
 from raftlog.client.processing.work import ProcessStats
+from raftlog.deployment.gate import GatedLoop
 
 _CHECK_S: Final = 0.25
 """How soon the end of one running stage stops the others."""
+CATCH_UP_S: Final = 10.0
+"""The longest time for which later stages keep working after a stop. It is at most a third of the timeout."""
 
 
 class StageHandle(Protocol):
@@ -28,6 +39,11 @@ class StageHandle(Protocol):
 
     @property
     def has_reached_end(self) -> bool: ...
+
+    @property
+    def gated(self) -> GatedLoop | None: ...
+
+    def done(self) -> bool: ...
 
     def has_ended(self, timeout: float | None) -> bool: ...
 
@@ -46,6 +62,10 @@ def _raise_first(errors: Sequence[BaseException]) -> None:
         raise next((each for each in errors if isinstance(each, Exception)), errors[0])
 
 
+def _catch_up_s(timeout: float | None) -> float:
+    return CATCH_UP_S if timeout is None else min(CATCH_UP_S, timeout / 3)
+
+
 class PipelineProcessing(Processing):
     """The blocking handle of several stages.
 
@@ -54,7 +74,14 @@ class PipelineProcessing(Processing):
         start: starts the workers of a stage.
     """
 
-    def __init__(self, stages: Sequence[PlannedStage], start: Callable[[PlannedStage], StageHandle]) -> None:
+    def __init__(
+        self,
+        client: ProcessClient,
+        stages: Sequence[PlannedStage],
+        start: Callable[[PlannedStage], StageHandle],
+    ) -> None:
+        self._client = client
+        self._catch_up_s = CATCH_UP_S
         self._stages = stages
         self._start = start
         self._started: list[StageHandle] = []
@@ -67,6 +94,9 @@ class PipelineProcessing(Processing):
         except BaseException:
             self._request_stop()
             raise
+        for each in self._started:
+            if each.gated is not None and not stages[0].work.until_end:
+                each.gated.stop_with(self._stopping.set)
         threading.Thread(target=self._drive, name=f"raftlog-{stages[-1].work.group}", daemon=True).start()
 
     def _drive(self) -> None:
@@ -80,9 +110,9 @@ class PipelineProcessing(Processing):
                 if self._stopping.is_set():  # stop() may have missed the new stage
                     self._request_stop()
             if not self._stages[0].work.until_end:
-                while not (started[-1].has_ended(_CHECK_S) or any(each.has_ended(0) for each in started)):
+                while not (self._stopping.wait(_CHECK_S) or any(each.done() for each in started)):
                     pass
-                self._request_stop()
+                self._stop_in_order()
             for each in started:
                 each.has_ended(None)
         except Exception as error:  # noqa: BLE001  wait() raises it
@@ -90,6 +120,18 @@ class PipelineProcessing(Processing):
             log_failure(error)
         finally:
             self._ended.set()
+
+    def _stop_in_order(self) -> None:
+        deadline, client = time.monotonic() + self._catch_up_s, self._client
+        try:
+            for (work, _), handle in zip(self._stages, self._started, strict=True):
+                if work.regrouped and not handle.done() and (left := deadline - time.monotonic()) > 0:
+                    waiting = wait_until_caught_up(client.cluster, work, handle.done, left)
+                    concurrent.futures.wait([asyncio.run_coroutine_threadsafe(waiting, client.io.loop)], left)
+                handle.request_stop()
+                handle.has_ended(max(deadline - time.monotonic(), 0))
+        finally:
+            self._request_stop()
 
     def _request_stop(self) -> None:
         self._stopping.set()
@@ -112,8 +154,11 @@ class PipelineProcessing(Processing):
         return self._outcome(lambda each: each.wait(0))
 
     def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
-        """Stop all stages after their current batches. See :meth:`Processing.stop`."""
-        self._request_stop()
+        """Stop all stages, one after the other. See :meth:`Processing.stop`."""
+        self._catch_up_s = _catch_up_s(timeout)
+        self._stopping.set()
+        if self._stages[0].work.until_end:
+            self._request_stop()
         self._ended.wait(timeout)
         return self._outcome(lambda each: each.stop(0))
 
@@ -138,31 +183,50 @@ class AioPipelineProcessing(AioProcessing):
     """The asyncio version of :class:`PipelineProcessing`."""
 
     def __init__(
-        self, stages: Sequence[PlannedStage], start: Callable[[PlannedStage], AioProcessing]
+        self,
+        cluster: ClusterClient,
+        stages: Sequence[PlannedStage],
+        start: Callable[[PlannedStage], AioProcessing],
     ) -> None:
+        self._cluster = cluster
+        self._catch_up_s = CATCH_UP_S
+        self._event_loop = asyncio.get_running_loop()
         self._stages = stages
         self._start = start
         self._started = [start(each) for each in (stages[:1] if stages[0].work.until_end else stages)]
-        self._is_stopping = False
+        self._stopping: asyncio.Future[Any] = self._event_loop.create_future()
+        for each in self._started:
+            if each._loop.gated is not None:
+                each._loop.gated.stop_with(self._stop_from_thread)
         self._driving = asyncio.create_task(self._drive())
 
     async def _drive(self) -> None:
         started = self._started
         for stage in self._stages[len(started) :]:
             await asyncio.wait([started[-1]._run])
-            if self._is_stopping or not started[-1].has_reached_end:
+            if self._stopping.done() or not started[-1].has_reached_end:
                 return
             started.append(self._start(stage))
         if not self._stages[0].work.until_end:
-            await asyncio.wait([each._run for each in started], return_when=asyncio.FIRST_COMPLETED)
-            self.request_stop()
+            ends = [self._stopping, *(each._run for each in started)]
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            await self._stop_in_order()
         await asyncio.wait([each._run for each in started])
 
-    def request_stop(self) -> None:
-        """Ask all stages to end after their current calls, without waiting for them."""
-        self._is_stopping = True
+    async def _stop_in_order(self) -> None:
+        clock = self._event_loop.time
+        deadline = clock() + self._catch_up_s
         for each in self._started:
+            await wait_until_caught_up(self._cluster, each._work, each.done, deadline - clock())
             each.request_stop()
+            await asyncio.wait([each._run], timeout=max(deadline - clock(), 0))
+
+    def request_stop(self) -> None:
+        """Ask all stages to end, without waiting for them."""
+        if not self._stopping.done():
+            self._stopping.set_result(None)
+        if self._stages[0].work.until_end:
+            self._started[-1].request_stop()
 
     @property
     def has_reached_end(self) -> bool:
@@ -186,7 +250,8 @@ class AioPipelineProcessing(AioProcessing):
         return await self._outcome(AioProcessing.wait)
 
     async def stop(self, timeout: float | None = STOP_S) -> ProcessStats:
-        """Stop all stages after their current batches. See :meth:`raftlog.Processing.stop`."""
+        """Stop all stages, one after the other. See :meth:`raftlog.Processing.stop`."""
+        self._catch_up_s = _catch_up_s(timeout)
         self.request_stop()
         await asyncio.wait([self._driving], timeout=timeout)
         return await self._outcome(AioProcessing.stop)

@@ -35,13 +35,14 @@ from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.dead_letters import DeadLetterTopics
 from raftlog.client.processing.failure_report import LOGGED_DEAD_LETTERS_MAX, WAITING_AFTER_S, reason_of
 from raftlog.client.processing.gating import join_gate, look_up_topics, topics_of
-from raftlog.client.processing.internal_topics import start_trimming
+from raftlog.client.processing.internal_topics import Trimmer
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.meter import Meter, measure_backlog
 from raftlog.client.processing.output_check import FailedResult, OutputCheck
 from raftlog.client.processing.reshaping import prepare_pipeline
 from raftlog.client.processing.sending import MarkerPrompt, send_outputs
 from raftlog.client.processing.source import POLL_S, MakeSource, RejectedOutput
+from raftlog.client.processing.stage_start import check_destinations, write_start
 from raftlog.client.processing.state.source import StateSource
 from raftlog.client.processing.status_reporter import reporting_status
 from raftlog.client.processing.work import Output, ProcessStats, Work
@@ -218,7 +219,9 @@ class ProcessLoop:
             try:
                 await self._run()
             except RaftlogError as error:
-                if self._has_begun or not error.retriable:
+                if self._has_begun or not (
+                    error.retriable or isinstance(error, TransactionAborted | CommitInDoubt)
+                ):
                     if not isinstance(error, Closed):  # log it, because the user may never call wait()
                         log.warning(
                             "group %s: a log.process worker stopped with an error: %s",
@@ -251,11 +254,14 @@ class ProcessLoop:
             work, cluster = self._work, self._cluster
             if not await prepare_pipeline(cluster, work, self._stopping.is_set):
                 return
-            await start_trimming(cluster, work, stack)
+            if work.regrouped:
+                await Trimmer(cluster, work).start(stack)
             if work.sink is not None:
                 await cluster.topic(work.sink, timeout=LOOKUP_TIMEOUT_S)
             producer = await stack.enter_async_context(Producer(cluster, work.producer_config()))
             await self._check.open(producer._core)
+            if work.group != work.pipeline:
+                await write_start(cluster, work, producer)
             await self._source.open(stack)
             stack.callback(self._calls.close)
             stack.callback(self._marker_prompt.close)
@@ -449,6 +455,8 @@ class ProcessLoop:
         sent = items
         if self._config.is_stateful:  # most records of a window have no output
             sent = [item for item in items if item.outputs or item.value is not None]
+        if self._work.group != self._work.pipeline:
+            await check_destinations(self._work, producer, sent)
         refused = await send_outputs(producer, self._work.sink, sent)
         return refused or await self._source.send_results(producer, items)
 

@@ -17,6 +17,7 @@ from raftlog.client.processing.process_loop import ProcessLoop
 from raftlog.client.processing.source import MakeSource
 from raftlog.client.processing.supervisor import Report
 from raftlog.client.processing.work import ProcessStats, Work
+from raftlog.deployment.gate import GatedLoop
 from raftlog.errors import RequestTimeout
 
 _running: set[Processing] = set()
@@ -75,6 +76,11 @@ class ThreadProcessing(Processing):
         """Wait up to ``timeout`` seconds for the worker to end, and return whether it has."""
         concurrent.futures.wait([self._run], timeout)
         return self._run.done()
+
+    @property
+    def gated(self) -> GatedLoop | None:
+        """The place at the gate of a deployment, or None outside a deployment."""
+        return self._loop.gated
 
     @property
     def has_reached_end(self) -> bool:

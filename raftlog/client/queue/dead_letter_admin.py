@@ -61,6 +61,7 @@ from raftlog.net.rpc_queues import (
 )
 from raftlog.record.runs import Runs
 from raftlog.record.schedule import partition_for_retry
+from raftlog.record.state_records import pipeline_of_stage
 from raftlog.record.task_records import dead_letter_admin_group
 from raftlog.record.types import Headers, Record
 from raftlog.util.names import validate_topic_name
@@ -191,7 +192,7 @@ class DeadLetterAdmin:
     async def _why_excluded(self, letter: Record) -> str | None:
         """Return why a dead letter is not among those that the caller has asked for, or None if it is."""
         why = dead_letter_headers(letter)
-        if self._only_group not in (None, why.get("group")):
+        if self._only_group not in (None, why.get("group"), pipeline_of_stage(why.get("group", ""))):
             return f"the dead letter belongs to group {why.get('group')!r}, not to {self._only_group!r}"
         if await self._routes.belongs_elsewhere(letter):
             return f"the dead letter belongs to topic {why['topic']!r}, not to {self._topic!r}"

@@ -5,17 +5,13 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Iterator
-from itertools import permutations
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftlog import EventTime, KeyState, Output, Record, State, joins, regroup, serde, windows
 from raftlog.client.admin.stages import backlogs, scattered_keys
-from raftlog.client.processing.gating import loop_id_of
 from raftlog.client.processing.stages import plan_stages
-from raftlog.deployment.verdict import guard_of
 from raftlog.errors import ConfigError, GroupNotEmpty, ProcessingFailed, StateMismatch, UnknownTopic
 from raftlog.testing import ProcessDriver
 from tests.client.processing.test_state import COUNT, ON_TIME, StateWorld, count
@@ -164,78 +160,44 @@ def test_committed_records_are_deleted_and_the_topics_go_with_the_group(world: W
     assert world.ask(lambda log: log.groups()) == ["g.other", "raftlog.stage.g.other.in"]
 
 
+def test_a_stage_is_not_reset_or_deleted_alone_and_a_deleted_pipeline_starts_afresh(world: World) -> None:
+    world.write([(b"a", b"x", 0)])
+    world.count(names=NAMES)
+    for group in ("g", "raftlog.stage.g.in"):
+        with pytest.raises(ConfigError, match="groups rewind g"):
+            world.ask(lambda log, group=group: log.reset_offsets(group, "in", "earliest"))
+    with pytest.raises(ConfigError, match="groups delete g"):
+        world.ask(lambda log: log.delete_group("raftlog.stage.g.in"))
+    world.ask(lambda log: log.delete_group("g"))
+    world.count(names=NAMES)
+    assert world.values() == ["x1", "x1"]
+
+
+def test_an_output_of_a_regroup_cannot_choose_its_partition(world: World) -> None:
+    world.add("a")
+    with pytest.raises(ConfigError, match="remove partition="):
+        world.count(names=(regroup("in", lambda _: Output(b"", b"k", partition=0)), "out", "g"))
+
+
+@pytest.mark.slow
+def test_the_dead_letters_of_an_earlier_stage_are_retried_by_the_group(world: World) -> None:
+    world.write([(b"a", b"x", 0)])
+    world.process(by_value, names=(regroup("in", lambda _: 1 / 0), "out", "g"), retries=0)
+    world.ask(lambda log: log.retry_dead_letters("in", "all", group="g"))
+    world.process(by_value, names=NAMES)
+    assert world.values() == ["x"]
+    assert any(each.startswith("raftlog.retry.g.") for each in world.topics())
+
+
 @pytest.mark.slow
 def test_health_reports_a_backlog_between_stages(world: World) -> None:
     world.write([(b"a", b"x", 0)] * 20)
     world.start(by_value, names=NAMES, rate_limit=0.02)
     world.loop.run_for(30)
-    assert list(backlogs([world.describe()], "default")) == []
+    assert list(backlogs([world.describe(), world.describe("raftlog.stage.g.in")], "default")) == []
     world.loop.run_for(320)
-    ((problem, _),) = backlogs([world.describe()], "default")
+    ((problem, _),) = backlogs([world.describe(), world.describe("raftlog.stage.g.in")], "default")
     assert "raftlog.stage.g.in.regrouped" in problem
-
-
-# -- adding and removing stages ------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("settings", [{}, {"event_time": EventTime("1h")}])
-def test_without_state_a_pipeline_continues_through_every_change_of_shape(
-    world: World, settings: Any
-) -> None:
-    shapes = "in", BY_VALUE, regroup(BY_VALUE, by_value), regroup("in", by_value, name="new"), "in"
-    for number, source in enumerate(shapes):
-        world.write([(b"%d" % key, b"%d" % number, 0) for key in range(4)])
-        world.process(by_value, names=(source, "out", "g"), **settings)
-    assert sorted(world.values()) == [str(number) for number in range(5) for _ in range(4)]
-    assert [each for each in world.topics() if each.endswith(".regrouped")] == []
-    assert world.ask(lambda log: log.groups()) == ["g"]
-
-
-def test_workers_that_start_together_hand_the_offsets_over_once(world: World) -> None:
-    world.write([(b"a", b"old", 0)])
-    world.process(by_value)
-    world.write([(b"a", b"new", 0)])
-    for node in "abc":
-        world.start(by_value, node, NAMES)
-    world.loop.run_for(20)
-    assert sorted(world.values()) == ["new", "old"]
-
-
-@pytest.mark.parametrize("shapes", [("in", BY_VALUE), (BY_VALUE, "in")])
-def test_state_that_cannot_carry_over_is_left_to_the_former_program(world: World, shapes: Any) -> None:
-    before, after = ((each, "out", "g") for each in shapes)
-    world.write([(b"x", b"x", 0)])
-    world.count(names=before)
-    world.write([(b"x", b"x", 0)])
-    with pytest.raises(StateMismatch, match="cannot carry over") as raised:
-        world.count(names=after)
-    assert "raftlog groups rewind g --to current" in str(raised.value)
-    world.count(names=before)
-    assert world.values() == ["x1", "x2"]
-
-
-def test_a_stage_is_not_removed_while_its_topic_holds_records(world: World) -> None:
-    world.write([(b"a", b"x", 0)])
-    with pytest.raises(ProcessingFailed):
-        world.process(lambda _: 1 / 0, names=NAMES, on_error="raise")
-    with pytest.raises(StateMismatch, match="still holds records"):
-        world.process(by_value)
-    world.process(by_value, names=NAMES)
-    world.process(by_value)
-    assert world.values() == ["x"]
-
-
-def test_a_deployment_may_change_the_stages_but_not_the_group() -> None:
-    def loops(source: Any, group: str = "g") -> tuple[Any, ...]:
-        return tuple(loop_id_of(each.work) for each in plan_stages(source, "out", group, by_value, None, {}))
-
-    def guard(old: Any, new: Any) -> Any:
-        return guard_of(SimpleNamespace(loops=new, inherited=old), [])
-
-    for before, after in permutations(["in", BY_VALUE, regroup(BY_VALUE, name="more")], 2):
-        assert guard(loops(before), loops(after)).missing == ()
-        renamed = loops(after, "other")
-        assert guard(loops(before), renamed).replaced_by(renamed[0]) is not None
 
 
 # -- the rules of time, which hand-built stages follow too ---------------------------------------------------

@@ -222,8 +222,8 @@ class TimeReport:
     def _stall_advice(self) -> str:
         if self._work.regrouped:
             return (
-                "set EventTime(idle=...) to continue without quiet partitions, and check that the earlier "
-                "stages are working"
+                "a quiet partition holds the pipeline back until EventTime(idle=...) has passed, or for ever "
+                "without that setting; otherwise check that the earlier stages are working"
             )
         if not self._follows_upstream:
             return "set EventTime(idle=...) to continue without quiet partitions"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from itertools import islice
 from typing import Any, Final
 
@@ -47,6 +47,7 @@ from raftlog.config import ConsumerConfig
 from raftlog.errors import OffsetOutOfRange, StateMismatch
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.state_records import pipeline_of
 from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import FOREVER, NEVER
 from raftlog.telemetry.visible import shell_command
@@ -186,7 +187,7 @@ class StateTopic:
         stored = self._decode_progress(data)
         if record is not None and stored.identity is None and self._identity == FUNCTION:
             stored.has_event_time = _guess_event_time(stored, store, record.timestamp_ms, self._work)
-        written = stored
+        written, stored = stored, self._after_reshaping(stored)
         try:
             self._check_owner(stored, store)
         except StateMismatch:
@@ -229,6 +230,26 @@ class StateTopic:
             not is_recorded or len(committed) < len(views) or stored.is_drained != state.is_drained
         )
         return state
+
+    def _after_reshaping(self, stored: Progress) -> Progress:
+        """Forget the inputs that a change of stages has replaced, unless state was built from them."""
+        ids = {each.name: each.topic_id.hex() for each in self.sources}
+        gone = {
+            name
+            for name, each in stored.inputs.items()
+            if (
+                each.topic_id != ids.get(name) if pipeline_of(name) else self._work.stages and name not in ids
+            )
+        }
+        if gone and stored.former is not msgspec.UNSET:
+            stored = stored.returned_to(stored.former)
+        if not gone or (stored.inputs and stored.identity != NO_STATE):
+            return stored
+        # The partition receives other records now, which its old watermark would make late.
+        inputs = {name: each for name, each in stored.inputs.items() if name not in gone}
+        return msgspec.structs.replace(
+            stored, inputs=inputs, watermark=FOREVER if stored.is_drained else NEVER
+        )
 
     def _check_owner(self, stored: Progress, store: Store) -> None:
         """Raise StateMismatch if the state belongs to other sources, or to another window or join."""
@@ -319,17 +340,7 @@ class StateTopic:
 
     async def last_progress(self, index: int) -> Progress | None:
         """Return the newest readable progress of a partition, without loading its state."""
-        view, finder = self._view.partitions[index], OffsetFinder(self._cluster)
-        first, end = await finder.find(view, OFFSET_EARLIEST), await finder.find(view, OFFSET_LATEST)
-        data, count = None, _TAIL_OFFSETS
-        while data is None and end > first:  # aborted transactions may follow the record
-            start = max(first, end - count)
-            async with aclosing(
-                read_batches(self._cluster, TopicPartition(self.name, index), start, end)
-            ) as batches:
-                async for records in batches:
-                    data = next((each.value for each in reversed(records) if each.key == PROGRESS_KEY), data)
-            end, count = start, count * _TAIL_OFFSETS
+        data = await _last_progress(self._cluster, self._view.partitions[index])
         return None if data is None else self._decode_progress(data)
 
     def _decode_progress(self, data: bytes | None) -> Progress:
@@ -403,6 +414,44 @@ class StateTopic:
         if reset is None:
             raise OffsetOutOfRange(f"the group has no offset for {view}, and auto_offset_reset is 'none'")
         return await OffsetFinder(self._cluster).find(view, reset)
+
+
+async def _last_progress(cluster: ClusterClient, view: PartitionView, end: int | None = None) -> bytes | None:
+    """Return the last progress record of a partition below ``end``, or below its last stable offset."""
+    finder, place = OffsetFinder(cluster), TopicPartition(view.topic, view.index)
+    first = await finder.find(view, OFFSET_EARLIEST)
+    end = await finder.find(view, OFFSET_LATEST) if end is None else end
+    data, count = None, _TAIL_OFFSETS
+    while data is None and end > first:  # aborted transactions may follow the record
+        start = max(first, end - count)
+        async with aclosing(read_batches(cluster, place, start, end)) as batches:
+            async for records in batches:
+                data = next((each.value for each in reversed(records) if each.key == PROGRESS_KEY), data)
+        end, count = start, count * _TAIL_OFFSETS
+    return data
+
+
+async def stored_progress(cluster: ClusterClient, group: str) -> list[Progress]:
+    """Return the progress of each partition of a group's state, once its open transactions have ended."""
+    name, found = name_with_suffix(group, STATE_SUFFIX), []
+    # A request by name would be denied, and audited, for the user of a pipeline without state.
+    if any(each.name == name for each in (await cluster.metadata(None, timeout=LOOKUP_TIMEOUT_S)).topics):
+        for view in (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).partitions:
+            end = await OffsetFinder(cluster, READ_UNCOMMITTED).find(view, OFFSET_LATEST)
+            with suppress(msgspec.DecodeError):  # the partition is unused, or loading it reports the damage
+                found.append(
+                    msgspec.json.decode(await _last_progress(cluster, view, end) or b"", type=Progress)
+                )
+    return found
+
+
+async def sources_of_state(cluster: ClusterClient, group: str) -> set[str]:
+    """Return the topics that a group's keyed state was built from. A version without a success adds none."""
+    owners = [
+        each.owner if each.former is msgspec.UNSET else each.former
+        for each in await stored_progress(cluster, group)
+    ]
+    return {name for each in owners if each.identity != NO_STATE for name in each.sources}
 
 
 async def read_batches(
