@@ -51,11 +51,6 @@ def generate(count: int) -> dict[str, list[Row]]:
 # -- the functions of the queries ----------------------------------------------------------------------------
 
 
-def by(field: str) -> Callable[[Event], Output]:
-    """Return a function that makes a field the key."""
-    return lambda record: Output(record.value, b"%d" % record.value[field])
-
-
 def by_end(_key: bytes, _start: int, end: int) -> bytes:
     return b"%d" % end
 
@@ -140,8 +135,8 @@ class Query(NamedTuple):
 
 WINNERS = """(SELECT a.id, seller, category, expires, max(price) AS price FROM auction a JOIN bid
               ON a.id = auction AND bid."at" BETWEEN a."at" AND expires GROUP BY ALL)"""
-BIDS_BY_BIDDER = regroup("bid", by("bidder"))
-AUCTIONS_BY_SELLER = regroup("auction", by("seller"))
+BIDS_BY_BIDDER = regroup("bid", "bidder")
+AUCTIONS_BY_SELLER = regroup("auction", "seller")
 BIDS_PER_AUCTION = windows.hopping(
     "10s", "2s", lambda n, bid: [n[0] + 1, bid.value["auction"]], [0], key=by_end
 )

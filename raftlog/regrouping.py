@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from raftlog.errors import ConfigError
+from raftlog.record.fields import name_of, path_of
 from raftlog.stateful import State, span_ms
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span
@@ -20,7 +21,7 @@ class Regrouped:
     """The result of :func:`regroup`. Pass it to ``log.process`` or to ``regroup`` in place of a topic."""
 
     source: tuple[str | Regrouped, ...]
-    fn: Callable[..., Any] | None
+    fn: Callable[..., Any] | str | None
     name: str | None
     hold_ms: int
     settings: Mapping[str, Any]
@@ -38,7 +39,7 @@ def sources_of(source: Source) -> tuple[str | Regrouped, ...]:
 
 def regroup(
     source: Source,
-    fn: Callable[..., Any] | None = None,
+    fn: Callable[..., Any] | str | None = None,
     name: str | None = None,
     *,
     state: State | None = None,
@@ -46,9 +47,9 @@ def regroup(
     value_deserializer: Any = ...,
     value_serializer: Any = None,
 ) -> Regrouped:
-    """Return a source for ``log.process`` whose records are the outputs of ``fn``, grouped by their keys::
+    """Return a source for ``log.process`` that is grouped by a field, or by the keys that a function gives::
 
-        by_item = raftlog.regroup("sales", lambda sale: raftlog.Output(sale.value, key=item_of(sale)))
+        by_item = raftlog.regroup("sales", "item")
         log.process([by_item, "prices"], "priced", "price", raftlog.joins.as_of(price),
                     event_time=raftlog.EventTime("10s", idle="1m"))
 
@@ -57,10 +58,11 @@ def regroup(
 
     Args:
         source: A topic, another regrouped source, or a list of these.
-        fn: A function as for ``log.process``, a window or a join. With None, the records stay as they are,
-            and only move to the partitions in which the other sources have their keys.
+        fn: The name of the field that becomes the key, such as "item" or "order.item", or else a function as
+            for ``log.process``, a window or a join. With None, the records keep their keys, and only move to
+            the partitions in which the other sources have those keys.
         name: Identifies the stage, and may contain letters, digits, "_" and "-". The default is the
-            name of the first source topic, which is numbered if several stages would have it.
+            name of the first source topic, and of the field. See docs/REGROUP.md for names that would clash.
         state: Gives ``fn`` a state for each key of ``source``, as in ``log.process``.
         hold: How much older than its record or timer an output may be, if ``fn`` sets the timestamps itself.
         value_deserializer: Converts the values for ``fn``. By default, that of ``log.process`` is used.
@@ -72,13 +74,15 @@ def regroup(
     """
     if not (sources := sources_of(source)):
         raise ConfigError("regroup needs at least one source, got an empty list")
-    if not (fn is None or callable(fn)):
-        raise ConfigError(f"fn must be a function, a window, a join or None, got {fn!r}")
+    if isinstance(fn, str):
+        fn = name_of(path_of(fn, "fn"))
+    elif not (fn is None or callable(fn)):
+        raise ConfigError(f"fn must be a field name, a function, a window, a join or None, got {fn!r}")
     if not (name is None or (isinstance(name, str) and _NAME.fullmatch(name))):
         raise ConfigError(f"name must consist of letters, digits, '_' and '-', got {name!r}")
     settings = {"state": state, "value_serializer": value_serializer}
     settings = {key: value for key, value in settings.items() if value is not None}
-    if fn is None and settings:
+    if not callable(fn) and settings:
         raise ConfigError(f"regroup without a function cannot use {' or '.join(settings)}")
     if value_deserializer is not ...:
         settings["value_deserializer"] = value_deserializer

@@ -255,8 +255,9 @@ class Converter:
 
 def _inheriting(output: Output, record: Record) -> Output:
     """Give an output the timestamp and the headers of its input, except where it has its own."""
-    own = output.headers
-    replaced = _NOT_INHERITED.union(name for name, _ in own)
-    headers = (*(each for each in record.headers if each[0] not in replaced), *own)
+    headers = own = output.headers
+    if record.headers:
+        replaced = _NOT_INHERITED.union(name for name, _ in own)
+        headers = (*(each for each in record.headers if each[0] not in replaced), *own)
     at = record.timestamp_ms if output.timestamp_ms is None else output.timestamp_ms
     return Output(output.value, output.key, output.topic, headers, output.partition, at)

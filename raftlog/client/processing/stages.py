@@ -5,6 +5,8 @@ Each stage is an ordinary processor. It forwards its watermarks through its inte
 
 from __future__ import annotations
 
+import re
+import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -13,7 +15,7 @@ from itertools import count
 from typing import Any, Final, NamedTuple
 
 from raftlog.client.processing.arguments import describe_work
-from raftlog.client.processing.state.function import unchanged
+from raftlog.client.processing.state.function import CopyRecord
 from raftlog.client.processing.state.operator import Operator
 from raftlog.client.processing.work import COUNTERS, ProcessStats, Stage, Work
 from raftlog.config import ProcessConfig
@@ -114,7 +116,7 @@ class _Planner:
             elif each.name is not None:
                 self.taken.add(each.name)
             else:
-                self.unnamed[_base_name(each)] += 1
+                self.unnamed.update({_base_name(each), _name_with_function(each)})
 
     def add_sources(
         self, sources: Sequence[str | Regrouped], reader: object, *, feeds_table: bool
@@ -139,14 +141,21 @@ class _Planner:
                 f"regroup names its topic after the group and the stage: {error.message}",
                 hint="choose another group, or pass a shorter name= to regroup",
             ) from None
-        function = unchanged if node.fn is None else node.fn
-        work = self.describe(topics, sink, group, function, settings=self._settings_of(node, name))
+        function, settings = node.fn, self._settings_of(node, name)
+        if not callable(function):
+            given = ProcessConfig(value_deserializer=settings.get("value_deserializer"))
+            function = CopyRecord(function, given.value_deserializer)
+            if self.time is None:
+                settings.pop("value_deserializer", None)
+        work = self.describe(topics, sink, group, function, settings=settings)
         self.planned += (PlannedStage(work, function),)
         self.stages += (Stage(group, topics, sink, feeds_table),)
         return sink
 
     def _default_name(self, node: Regrouped) -> str:
         base = _base_name(node)
+        if self.unnamed[base] > 1:
+            base = _name_with_function(node)
         total = self.unnamed[base]
         # The total is part of the name, so that adding a stage renames its namesakes. Otherwise a new first
         # stage would inherit the state and the topic of another function.
@@ -159,7 +168,7 @@ class _Planner:
         given, time = self.settings, self.time
         settings = {name: value for name, value in given.items() if name in _SHARED}
         serialize = getattr(given.get("value_deserializer"), "serialize", None)
-        if serialize is not None and node.fn is not None and not isinstance(node.fn, Window):
+        if serialize is not None and callable(node.fn) and not isinstance(node.fn, Window):
             settings["value_serializer"] = partial(_serialized, serialize)
         if given.get("transactional_id") is not None:
             settings["transactional_id"] = f"{given['transactional_id']}-{stage_name}"
@@ -168,15 +177,25 @@ class _Planner:
         settings |= node.settings
         if time is not None:
             settings["event_time"] = _time_for(node.source, time, forward=True, hold_ms=node.hold_ms)
-        elif node.fn is None:
-            settings.pop("value_deserializer", None)
-        else:
-            settings["inherit_metadata"] = True  # without event time, only this keeps the timestamps
+        if callable(node.fn) and not isinstance(node.fn, Window | Operator):
+            settings["inherit_metadata"] = True
         return settings
 
 
 def _base_name(node: Regrouped) -> str:
-    return next(each for each in _walk(node.source) if isinstance(each, str)).replace(".", "-")
+    topic = next(each for each in _walk(node.source) if isinstance(each, str)).replace(".", "-")
+    return f"{topic}-by-{_as_name(node.fn)}" if isinstance(node.fn, str) else topic
+
+
+def _name_with_function(node: Regrouped) -> str:
+    """Return a name that tells the stages of one topic apart wherever they stand, unless they are lambdas."""
+    function = str(getattr(node.fn, "__name__", ""))
+    return _base_name(node) + (f"-{_as_name(function)}" if function.isidentifier() else "")
+
+
+def _as_name(text: str) -> str:
+    name = text.replace(".", "-")
+    return name if re.fullmatch(r"[a-zA-Z0-9_-]{1,60}", name) else f"{zlib.crc32(text.encode()):08x}"
 
 
 def _walk(sources: Sequence[str | Regrouped]) -> Iterator[str | Regrouped]:

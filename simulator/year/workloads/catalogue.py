@@ -11,6 +11,7 @@ from simulator.year.workloads.jobs import Jobs
 from simulator.year.workloads.kafka import Kafka
 from simulator.year.workloads.processors import Processors
 from simulator.year.workloads.queues import Queues
+from simulator.year.workloads.regrouping import Regrouping
 from simulator.year.workloads.tables import Tables
 from simulator.year.workloads.transactions import Transactions
 from simulator.year.workloads.windows import Windows
@@ -22,6 +23,7 @@ _ALL: Final = (
     Processors,
     Failures,
     Windows,
+    Regrouping,
     Tables,
     Queues,
     Jobs,

@@ -1,4 +1,4 @@
-"""Pipelines in event time: windows, an interval join, and windows behind stages that change the key."""
+"""Pipelines in event time: windows, an interval join, and a window behind a hand-built stage."""
 
 from __future__ import annotations
 
@@ -61,17 +61,12 @@ class Windows(Workload):
         hopping = windows.hopping("2h", "1h", _count, 0, key=lambda *_: b"pages")
         self.add_processor("pages", _BY_PAGE, hopping, event_time=raftlog.EventTime("upstream"))
 
-        self._regrouped = self.add_outputs("regrouped", "regrouped", decode=_start_and_count)
-        hourly = windows.tumbling("1h", _count, 0, key=lambda *_: b"regrouped")
-        self.add_processor("regrouped", raftlog.regroup(_CLICKS, _to_page), hourly, event_time=EVENT_TIME)
-
     async def feed(self) -> None:
         now_ms = self.site.now_ms
         hour_ms = now_ms - now_ms % HOUR_MS
         # A result is due when the watermark, which is an hour behind the clock, passes the window's end.
         self._pages.expect((hour_ms - HOUR_MS, 3), hour_ms + 2 * HOUR_MS, needs_watermark=True)
         self._pages.expect((hour_ms, 3), hour_ms + 3 * HOUR_MS, needs_watermark=True)
-        self._regrouped.expect((hour_ms, 3), hour_ms + 2 * HOUR_MS, needs_watermark=True)
         visitor, buyer, sale = self.new_values(3)
         for user, clicks in ((visitor, 1), (buyer, 2)):
             self._sessions.expect((now_ms, clicks), now_ms + 2 * HOUR_MS, needs_watermark=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Iterator
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -63,18 +64,29 @@ def test_stages_are_named_after_their_first_topic_and_numbered() -> None:
     sources = [regroup(inner, by_value), regroup("shop.sales", name="all")]
     stages = plan_stages(sources, "out", "g", AS_OF, None, {"event_time": ON_TIME})
     assert [(each.work.group, each.work.feeds_table) for each in stages] == [
-        ("raftlog.stage.g.shop-sales-1of2", False),
-        ("raftlog.stage.g.shop-sales-2of2", False),
+        ("raftlog.stage.g.shop-sales-by_value-1of2", False),
+        ("raftlog.stage.g.shop-sales-by_value-2of2", False),
         ("raftlog.stage.g.all", True),
         ("g", False),
     ]
+
+
+def test_fields_and_named_functions_identify_their_stages_in_any_order() -> None:
+    functions = {"in-by-order-item": "order.item", "in-by_value": by_value, "in-repr": repr}
+    for names in permutations(functions):
+        stages = plan_stages(
+            [regroup("in", functions[each]) for each in names], "out", "g", by_value, None, {}
+        )
+        assert tuple(each.work.group.rpartition(".")[2] for each in stages[:-1]) == names
 
 
 @pytest.mark.parametrize(
     ("source", "group", "settings", "message"),
     [
         (lambda: regroup([]), "g", {}, "at least one source"),
-        (lambda: regroup("in", "item"), "g", {}, "fn must be a function"),
+        (lambda: regroup("in", 7), "g", {}, "fn must be a field name, a function"),
+        (lambda: regroup("in", "order..item"), "g", {}, "fn must be the name of a field"),
+        (lambda: regroup("in", "item", state=State()), "g", {}, "without a function"),
         (lambda: regroup("in", name="a.b"), "g", {}, "name must consist of"),
         (lambda: regroup("in", state=State()), "g", {}, "without a function"),
         (lambda: regroup("in", COUNT), "g", {}, "requires event_time"),
@@ -103,6 +115,45 @@ def test_a_serde_and_a_timestamp_function_are_given_once(world: World) -> None:
     )
     assert world.windows() == [(b"home", 0, 1000, 20), (b"home", 1000, 2000, 20)]
     assert (stats.records_in, stats.records_out, stats.late, stats.dead_letters) == (20, 2, 0, 0)
+
+
+@pytest.mark.parametrize("settings", [{}, pytest.param({"event_time": ON_TIME}, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("is_json", [True, False])
+def test_a_field_becomes_the_key(world: World, settings: Any, is_json: bool) -> None:
+    items = ["Tée", None, 7, 1.5, True]
+    values = [json.dumps({"order": {"item": each}}).encode() for each in items]
+    world.write([(b"a", each if is_json else zlib.compress(each), 5) for each in values])
+    if not is_json:
+        settings = {**settings, "value_deserializer": lambda data: json.loads(zlib.decompress(data))}
+    names = regroup("in", "order.item"), "out", "g"
+    world.process(
+        lambda each: each.value if is_json else json.dumps(each.value).encode(), names=names, **settings
+    )
+    assert {each.key.decode(): each.value for each in world.records()} == dict(
+        zip(["Tée", "7", "true"], values[::2], strict=True)
+    )
+    assert len(world.records("in.dead")) == 2
+
+
+@pytest.mark.slow
+def test_a_misspelt_field_stalls_the_pipeline_until_it_is_corrected(world: World) -> None:
+    world.write([(b"a", b'{"item": "tea"}', 0)] * 20)
+    world.start(COUNT, names=(regroup("in", "itme"), "out", "g"), event_time=ON_TIME)
+    world.loop.run_for(60)
+    assert "'itme' is missing" in world.describe("raftlog.stage.g.in-by-itme").processor.error
+    world.loop.kill("worker")
+    world.process(COUNT, "drain", (regroup("in", "item"), "out", "g"), event_time=ON_TIME)
+    assert world.windows() == [(b"tea", 0, 1000, 20)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{}, {"event_time": ON_TIME}])
+def test_regrouped_records_keep_their_headers(world: World, settings: Any) -> None:
+    world.add("a")
+    traced = regroup("in", lambda _: Output(b'{"n": 1}', headers=[("trace", b"7")]))
+    names = regroup(regroup(traced, "n"), by_value), "out", "g"
+    world.process(lambda record: dict(record.headers)["trace"], names=names, **settings)
+    assert world.values() == ["7"]
 
 
 def test_without_event_time_records_keep_their_timestamps(world: World) -> None:
@@ -154,7 +205,6 @@ def test_committed_records_are_deleted_and_the_topics_go_with_the_group(world: W
     world.ask(lambda log: log.delete_group("g"))
     assert [each for each in world.topics() if "." in each] == [
         "g.late",
-        "g.state",
         "raftlog.stage.g.other.in.regrouped",
     ]
     assert world.ask(lambda log: log.groups()) == ["g.other", "raftlog.stage.g.other.in"]
@@ -232,6 +282,7 @@ def test_in_a_replay_an_idle_partition_follows_the_others(world: World, workers:
         world.start(total, node, (regroup("in", hourly), "out", "g"), event_time=EventTime(0, idle="2s"))
     world.loop.run_for(10)
     world.write([(b"rare", b"", 0)], partition=1)
+    world.loop.run_for(1.5)  # Until the next stage hears of this record, it does not wait for the partition.
     world.write([(b"busy", b"", hour * HOUR) for hour in range(4)], partition=0)
     world.loop.run_for(20)
     assert [each[-1] for each in world.windows()] == [2, 1, 1]

@@ -10,6 +10,7 @@ from raftlog.client.processing.state import values
 from raftlog.client.processing.state.layout import KEY_PREFIX, MAIN, NEW_FORMAT, OLD_FORMAT
 from raftlog.client.processing.state.operator import LATE, Operator, Scope
 from raftlog.client.processing.work import Output
+from raftlog.record.fields import Field, FieldReader, path_of
 from raftlog.record.state_records import NO_STATE as NO_STATE
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER, KeyState, State
@@ -18,9 +19,28 @@ FUNCTION: Final = "function"
 """The identity of a user's function with state. raftlog cannot tell one such function from another."""
 
 
-def unchanged(record: Record) -> Output:
-    """Return a copy of the record. This is the function of a ``regroup`` that keeps the key."""
-    return Output(record.value, record.key, None, record.headers, None, record.timestamp_ms)
+class CopyRecord:
+    """The function of a ``regroup`` that has none. It receives the stored record, and keeps its value.
+
+    Args:
+        field: the name of the field that becomes the key, or None to keep the key.
+        deserializer: converts a value, so that the field can be read. By default, the value is JSON.
+    """
+
+    def __init__(self, field: str | None, deserializer: Callable[[bytes], Any] | None) -> None:
+        types = frozenset({str, int, bool})
+        self._reader = None if field is None else FieldReader([Field(path_of(field), types)])
+        self._deserializer = deserializer
+
+    def __call__(self, record: Record) -> Output:
+        key, value = record.key, record.value
+        if self._reader is not None:
+            deserialize = self._deserializer
+            (found,) = self._reader.read(
+                value if deserialize is None or value is None else deserialize(value)
+            )
+            key = (found if type(found) is str else str(found).lower()).encode()
+        return Output(value, key, None, record.headers, None, record.timestamp_ms)
 
 
 class PlainFunction(Operator):
@@ -40,8 +60,8 @@ class PlainFunction(Operator):
 
     def on_record(self, scope: Scope, record: Record) -> Any:
         """Call the function, unless the record is late."""
-        if self._function is unchanged:  # the deserializer is only there for the timestamp function
-            return unchanged(record)
+        if type(self._function) is CopyRecord:  # the stage deserializes only for the timestamp function
+            return self._function(record)
         if not self._forwards and _is_late(scope, record):
             return LATE
         return self._function(scope.deserialized(record))

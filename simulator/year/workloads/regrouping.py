@@ -1,0 +1,55 @@
+"""A pipeline of three stages: a regrouping by a field, a join with a table, and a window over all keys."""
+
+from __future__ import annotations
+
+import json
+from contextlib import ExitStack
+from typing import Final
+
+import raftlog
+from raftlog.record.types import Record
+from simulator.year.site import HOUR_MS
+from simulator.year.workloads.windows import EVENT_TIME
+from simulator.year.workloads.workload import Workload
+
+_PURCHASES: Final = "purchases"
+_PRICES: Final = "item-prices"
+_REVENUE: Final = "revenue"
+
+
+def _price(purchase: Record[bytes], price: Record[bytes]) -> raftlog.Output:
+    return raftlog.Output(price.value, key=_REVENUE.encode())
+
+
+def _add(total: int, price: Record[bytes]) -> int:
+    return total + int(price.value or b"")
+
+
+def _start_and_total(value: bytes) -> tuple[int, int]:
+    window = json.loads(value)
+    return window["start"], window["value"]
+
+
+class Regrouping(Workload):
+    """On a busy day, two items get new prices, and three new customers buy them."""
+
+    name = "regrouping"
+
+    def set_up(self, stack: ExitStack) -> None:
+        for topic in (_PURCHASES, _PRICES):
+            self.site.create_topic(topic)
+        self._revenue = self.add_outputs(_REVENUE, _REVENUE, decode=_start_and_total)
+        priced = raftlog.regroup([raftlog.regroup(_PURCHASES, "item"), _PRICES], raftlog.joins.as_of(_price))
+        self.add_processor(_REVENUE, priced, raftlog.windows.tumbling("1h", _add, 0), event_time=EVENT_TIME)
+
+    async def feed(self) -> None:
+        now_ms = self.site.now_ms
+        hour_ms = now_ms - now_ms % HOUR_MS
+        prices, items = {b"tea": 100 + self.site.day, b"jam": 500 + self.site.day}, (b"tea", b"tea", b"jam")
+        total = sum(prices[each] for each in items)
+        self._revenue.expect((hour_ms, total), hour_ms + 2 * HOUR_MS, needs_watermark=True)
+        for item, price in prices.items():
+            await self.producer.send(_PRICES, b"%d" % price, key=item, timestamp_ms=now_ms)
+        for customer, item in zip(self.new_values(3), items, strict=True):
+            await self.producer.send(_PURCHASES, b'{"item": "%s"}' % item, key=customer, timestamp_ms=now_ms)
+        await self.producer.flush()
