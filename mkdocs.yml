@@ -96,6 +96,7 @@ nav:
       - docs/CHANGE.md
       - docs/UPGRADE.md
       - docs/BACKUP.md
+      - docs/UNDO.md
       - docs/ARCHIVE.md
   - Monitor and troubleshoot:
       - docs/MONITORING.md

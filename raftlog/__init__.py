@@ -35,6 +35,8 @@ from raftlog.util.extras import importing
 from raftlog.util.units import Size, Span, number_in, seconds_of
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from ray.data import Dataset
 
     from raftlog import agg, aio, config, errors, joins, schemas, serde, serve, testing, windows
@@ -70,6 +72,7 @@ if TYPE_CHECKING:
     from raftlog.client.queue.sync_queue import Queue
     from raftlog.client.queue.task import Task, TaskStatus
     from raftlog.client.queue.task_admin import TaskDetails
+    from raftlog.client.restoring.results import RestoredTopic, RewoundGroup
     from raftlog.client.runs.sync_run import Run
     from raftlog.config import BrokerConfig
     from raftlog.console import start as console
@@ -125,7 +128,9 @@ __all__ = [
     "Record",
     "RecordMetadata",
     "Regrouped",
+    "RestoredTopic",
     "RetryLater",
+    "RewoundGroup",
     "Run",
     "ScheduleDescription",
     "SecurityDescription",
@@ -222,6 +227,8 @@ _MODULE_BY_NAME = {
     "Task": "raftlog.client.queue.task",
     "TaskDetails": "raftlog.client.queue.task_admin",
     "TaskStatus": "raftlog.client.queue.task",
+    "RestoredTopic": "raftlog.client.restoring.results",
+    "RewoundGroup": "raftlog.client.restoring.results",
     "TopicDescription": "raftlog.client.admin.descriptions",
     "TopicPartition": "raftlog.record.types",
     "Transaction": "raftlog.client.producer.sync_producer",
@@ -526,6 +533,7 @@ def read_topic(
     isolation: Isolation = "read_committed",
     log: Log | None = None,
     archive: str | None = None,
+    at: str | int | datetime | None = None,
     cluster: str | None = None,
     schema: Schema | None = None,
     on_error: OnError = "column",
@@ -556,6 +564,7 @@ def read_topic(
         log: the cluster. Defaults to the one that :func:`connect` finds.
         archive: the URL of a cluster's archive, such as ``s3://bucket/folder``. The records are then read
             from its newest cut (cluster snapshot), without brokers. See docs/reference/datasets.md.
+        at: with ``archive``, the name, number or time of the restore point to read instead of the newest cut.
         cluster: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
         schema: how to decode the values: a pydantic model or a ``pyarrow.Schema`` for JSON, "json" to infer
             the fields from the records, a Protobuf message class, or a ``raftlog.schemas.Registry``. See
@@ -591,6 +600,7 @@ def read_topic(
         isolation=isolation,
         log=log,
         archive=archive,
+        at=at,
         cluster=cluster,
         schema=schema,
         on_error=on_error,

@@ -54,6 +54,7 @@ from raftlog.client.queue.dead_letter_admin import DeadLetter, DeadLetterAdmin, 
 from raftlog.client.queue.schedule_runs import run_schedule
 from raftlog.client.queue.task_admin import TaskAdmin, TaskDetails, Unfinished
 from raftlog.client.queue.task_source import source_for
+from raftlog.client.restoring.methods import RestoreMethods
 from raftlog.client.runs import RETENTION_MS
 from raftlog.client.runs.aio_run import Run
 from raftlog.client.settings import (
@@ -168,6 +169,7 @@ async def shutdown(name: str = "default", force: bool = False) -> None:
 
 
 class Log(
+    RestoreMethods,
     TopicMethods,
     GroupMethods,
     QueueMethods,

@@ -102,7 +102,9 @@ async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b""
         await catalogue.survey.visit(cut)
         metadata = catalogue.survey.metadata
         found = metadata.topics.get(topic)
-        if found is not None and not found.internal and found.topic_id != other_than:
+        if found is None or found.internal or metadata.is_restoring(found.topic_id):
+            continue
+        if found.topic_id != other_than:
             return await catalogue.describe_one(cut, topic), cut
     raise catalogue.not_found(f"no point with a topic {topic!r}{await catalogue.describe_oldest()}")
 

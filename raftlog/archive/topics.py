@@ -67,6 +67,12 @@ class ArchivedPartition:
     removed_tombstones_end: int = 0
     """The offset after the newest tombstone that compaction has removed."""
 
+    @property
+    def undecided_from(self) -> int:
+        """The lowest offset of a record that may have been committed after the cut."""
+        aborted = () if self.newest is None else self.newest.aborted
+        return min((first for _, first, marker in aborted if marker == self.end), default=self.end)
+
     def __repr__(self) -> str:
         return f"{self.topic}[{self.index}]"
 

@@ -13,9 +13,10 @@ import typer
 from raftlog.cli.completion import complete_group, complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.restoring import rewind_group
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
-from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
+from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, parse_time, say_time
 from raftlog.errors import ConfigError, UnknownGroup
 from raftlog.telemetry.visible import visible
 from raftlog.util.units import format_rounded_duration
@@ -297,20 +298,37 @@ def rewind(
     ctx: typer.Context,
     group: GroupArgument,
     to: Annotated[
-        str,
+        str | None,
         typer.Option(
             "--to",
             metavar="earliest|current|latest|TIME",
             help="Where to continue in each source topic: at the earliest record, at the group's current "
             f"offsets, at the end, or at the first record at or after a time. A time is {TIMES_HELP}.",
         ),
-    ],
+    ] = None,
+    point: Annotated[
+        str | None,
+        typer.Option(
+            "--to-point",
+            metavar="POINT",
+            help=f"Restore the state and the offsets of this point: {POINT_HELP}.",
+        ),
+    ] = None,
     cluster: ClusterOption = "default",
     yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Move a pipeline with state to another position, and delete its state. Stop its workers first."""
+    """Take a pipeline back to a restore point, or move it and delete its state. Stop its workers first.
+
+    With --to-point, the pipeline gets the state that it had then. With --to, it starts with empty state.
+    """
     from raftlog.cli.rewinding import Rewind
 
+    if point is not None and to is None:
+        with connected(ctx, cluster) as log:
+            rewind_group(log, group, point, yes=yes)
+        return
+    if point is not None or to is None:
+        raise ConfigError("specify either --to-point, which restores the state, or --to, which deletes it")
     if to.isdecimal():
         raise ConfigError(f"--to must be earliest, current, latest or a time, got the number {to}")
     target: ResetTo | Literal["current"] = "current" if to == "current" else _target(to, "", None)

@@ -1,4 +1,4 @@
-"""The steps of ``raftlog groups rewind``: move a pipeline's offsets, and then empty its state.
+"""The steps of ``raftlog groups rewind --to``: move a pipeline's offsets, and then empty its state.
 
 A pipeline with ``regroup`` is rewound as a whole. Only the offsets in its original sources move, and its
 internal topics are emptied like its state.
@@ -50,6 +50,14 @@ class Rewind:
                 f"group {group!r} has no state to rewind, because the topic {name!r} does not exist",
                 hint=f"to move only its offsets, use {shell_command('raftlog groups reset')}",
             )
+        for name in (
+            name_with_suffix(group, STATE_SUFFIX),
+            *(each + REGROUPED_SUFFIX for each in self._stages),
+        ):
+            if name in existing and (command := log.describe_topic(name).restoring):
+                raise ConfigError(
+                    f"the rewind of group {group!r} to a point is unfinished", hint=f"first run {command}"
+                )
         self._running: dict[str, list[str]] = {}
         """The members of each stage that has any."""
         self._offsets: dict[str, dict[TopicPartition, int]] = {}

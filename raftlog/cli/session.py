@@ -44,7 +44,7 @@ PIPE_WIDTH = 200
 """The width of tables written to pipes and files. It is large so that nothing is wrapped or truncated."""
 MUTATING_COMMANDS: Final = frozenset(
     {"abort", "add", "allow", "alter", "create", "delete", "delete-records", "deny", "drain", "passwd"}
-    | {"remove", "reset", "restore", "retry", "revive", "set", "upgrade"}
+    | {"remove", "reset", "restore", "retry", "revive", "rewind", "set", "upgrade"}
 )
 """The names of the subcommands that modify a cluster."""
 INTERRUPTED_CHANGE_WARNING: Final = "the cluster may still carry out the request"

@@ -1,4 +1,4 @@
-"""``raftlog topics``: lists, creates, alters, describes and deletes topics."""
+"""``raftlog topics``: lists, creates, alters, describes, deletes and restores topics."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from raftlog.cli.completion import complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.health import DESCRIBE_TIMEOUT_S, WAITING_FOR_BROKERS
 from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.restoring import restorable_until, restore_topic
 from raftlog.cli.session import (
     ClusterOption,
     JsonOption,
@@ -24,7 +25,7 @@ from raftlog.cli.session import (
 )
 from raftlog.cli.status import is_under_replicated, partitions_table, replicas_table
 from raftlog.cli.tables import Cell, Table, shortened, width_of
-from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
+from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, parse_time, say_time
 from raftlog.errors import ConfigError
 from raftlog.util.units import format_rounded_size, format_setting
 
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import Reader, TopicDescription
     from raftlog.client.admin.topics import Before
 
-app = typer.Typer(help="List, create, alter, describe and delete topics.", no_args_is_help=True)
+app = typer.Typer(help="List, create, alter, describe, delete and restore topics.", no_args_is_help=True)
 
 GROUPS_SHOWN: Final = 3
 """The maximum number of groups that `raftlog topics list` shows per topic. Groups with the most lag come
@@ -287,6 +288,8 @@ def describe(
         return
     out = console()
     out.print(f"topic [bold]{described.name}[/bold]")
+    if described.restoring is not None:
+        say(f"warning: the topic is incomplete; if its restore was interrupted, run {described.restoring}")
     for key, value in sorted(described.config.items()):
         out.print(f"  {key} = {format_setting(key, value)}", markup=False)
     out.print()
@@ -324,6 +327,7 @@ def delete_records(
     with connected(ctx, cluster) as log:
         log.describe_topic(topic)  # Raise UnknownTopic before prompting the user.
         if not yes:
+            say(restorable_until(log, topic, is_whole=False))
             typer.confirm(f"Delete {what} in topic {topic}?", abort=True)
         found = log.delete_records(topic, target)
     rows = Table("partition", "begins at", right=frozenset({"partition", "begins at"}))
@@ -361,9 +365,37 @@ def delete(
     with connected(ctx, cluster) as log:
         log.describe_topic(topic)  # Raise UnknownTopic before prompting the user.
         if not yes:
+            say(restorable_until(log, topic, is_whole=True))
             typer.confirm(f"Delete topic {topic} and every record in it?", abort=True)
         log.delete_topic(topic)
     console().print(f"topic {topic} is deleted")
+
+
+@app.command()
+def restore(
+    ctx: typer.Context,
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="Name that the topic had.")],
+    point: Annotated[
+        str | None,
+        typer.Option(
+            "--from",
+            metavar="POINT",
+            help=f"The point to restore from: {POINT_HELP}. The default is the last one before the deletion.",
+        ),
+    ] = None,
+    name: Annotated[
+        str | None,
+        typer.Option("--as", metavar="NAME", help="Restore a copy with this name, and change no group."),
+    ] = None,
+    cluster: ClusterOption = "default",
+    yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Restore a topic from the archive, with its settings and the positions of its groups.
+
+    If the command is interrupted, run it again. The topic cannot be used until it is complete.
+    """
+    with connected(ctx, cluster) as log:
+        restore_topic(log, topic, point, name, yes=yes)
 
 
 def _parse_replication_factor(text: str) -> int | Literal["auto"]:

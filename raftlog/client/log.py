@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Coroutine, Iterable
+from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack
 
@@ -22,6 +23,8 @@ from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.handle import leaving
 from raftlog.client.cluster.process_client import ProcessClient
 from raftlog.client.cluster.transports import transport_of
+from raftlog.client.restoring.methods import RestoreAdmin
+from raftlog.client.restoring.results import OnProgress, RestoredTopic, RewoundGroup
 from raftlog.client.runs import RETENTION_MS
 from raftlog.client.settings import (
     ConsumerSettings,
@@ -573,6 +576,70 @@ class Log(BlockingMethods):
         return DeadLetterAdmin(self._connected().cluster, topic, source, group)
 
     # -- closing ---------------------------------------------------------------------------------------------
+
+    def restore_topic(
+        self,
+        name: str,
+        point: str | int | datetime | None = None,
+        *,
+        new_name: str | None = None,
+        dry_run: bool = False,
+        on_progress: OnProgress | None = None,
+    ) -> RestoredTopic:
+        """Restore a topic from the archive, with its settings and the positions of its groups.
+
+        This process copies the records, so it needs access to the archive's store. The topic cannot be used
+        until it is complete. If the call is interrupted, repeat it. See docs/UNDO.md.
+
+        Args:
+            name: The name that the topic had.
+            point: A point's name, number or time. The default is the last point before the deletion.
+            new_name: Restore a copy with this name, and change no group.
+            dry_run: Only return the plan.
+            on_progress: Is called with the numbers of copied records and of all records. It must not block.
+
+        Raises:
+            DataNotFound, UnknownTopic: No such point has the topic.
+            TopicExists: The name is in use.
+            GroupNotEmpty: A pipeline with state that read the topic is still running.
+            ConfigError: There is no archive, or the topic is a task queue or a part of a pipeline.
+            PermissionDenied: The user is not an administrator.
+            NeedsUpgrade, ArchiveUnavailable, ArchiveRefused, DamagedData, RequestTimeout.
+        """
+        admin = RestoreAdmin(self._connected().cluster)
+        return self._call(
+            admin.restore_topic(name, point, new_name=new_name, dry_run=dry_run, on_progress=on_progress)
+        )
+
+    def rewind_group(
+        self,
+        group: str,
+        point: str | int | datetime,
+        *,
+        dry_run: bool = False,
+        on_progress: OnProgress | None = None,
+    ) -> RewoundGroup:
+        """Take a stopped group back to a point: its offsets, its state, and all its stages of ``regroup``.
+
+        The present is marked first, so a rewind to the result's ``undo`` reverses the call. Outputs are not
+        taken back. If the call is interrupted, repeat it. See docs/UNDO.md.
+
+        Args:
+            group: The group's name.
+            point: A point's name, number or time.
+            dry_run: Only return the plan.
+            on_progress: Is called with the numbers of copied records and of all records. It must not block.
+
+        Raises:
+            DataNotFound, UnknownGroup: No such point has the group.
+            GroupNotEmpty: A worker is running.
+            OffsetOutOfRange, UnknownTopic: A source no longer has the records since the point.
+            ConfigError: There is no archive, or the group reads a task queue.
+            PermissionDenied: The user is not an administrator.
+            NeedsUpgrade, ArchiveUnavailable, ArchiveRefused, DamagedData, RequestTimeout.
+        """
+        admin = RestoreAdmin(self._connected().cluster)
+        return self._call(admin.rewind_group(group, point, dry_run=dry_run, on_progress=on_progress))
 
     def close(self) -> None:
         """Flush and close this Log's producers in this process, then close its consumers and its connections.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -15,6 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import CUTS
+from raftlog.archive.point import PointName
+from raftlog.archive.points import resolve_point
 from raftlog.archive.topics import ArchivedPartition, ArchivedTopics, list_clusters
 from raftlog.archive.volumes import ArchivedVolume, find_time_in
 from raftlog.client.extension import (
@@ -59,6 +62,7 @@ async def find_archived(
     start: Where,
     end: Where,
     isolation: str = "read_committed",
+    at: PointName | None = None,
 ) -> list[Span]:
     """Return the offset ranges to read from an archive for all partitions of the topics, with size estimates.
 
@@ -66,6 +70,7 @@ async def find_archived(
         archive: The URL of the archive.
         cluster: The name of the cluster that wrote the archive.
         topics, start, end, isolation: See :func:`~raftlog.data.planning.find_spans`.
+        at: The restore point to read. The default is the newest cut.
 
     Raises:
         DataNotFound: The archive has no complete data for that cluster.
@@ -76,7 +81,7 @@ async def find_archived(
         raise ConfigError("topics must contain at least one topic name, but it is empty")
     root, bucket = archive.rstrip("/"), bucket_at(f"{archive.rstrip('/')}/{cluster}")
     try:
-        found = await ArchivedTopics.read(bucket)
+        found = await _topics_at(bucket, at)
     except DataNotFound as error:
         others = [name for name in await list_clusters(bucket_at(root)) if name != cluster]
         if error.hint or not others:
@@ -110,7 +115,13 @@ async def find_archived(
         if span.start >= span.end:
             return span
         partition = by_name[span.name]
-        whole = replace(span, archive=bucket.url, volumes=partition.volumes, newest=partition.newest)
+        whole = replace(
+            span,
+            archive=bucket.url,
+            volumes=partition.volumes,
+            newest=partition.newest,
+            cut=None if at is None else found.cut.number,
+        )
         whole = whole.between(span.start, span.end)
         if not settings[span.topic].unclean_leader_election:
             _check_no_lost_records(whole)
@@ -120,6 +131,17 @@ async def find_archived(
         return with_size_estimates(whole, samples, is_compacted)
 
     return await asyncio.gather(*map(complete, spans))
+
+
+async def _topics_at(bucket: Bucket, at: PointName | None) -> ArchivedTopics:
+    if at is None:
+        return await ArchivedTopics.read(bucket)
+    point, cut = await resolve_point(bucket, at, time.time_ns() // 1_000_000)
+    if point.understood:
+        logger.warning("reading %s", point)
+    if point.left_out:
+        logger.warning("%s may lack the newest records of %s", point, ", ".join(point.left_out))
+    return await ArchivedTopics.read(bucket, cut)
 
 
 def _partition_batches(sizes: Sequence[int]) -> Iterator[list[int]]:

@@ -167,6 +167,11 @@ async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
         OffsetOutOfRange, UnknownTopic: The archive no longer has the whole span.
         ArchiveUnavailable, ArchiveRefused, DamagedData.
     """
+    if (cut := getattr(span, "cut", None)) is not None:  # Drivers of older releases do not send ``cut``.
+        raise OffsetOutOfRange(
+            f"the archive no longer has {span.topic}[{span.partition}] as of cut {cut}",
+            hint="that point has expired or is damaged; see `raftlog archive cuts`",
+        )
     topics = await ArchivedTopics.read(bucket_at(span.archive))
     topic = topics.topic(span.topic)
     if topic.topic_id != span.topic_id:

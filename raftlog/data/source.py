@@ -15,6 +15,7 @@ import ray.util.client
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
+from raftlog.archive.point import PointName
 from raftlog.client.extension import client_of, connect, io_thread
 from raftlog.data.archive_spans import attach_archived_volumes, find_archived
 from raftlog.data.missed_tombstones import GroupTombstoneCheck
@@ -225,6 +226,7 @@ def read_topic(
     isolation: Isolation = "read_committed",
     log: Log | None = None,
     archive: str | None = None,
+    at: PointName | None = None,
     cluster: str | None = None,
     record_columns: Sequence[str] | None = None,
     key_schema: KeySchema | None = None,
@@ -245,6 +247,8 @@ def read_topic(
             "log= cannot be combined with archive= or cluster=, because log= already selects a running "
             "cluster"
         )
+    if at is not None and archive is None:
+        raise ConfigError(f"{at=} needs archive=, because only the archive has restore points")
     if archive is not None:
         if group is not None:
             raise ConfigError(
@@ -252,7 +256,7 @@ def read_topic(
                 "from a running cluster"
             )
         name = cluster or Environment.read().cluster
-        archived = io_thread().call(find_archived(archive, name, names, start, end, checked))
+        archived = io_thread().call(find_archived(archive, name, names, start, end, checked, at))
         typed = None if resolver is None else resolver.of(None, archived, checked)
         return dataset_of(TopicDatasource(None, archived, wanted, checked, typed), options)
     log = log or connect.connect(cluster)

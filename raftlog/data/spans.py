@@ -67,6 +67,8 @@ class Span:
     """If the Dataset must have every key of a compacted partition, the offset at which the whole Dataset ends
     in that partition. Otherwise the value is 0.
     """
+    cut: int | None = None
+    """The number of the restore point that is read, or None if any newer cut may supply the records."""
 
     @property
     def name(self) -> TopicPartition:

@@ -439,7 +439,12 @@ def _without_offsets_and_sizes(row: rpc.ReplicaRow) -> rpc.ReplicaRow:
 def _filter_offsets(
     user: UserAccess, request: rpc.OffsetFetchRequest, response: rpc.OffsetFetchResponse
 ) -> rpc.OffsetFetchResponse:
-    return replace(response, offsets=[each for each in response.offsets if user.sees_topic_id(each.topic_id)])
+    def is_shown(topic_id: bytes) -> bool:
+        if user.image.topic_by_id(topic_id) is None:  # restoring a deleted topic needs its groups' offsets
+            return user.allows(ALTER, Resource.CLUSTER)
+        return user.sees_topic_id(topic_id)
+
+    return replace(response, offsets=[each for each in response.offsets if is_shown(each.topic_id)])
 
 
 def _filter_groups(

@@ -51,6 +51,13 @@ def _time_of(slot: bytes) -> int:
     return int.from_bytes(slot[1:9])
 
 
+def _free_slot(scope: Scope, position: bytes, offset: int) -> bytes:
+    """Return the slot for a new record. A restored topic may reuse the offsets of buffered records."""
+    while scope.get(slot := position + time_slot(offset)) is not None:
+        offset += 1
+    return slot
+
+
 def _buffer(scope: Scope, slot: bytes, row: _Row, timer: int | None) -> None:
     """Store a record that has arrived."""
     try:
@@ -151,7 +158,7 @@ class IntervalJoin(Join):
                 row.is_owed = False
                 scope.put(slot, _encode(row), scope.timer(slot))
         row = _Row(record.offset, record.value, record.headers, is_owed)
-        _buffer(scope, _position(side, at) + time_slot(record.offset), row, at + ahead)
+        _buffer(scope, _free_slot(scope, _position(side, at), record.offset), row, at + ahead)
         return outputs
 
     def on_timer(self, scope: Scope, slot: bytes, at: int) -> Effect | None:
@@ -187,7 +194,7 @@ class AsOfJoin(Join):
         scope.deserialized(record)  # an unreadable version must not replace a good one
         row = _Row(record.offset, record.value, record.headers)
         if is_left:
-            _buffer(scope, _position(LEFT, at) + time_slot(record.offset), row, at)
+            _buffer(scope, _free_slot(scope, _position(LEFT, at), record.offset), row, at)
         elif at >= scope.watermark:
             _buffer(scope, _position(RIGHT, at), row, at)
         elif not any(scope.slots(_position(RIGHT, at + 1), _position(RIGHT, scope.watermark))):

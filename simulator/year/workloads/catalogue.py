@@ -12,6 +12,7 @@ from simulator.year.workloads.kafka import Kafka
 from simulator.year.workloads.processors import Processors
 from simulator.year.workloads.queues import Queues
 from simulator.year.workloads.regrouping import Regrouping
+from simulator.year.workloads.restores import Restores
 from simulator.year.workloads.tables import Tables
 from simulator.year.workloads.transactions import Transactions
 from simulator.year.workloads.windows import Windows
@@ -27,6 +28,7 @@ _ALL: Final = (
     Tables,
     Queues,
     Jobs,
+    Restores,
     Kafka,
     Deployments,
 )

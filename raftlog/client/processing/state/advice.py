@@ -19,6 +19,7 @@ class Advice:
         self._group = work.group
         self._delete_group = shell_command("raftlog groups delete", work.group)
         self._delete_state = shell_command("raftlog topics delete", state_topic)
+        self._rewind_to_point = shell_command("raftlog groups rewind", work.pipeline, to_point="POINT")
 
     def _rewind(self, to: str) -> str:
         return shell_command("raftlog groups rewind", self._work.pipeline, to=to)
@@ -36,6 +37,25 @@ class Advice:
             f"the state of group {self._group} cannot be used: {problem}",
             hint=f"to rebuild it from the start of the source, stop all workers, {first}and, if the group "
             f"exists, run {self._delete_group}",
+        )
+
+    def deleted(self, problem: str, topic: str, *, is_state: bool) -> StateMismatch:
+        """Build the error for a source or a state topic that has been deleted."""
+        error = self.start_over(problem, is_state_deleted=is_state)
+        is_own = is_state or topic in self._work.regrouped
+        undo = self._rewind_to_point if is_own else shell_command("raftlog topics restore", topic)
+        return StateMismatch(
+            error.message,
+            hint=f"if the cluster has an archive, {undo} brings the topic back; or, {error.hint}",
+        )
+
+    def recreated(self, topic: str) -> StateMismatch:
+        """Build the error for a source that has been replaced by another topic of the same name."""
+        error = self.start_over(f"topic {topic!r} was deleted and recreated since the state was written")
+        return StateMismatch(
+            error.message,
+            hint=f"if the topic was restored, run {self._rewind_to_point} with the same point; "
+            f"or, {error.hint}",
         )
 
     def went_back(self, place: TopicPartition) -> StateMismatch:

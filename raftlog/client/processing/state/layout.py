@@ -104,6 +104,8 @@ class Progress(msgspec.Struct):
     """The owner before the sources or the operator changed, until a call succeeds in this partition. The
     entries are still that owner's, so it may take the state back after a failed deploy.
     """
+    sink: str | None = None
+    """The topic that the outputs go to, so that a rewind can say which of them it leaves behind."""
 
     @property
     def owner(self) -> Owner:

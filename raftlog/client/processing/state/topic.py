@@ -150,7 +150,7 @@ class StateTopic:
         for view in (self._view, *self.sources):
             if view.partitions[0].deleted:
                 problem = f"topic {view.name!r} was deleted while the pipeline was running"
-                raise self.advice.start_over(problem, is_state_deleted=view is self._view)
+                raise self.advice.deleted(problem, view.name, is_state=view is self._view)
         count = len(self._view.partitions)
         if count < self.partitions and self._work.config.state is None:  # no key depends on its partition
             self._check_sources()
@@ -208,7 +208,11 @@ class StateTopic:
             streams = [view for view in committed if not self._is_table(view.topic)]
             self._warn_of_no_state([(view, at) for view in streams if (at := committed[view].offset) > 0])
         saved = msgspec.structs.replace(
-            stored, partitions=self.partitions, inputs=inputs, feeds_table=self._work.feeds_table
+            stored,
+            partitions=self.partitions,
+            inputs=inputs,
+            feeds_table=self._work.feeds_table,
+            sink=self._work.sink,
         )
         if self._work.config.state is not None:
             saved.has_event_time = self._work.config.event_time is not None
@@ -373,9 +377,7 @@ class StateTopic:
                 view.topic_id.hex(), await self._start_of(view) if committed is None else committed
             )
         if stored.topic_id != view.topic_id.hex():
-            raise self.advice.start_over(
-                f"topic {view.topic!r} was deleted and recreated since the state was written"
-            )
+            raise self.advice.recreated(view.topic)
         if committed is None or committed == stored.offset:
             return stored
         where = f"{view.topic}[{view.index}]"

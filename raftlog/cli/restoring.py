@@ -1,0 +1,145 @@
+"""The dialogues of ``topics restore`` and ``groups rewind --to-point``, and what deletions say about them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+import typer
+
+from raftlog.cli.session import say, waiting_for
+from raftlog.cli.times import say_time
+from raftlog.errors import RaftlogError
+from raftlog.telemetry.visible import shell_command, visible
+from raftlog.util.units import format_setting
+
+if TYPE_CHECKING:
+    from raftlog.client.log import Log
+    from raftlog.client.restoring.results import RestoredTopic, RewoundGroup
+
+_PROGRESS_S: Final = 3.0
+_LOOKUP_S: Final = 5.0
+_PLANNING: Final = "the archive's point to be read"
+
+
+class CopyProgress:
+    """Prints how far a copy has come, every few seconds."""
+
+    def __init__(self) -> None:
+        self._printed_s = time.monotonic()
+
+    def __call__(self, copied: int, total: int) -> None:
+        if total and time.monotonic() - self._printed_s >= _PROGRESS_S:
+            self._printed_s = time.monotonic()
+            say(f"copied {copied:,} of {total:,} records ({100 * copied // total} %)")
+
+
+def _command(log: Log, words: str, *arguments: object, **options: object) -> str:
+    return shell_command(words, *arguments, **options, cluster=None if log.name == "default" else log.name)
+
+
+def _show(lines: Iterable[str], warnings: Iterable[str] = ()) -> None:
+    for line in lines:
+        typer.echo(visible(line))
+    for warning in warnings:
+        say(f"warning: {warning}")
+
+
+def restore_topic(log: Log, topic: str, point: str | None, name: str | None, *, yes: bool) -> None:
+    """Show the plan for restoring a topic, ask unless ``yes`` is set, and restore it."""
+    from raftlog.client.restoring.topic import TopicRestore
+
+    client = log._connected()
+    with waiting_for(_PLANNING):
+        plan = client.io.call(TopicRestore.plan(client.cluster, topic, point, name))
+    shown = plan.describe()
+    _show(_topic_plan(shown), shown.warnings)
+    if not yes:
+        typer.confirm(f"Restore topic {shown.name}?", abort=True, err=True)
+        with waiting_for(_PLANNING):  # the cluster may have changed while the user was reading
+            plan = client.io.call(TopicRestore.plan(client.cluster, topic, shown.cut, name))
+    client.io.call(plan.run(CopyProgress()))
+    done = plan.describe()
+    _show([f"topic {done.name} is restored"], (each for each in done.warnings if each not in shown.warnings))
+
+
+def _topic_plan(plan: RestoredTopic) -> Iterator[str]:
+    yield f"point: {plan.point}"
+    if plan.is_resumed:
+        yield "continuing an interrupted restore"
+    yield f"topic {plan.name} gets {plan.records:,} record(s) in {plan.partitions} partition(s)"
+    for key, value in sorted(plan.config.items()):
+        yield f"  {key} = {format_setting(key, value)}"
+    for group, offsets in plan.groups.items():
+        yield f"group {group} continues after {sum(offsets.values()):,} of these records"
+    if not plan.groups:
+        yield "no group is changed"
+
+
+def rewind_group(log: Log, group: str, point: str, *, yes: bool) -> None:
+    """Show the plan for taking a group back to a point, ask unless ``yes`` is set, and rewind it."""
+    from raftlog.client.restoring.pipeline import PipelineRewind
+
+    client = log._connected()
+    with waiting_for(_PLANNING):
+        plan = client.io.call(PipelineRewind.plan(client.cluster, group, point))
+    shown = plan.describe()
+    _show([*_group_plan(shown), *_outputs(shown)], shown.warnings)
+    if not yes:
+        typer.confirm(
+            f"Mark the present, and take group {visible(group)} back to this point?", abort=True, err=True
+        )
+        with waiting_for(_PLANNING):  # the cluster may have changed while the user was reading
+            plan = client.io.call(PipelineRewind.plan(client.cluster, group, shown.cut))
+    client.io.call(plan.run(CopyProgress()))
+    done = plan.describe()
+    if done.outputs != shown.outputs:
+        _show(_outputs(done))
+    undo = _command(log, "raftlog groups rewind", group, to_point=done.undo)
+    _show(
+        [f"group {group} is rewound; to undo that, run {undo}"],
+        (each for each in done.warnings if each not in shown.warnings),
+    )
+
+
+def _group_plan(plan: RewoundGroup) -> Iterator[str]:
+    yield f"point: {plan.point}"
+    if plan.is_resumed:
+        yield "continuing an interrupted rewind"
+    for name, records in plan.topics.items():
+        yield f"topic {name} is replaced by the {records:,} record(s) that it had at this point"
+    for name in plan.deleted:
+        yield f"topic {name} is deleted, because it did not exist at this point"
+    yield f"group {plan.name} continues at:"
+    for place, offset in plan.offsets.items():
+        yield f"  {place.topic}[{place.partition}]  offset {offset}"
+
+
+def _outputs(plan: RewoundGroup) -> Iterator[str]:
+    if plan.outputs:
+        yield "the outputs since this point stay, and the new results will follow them:"
+        for place, (first, last) in plan.outputs.items():
+            yield f"  {place.topic}[{place.partition}]  offsets {first} to {last}"
+        yield "later pipelines that read these outputs must be rewound to the same point, and must skip them"
+
+
+def restorable_until(log: Log, topic: str, *, is_whole: bool) -> str:
+    """Say whether and until when a topic, or some of its records, can be restored after their deletion."""
+    try:
+        points = log.describe_points(_LOOKUP_S)
+        is_queue = bool(points.archive and log.describe_queues(topic))
+    except RaftlogError as error:
+        return f"It is unknown whether the records can be restored: {error.message}"
+    if not points.archive:
+        return "The records cannot be restored, because the cluster has no archive."
+    until = f"until {say_time(time.time_ns() // 10**9 * 1000 + points.keep_ms)}"
+    longer = " Named points may keep the records longer." if points.marks else ""
+    if not is_whole:
+        command = _command(log, "raftlog topics restore", topic, from_="POINT", as_="NAME")
+        return f"Earlier points keep the records at most {until}, and {command} copies them.{longer}"
+    if is_queue:
+        return f"A task queue can be restored only with the whole cluster, {until}.{longer}"
+    return (
+        f"The topic can be restored {until}, with {_command(log, 'raftlog topics restore', topic)}.{longer}"
+    )
