@@ -28,14 +28,14 @@ YEAR: Final = (
         "raftlog.client.consumer.table_follower",
         "core.on_missed_tombstones = raise_missed",
         "core.on_missed_tombstones = core.continue_without",
-        profile=_year("tables", "programs are suspended", months=6),
+        profile=_year("tables", "programs are suspended"),
     ),
     Mutation(
         "year: a join keeps a row whose tombstone it has missed",
         "raftlog.client.processing.state.ownership",
         "core.on_missed_tombstones = self._on_missed_tombstones",
         "core.on_missed_tombstones = core.tombstones.accept",
-        profile=_year("tables", "programs are stopped", months=6),
+        profile=_year("tables", "programs are stopped"),
     ),
     Mutation(
         "year: auto_commit does not commit while the consumer waits",

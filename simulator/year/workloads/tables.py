@@ -20,6 +20,9 @@ _PURCHASES: Final = "purchases"
 _PRICED: Final = "priced"
 _LOOKUP: Final = "lookup"
 _ROWS: Final = 2
+_RESPONSE_S: Final = 0.1
+_COMPACTION_S: Final = 30.0
+"""The time in which the leader compacts, the followers switch to the result, and the leader learns of that."""
 _VISITS_TO_ACKNOWLEDGE: Final = 2
 """The number of visits after the join's return in which an operator acknowledges its missed deletions."""
 
@@ -58,6 +61,10 @@ class Tables(Workload):
         product, price = self.new_values(2)
         self._prices[product] = price
         await self.producer.send(_PRICES, price, key=product, timestamp_ms=now_ms - 1)
+        if _LOOKUP in self.site.away:
+            # A suspended reader still has a fetch in flight, whose response must not include the tombstone.
+            await self.producer.flush()
+            await asyncio.sleep(_RESPONSE_S)
         if len(self._prices) > _ROWS:
             self._deleted.append(next(iter(self._prices)))
             del self._prices[self._deleted[-1]]
@@ -80,11 +87,20 @@ class Tables(Workload):
         self._visits_since_away = 0 if _PRICED in self.site.away else self._visits_since_away + 1
         if 0 < self._visits_since_away <= _VISITS_TO_ACKNOWLEDGE:
             self._acknowledge()
+        if self._deleted and not self.site.away.isdisjoint({_LOOKUP, _PRICED}):
+            # Only a later compaction removes a tombstone, and each compaction needs a new record.
+            self.site.run(self.writer, self._repeat_newest_price())
+            self.site.run_for(_COMPACTION_S)
         if _LOOKUP not in self.site.away:
             self.site.wait(lambda: [_LOOKUP] if self._table is None else [], "table does not open")
             rows = self.site.run(_LOOKUP, self._read_table())
             if rows != self._prices:
                 raise Violation(f"wrong result: the lookup table has {rows}, expected {self._prices}")
+
+    async def _repeat_newest_price(self) -> None:
+        product, price = next(reversed(self._prices.items()))
+        await self.producer.send(_PRICES, price, key=product, timestamp_ms=self.site.now_ms)
+        await self.producer.flush()
 
     def _acknowledge(self) -> None:
         site, log = self.site, self.site.connect(OPERATOR)
