@@ -22,7 +22,7 @@ _LOOKUP: Final = "lookup"
 _ROWS: Final = 2
 _RESPONSE_S: Final = 0.1
 _COMPACTION_S: Final = 30.0
-"""The time in which the leader compacts, the followers switch to the result, and the leader learns of that."""
+"""Within this time, the leader compacts, and learns that its followers have switched to the result."""
 _VISITS_TO_ACKNOWLEDGE: Final = 2
 """The number of visits after the join's return in which an operator acknowledges its missed deletions."""
 
