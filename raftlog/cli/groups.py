@@ -234,7 +234,7 @@ def delete(
                 hint="delete it with `raftlog queues delete TOPIC --group GROUP`",
             )
         if not yes:
-            more = f", with the stages {', '.join(stages)} and their topics" if stages else ""
+            more = f", with the stages {', '.join(stages)}, their topics and all state" if stages else ""
             typer.confirm(f"Delete group {group} and all offsets it has committed{more}?", abort=True)
         log.delete_group(group)
     console().print(f"group {group} is deleted", markup=False)

@@ -90,11 +90,16 @@ class Rewind:
 
     def _stored_offsets(self, group: str) -> dict[TopicPartition, int]:
         """Return the offsets that the state includes, for a group whose own offsets have expired."""
-        return {
-            TopicPartition(topic, index): each.offset
+        inputs = {
+            TopicPartition(topic, index): each
             for index, progress in self._progress_of(group)
             for topic, each in progress.inputs.items()
         }
+        ids = {
+            self._log.describe_topic(name).topic_id for name in {name for name, _ in inputs} & self._existing
+        }
+        # The offsets of a deleted topic would skip records of its successor.
+        return {place: each.offset if each.topic_id in ids else 0 for place, each in inputs.items()}
 
     def run(self, to: ResetTo | Literal["current"]) -> dict[TopicPartition, int]:
         """Rewind the pipeline, and return its new offsets in its original sources.

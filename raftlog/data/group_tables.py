@@ -9,6 +9,7 @@ know which tables its batches go to. The metadata of the group's offsets therefo
     tables:5f1c09aa77b2=0-120~900,c3d41e0b96f8=100-110
 
 A number after "~" is the offset from which the table needs tombstones, while that is beyond its position.
+After a topic has been restored, "^topic id.offset" is the same position as the table itself still stores it.
 
 Any other commit for the group drops this metadata. That is how an offset reset is distinguished from a commit
 that follows a table.
@@ -17,7 +18,6 @@ that follows a table.
 from __future__ import annotations
 
 import hashlib
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -28,6 +28,7 @@ from raftlog.client.extension import client_of
 from raftlog.data.groups import committed_rows
 from raftlog.record.table_findings import (
     KINDS,
+    TABLE_RANGE,
     TABLES_PREFIX,
     LongHistory,
     format_findings,
@@ -45,7 +46,6 @@ TABLES_MAX: Final = 64
 """The maximum number of tables that a group's offset metadata lists. The most recently written ones are
 kept.
 """
-_TABLE: Final = re.compile(r"([0-9a-f]{12})=(\d+)-(\d+)(?:~(\d+))?")
 
 
 class TableRange(NamedTuple):
@@ -57,9 +57,12 @@ class TableRange(NamedTuple):
     position: int
     needs_tombstones_from: int = 0
     """See ``missed_tombstones``."""
+    before_restore: tuple[str, int] | None = None
+    """The topic id and the offset that stood for ``position`` before the topic was restored."""
 
     def __str__(self) -> str:
         note = f"~{self.needs_tombstones_from}" if self.needs_tombstones_from > self.position else ""
+        note += "" if self.before_restore is None else "^{}.{}".format(*self.before_restore)
         return f"{self.origin}-{self.position}{note}"
 
 
@@ -118,8 +121,13 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
     """
     found = {}
     for name, row in committed_rows(log, group, places).items():
-        tables = _TABLE.findall(row.metadata) if row.metadata.startswith(TABLES_PREFIX) else []
-        extents = {table: TableRange(*(int(each or 0) for each in numbers)) for table, *numbers in tables}
+        tables = TABLE_RANGE.findall(row.metadata) if row.metadata.startswith(TABLES_PREFIX) else []
+        extents = {
+            table: TableRange(
+                int(origin), int(position), int(needed or 0), (topic_id, int(old)) if old else None
+            )
+            for table, origin, position, needed, topic_id, old in tables
+        }
         unstored = frozenset(parse_findings([row.metadata], only_unstored=True))
         found[name] = GroupProgress(
             row.offset, extents, parse_findings([row.metadata]), unstored, parse_long_history(row.metadata)

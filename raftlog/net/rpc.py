@@ -324,6 +324,7 @@ class TopicRow(Struct, frozen=True):
     partitions: list[PartitionRow]
     config: dict[str, Any]
     internal: bool = False
+    is_restoring: bool = False
 
 
 class MetadataResponse(Struct, frozen=True):

@@ -51,6 +51,8 @@ class RestoreBatchesRequest(Request[RestoreBatchesResponse], frozen=True):
 
     topic_id: bytes
     partition: int
+    log_start: int = 0
+    """The offset below which committed records are deleted first."""
 
     api = 182
     response = RestoreBatchesResponse

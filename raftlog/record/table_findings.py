@@ -34,6 +34,10 @@ _FINDING: Final = re.compile(rf"({'|'.join(KINDS)})@(\d{{1,12}})(!?)")
 _LONG_HISTORY: Final = re.compile(r";long-history:([0-9a-f]{12})@(\d{1,12})")
 
 
+TABLE_RANGE: Final = re.compile(r"([0-9a-f]{12})=(\d+)-(\d+)(?:~(\d+))?(?:\^([0-9a-f]{32})\.(\d+))?")
+"""Matches one entry in the list of tables."""
+
+
 class LongHistory(NamedTuple):
     """Says that a table has so many versions that writes are slow."""
 

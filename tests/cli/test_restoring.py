@@ -80,6 +80,28 @@ def test_a_rewind_prints_the_bad_outputs_and_the_command_that_undoes_it(run, clu
     assert log.describe_group("sum").lag == 0
 
 
+def test_an_interrupted_restore_is_reported_and_finished_after_a_restart(run, cluster):
+    cluster.log.delete_topic("in")
+    with pytest.raises(ZeroDivisionError):
+        cluster.log.restore_topic("in", on_progress=lambda *_: 1 / 0)
+    cluster.kill_broker(0)
+    cluster.restart_broker(0)
+    until("health reports the topic", lambda: "topics restore in --from" in run("health").output)
+    assert "incomplete" in run("topics", "describe", "in").stderr
+    assert "continuing an interrupted restore" in run("topics", "restore", "in", "--yes").output
+    assert run("consume", "in").stdout.split() == ["1", "2"]
+
+
+def test_the_current_offsets_of_a_deleted_source_skip_nothing_in_its_successor(run, cluster):
+    log = cluster.log
+    log.process("in", None, "sum", lambda *_: None, state=raftlog.State(), until="end").wait()
+    log.delete_topic("in")
+    log.create_topic("in")
+    write(log, 1, 2, 3)
+    assert run("groups", "rewind", "sum", "--to", "current", "--yes").exit_code == 0
+    assert log.describe_group("sum").lag == 3
+
+
 def test_without_an_archive_the_prompt_says_that_a_deletion_is_final():
     with LocalCluster() as cluster:
         assert "cannot be restored" in restorable_until(cluster.log, "in", is_whole=True)

@@ -446,10 +446,16 @@ class RequestDispatcher:
         leader = service.replica.leader_broker
         if leader is not None and leader != broker.broker_id and not broker.liveness.is_heard(leader):
             leader = None  # a learner remembers its last leader, which may be stale
+        rows = [self._topic_rows.row(topic) for topic in topics]
+        if image.restores:
+            rows = [
+                msgspec.structs.replace(row, is_restoring=True) if image.is_restoring(row.topic_id) else row
+                for row in rows
+            ]
         return rpc.MetadataResponse(
             cluster_id=broker.identity.cluster_id,
             brokers=[] if request.without_brokers else broker_rows(broker),
-            topics=[self._topic_rows.row(topic) for topic in topics],
+            topics=rows,
             unknown_topics=unknown,
             version=image.applied_index,
             metadata_leader=-1 if leader is None else leader,

@@ -100,6 +100,8 @@ class RestoreRequests:
         staged = replica.check_serving()
         if self._broker.store.is_behind:
             raise Busy(f"the disk of broker {self._broker.broker_id} cannot keep up; try again in a moment")
+        if request.log_start > staged.log_start:
+            replica.delete_records(request.log_start, ignore_result)
         for header, batch in list(_split(payload)):
             if header.base_offset == staged.next_offset:
                 head, rest = stamp(batch, header.base_offset, replica.node.term)

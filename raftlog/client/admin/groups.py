@@ -183,7 +183,7 @@ class GroupMethods(ClusterMethods):
             for each in row.offsets
             if each.topic_id in names  # the topic may have been deleted
         }
-        sizes = {topic.name: len(topic.partitions) for topic in topics}
+        sizes = {topic.name: len(topic.partitions) for topic in topics if not topic.is_restoring}
         wanted = partitions_of_group(places, members, sizes)
         views = [await self._partition(name) for name in wanted]
         starts = await self._find(views, OFFSET_EARLIEST)
@@ -504,7 +504,7 @@ class GroupAdmin(GroupMethods, OfCluster):
         partitions = {
             TopicPartition(topic.name, each.index): each for topic in topics for each in topic.partitions
         }
-        sizes = {topic.name: len(topic.partitions) for topic in topics}
+        sizes = {topic.name: len(topic.partitions) for topic in topics if not topic.restoring}
         read_by = []
         for row in rows:
             members = describe_members(row, names)

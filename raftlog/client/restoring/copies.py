@@ -17,6 +17,8 @@ from raftlog.errors import ArchiveUnavailable, DamagedData
 from raftlog.net.rpc import CreateTopicRequest
 from raftlog.net.rpc_restores import RESTORED_BATCHES_MAX, RestoreBatchesRequest
 from raftlog.record.batch import BatchHeader
+from raftlog.record.codec import encode_batch
+from raftlog.record.state_records import pipeline_of
 from raftlog.record.subset import renumbered
 from raftlog.telemetry.visible import shell_command
 
@@ -54,24 +56,32 @@ class PartitionCopy:
         self._bucket = bucket
         self.source: Final = source
         self.records: Final = records
+        self._first = int(source.start > 0 and pipeline_of(source.topic) is not None)
+        """The offset of the copy's first record. A pipeline takes an internal topic that begins at 0 for one
+        that still has all its records, so the copy of a trimmed one begins after a deleted placeholder.
+        """
         self.copied = 0
         self.last_batch: bytes | None = None
         """A batch of one record to append after the archived records."""
 
     async def translate(self, offsets: Iterable[int]) -> dict[int, int]:
         """Map offsets of the original to offsets of the copy."""
-        return await count_below(self._bucket, self.source, offsets)
+        counts = await count_below(self._bucket, self.source, offsets)
+        return {offset: self._first + count for offset, count in counts.items()}
 
     async def run(self, cluster: ClusterClient, view: PartitionView, report: Callable[[int], None]) -> None:
         """Append the records that the copy lacks, and report how many it has gained after each request."""
-        clock, request = asyncio.get_running_loop().time, RestoreBatchesRequest(view.topic_id, view.index)
+        clock = asyncio.get_running_loop().time
 
-        async def send(batches: Sequence[bytes]) -> int:
+        async def send(batches: Sequence[bytes], log_start: int = self._first) -> int:
+            request = RestoreBatchesRequest(view.topic_id, view.index, log_start)
             response, _ = await cluster.call_leader(view, request, batches, timeout=_PATIENCE_S)
-            before, self.copied = self.copied, min(response.end_offset, self.records)
+            before, self.copied = self.copied, min(response.end_offset - self._first, self.records)
             report(self.copied - before)
-            return response.end_offset
+            return response.end_offset - self._first
 
+        if self._first:
+            await send([encode_batch([b""], [b""], 0)], log_start=0)
         end, deadline = await send(()), clock() + _PATIENCE_S
         while True:
             try:
@@ -83,25 +93,25 @@ class PartitionCopy:
                     raise
                 await asyncio.sleep(_BACKOFF_S)
         if self.last_batch is not None:
-            end = (
-                await send([renumbered(self.last_batch, BatchHeader.parse(self.last_batch), self.records)])
-                - 1
-            )
+            last = renumbered(self.last_batch, BatchHeader.parse(self.last_batch), self._first + self.records)
+            end = await send([last]) - 1
         if end != self.records:
             raise DamagedData(
-                f"the copy of {self.source} ends at offset {end}, expected {self.records}",
+                f"the copy of {self.source} has {end} offsets, expected {self.records}",
                 path=self._bucket.url,
                 position=0,
                 hint=f"run {shell_command('raftlog topics delete', view.topic)}, and repeat the command",
             )
 
     async def _requests_from(self, end: int) -> AsyncIterator[list[bytes]]:
-        """Yield the batches that follow offset ``end`` of the copy, in groups that fit into a request."""
+        """Yield the batches after the first ``end`` records, in groups that fit into a request."""
         if end >= self.records:
             return
         start, offset = 0, 0
         if end:  # skip the volumes that have been copied
-            ends = await self.translate(each.end_offset for each in self.source.volumes)
+            ends = await count_below(
+                self._bucket, self.source, (each.end_offset for each in self.source.volumes)
+            )
             start, offset = max((each for each in ends.items() if each[1] <= end), default=(0, 0))
         batches, size = list[bytes](), 0
         async for header, data in read_batches(self._bucket, self.source, start):
@@ -109,7 +119,7 @@ class PartitionCopy:
                 yield batches
                 batches, size = [], 0
             if offset >= end:
-                batches.append(renumbered(data, header, offset))
+                batches.append(renumbered(data, header, self._first + offset))
                 size += len(data)
             offset += header.record_count
         yield batches

@@ -66,6 +66,7 @@ class PipelineRewind:
         begun = [target.unfinished(name) for name in (*self._copies, *self._deleted)]
         self._undo = next((each.undo for each in begun if each and each.undo), None)
         self._is_resumed = bool(self._undo) and all(each and each.cut == point.cut for each in begun)
+        self._undo_prefix = f"before-rewind-{re.sub('[^A-Za-z0-9._-]', '_', group)[:_GROUP_CHARS_MAX]}-"
         self._outputs: dict[TopicPartition, tuple[int, int]] = {}
         self._warnings: list[str] = []
 
@@ -91,6 +92,7 @@ class PipelineRewind:
         await self._check_stages()
         await self._load()
         await self._find_lasting_effects()
+        await self._find_earlier_rewind()
         return self
 
     async def _check_stages(self) -> None:
@@ -124,6 +126,14 @@ class PipelineRewind:
                 hint="move the group's offsets with `raftlog groups reset`",
             )
 
+    async def _find_earlier_rewind(self) -> None:
+        """Name the mark of a rewind that was killed when it had no closed topic to record that mark."""
+        if self._undo is None and await self._target.holds(f"group {self._group}"):
+            marks = (await self._target.admin.describe_points()).marks
+            pattern = re.compile(re.escape(self._undo_prefix) + r"\d{8}-[-\d]+")
+            if earlier := max(filter(pattern.fullmatch, marks), default=None):
+                self._warnings.append(f"the point {earlier} has the group as it was before an earlier rewind")
+
     async def _find_lasting_effects(self) -> None:
         """Find what the pipeline has done since the point, and the rewind does not take back."""
         bucket, progress = self._target.bucket, list(self._stages[0].progress.values())
@@ -149,7 +159,8 @@ class PipelineRewind:
         """Return the first and last offset that each partition of a topic has committed since the point."""
         if name not in self._target.topics:
             return {}
-        cluster, topic, found = self._target.cluster, self._archived.topics.get(name), {}
+        cluster, topic = self._target.cluster, self._archived.topics.get(name)
+        found: dict[TopicPartition, tuple[int, int]] = {}
 
         async def compare(view: PartitionView) -> None:
             first, end = 0, await OffsetFinder(cluster, READ_UNCOMMITTED).find(view, OFFSET_LATEST)
@@ -204,9 +215,8 @@ class PipelineRewind:
 
     async def _mark_present(self) -> str:
         marks = (await self._target.admin.describe_points()).marks
-        group = re.sub(r"[^A-Za-z0-9._-]", "_", self._group)[:_GROUP_CHARS_MAX]
         now = datetime.fromtimestamp(self._target.cluster.runtime.wall_ms() / 1000, UTC)
-        first = f"before-rewind-{group}-{now:%Y%m%d-%H%M%S}"
+        first = f"{self._undo_prefix}{now:%Y%m%d-%H%M%S}"
         names = (first if number == 1 else f"{first}-{number}" for number in count(1))
         return (await self._target.admin.mark_point(next(each for each in names if each not in marks))).name
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+import re
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 import msgspec
 
@@ -16,6 +17,7 @@ from raftlog.client.restoring.copies import in_parallel
 from raftlog.client.restoring.target import Target
 from raftlog.errors import DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
 from raftlog.net.rpc import GroupOffset
+from raftlog.record.table_findings import TABLE_RANGE, TABLES_PREFIX
 from raftlog.record.types import Record, TopicPartition
 from raftlog.util.names import name_with_suffix
 
@@ -70,9 +72,28 @@ async def moved_input(
     )
 
 
-def moved_offset(old: GroupOffset, topic_id: bytes, offset: int) -> GroupOffset:
-    """Return a committed offset for a copy, without the term and the note that describe the original."""
-    return GroupOffset(topic_id, old.partition, offset, metadata=TombstoneWatch().take_note(old).metadata)
+def offsets_in(row: GroupOffset) -> list[int]:
+    """Return a committed offset, followed by the offsets of tables that its metadata lists."""
+    tables = TABLE_RANGE.findall(row.metadata) if row.metadata.startswith(TABLES_PREFIX) else []
+    return [row.offset, *(int(offset) for each in tables for offset in each[1:3])]
+
+
+def moved_offset(old: GroupOffset, topic_id: bytes, new: Mapping[int, int]) -> GroupOffset:
+    """Return a committed offset for a copy, without the term and the notes that describe the original.
+
+    Args:
+        new: The translation of the offsets that :func:`offsets_in` returns.
+    """
+
+    def move_table(found: re.Match[str]) -> str:
+        table, origin, position, _, stored_id, stored = found.groups()
+        before = f"{stored_id or old.topic_id.hex()}.{stored or position}"
+        return f"{table}={new[int(origin)]}-{new[int(position)]}^{before}"
+
+    metadata = TombstoneWatch().take_note(old).metadata
+    if metadata.startswith(TABLES_PREFIX):
+        metadata = TABLE_RANGE.sub(move_table, metadata)
+    return GroupOffset(topic_id, old.partition, new[old.offset], metadata=metadata)
 
 
 def has_missed_records(reader: GroupOffset, partition: ArchivedPartition) -> bool:

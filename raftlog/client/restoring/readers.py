@@ -25,6 +25,7 @@ from raftlog.client.restoring.positions import (
     has_missed_records,
     moved_input,
     moved_offset,
+    offsets_in,
     progress_at,
     progress_now,
     state_topic_of,
@@ -34,6 +35,7 @@ from raftlog.config import ProducerConfig
 from raftlog.errors import DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
 from raftlog.net.rpc import GroupOffset
 from raftlog.record.state_records import pipeline_of_stage
+from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 
 
@@ -60,6 +62,7 @@ class Readers:
         self._copy = copy
         self._lineage = Lineage(target)
         self._readers: dict[str, _Reader] = {}
+        self._translations: dict[int, dict[int, int]] = {}
         self.offsets: dict[str, dict[int, int]] = {}
         self.to_rewind: set[str] = set()
         self.warnings: list[str] = []
@@ -86,7 +89,8 @@ class Readers:
         has_state = any(state_topic_of(name) in each.topics for each in (self._archived, self._target))
         is_processor = group is not None and group.is_processor
         reader = _Reader(dict(then), not stored or any(each.order for each in stored.values()), is_processor)
-        if group is None or is_processor or has_state:
+        has_tables = any(each.metadata.startswith(TABLES_PREFIX) for each in then.values())
+        if group is None or is_processor or has_state or has_tables:
             reader.offsets |= {key[1]: each for key, each in (await self._target.offsets(name, keys)).items()}
         if not reader.offsets:
             return
@@ -109,7 +113,7 @@ class Readers:
         moved = [
             at for at, each in reader.offsets.items() if at not in then or then[at].offset != each.offset
         ]
-        if moved and is_processor:
+        if moved and is_processor and not has_tables:
             self.warnings.append(
                 f"group {name!r} has committed since this point, and continues after the records that it has "
                 f"processed; to take it back to the point, run {rewind}"
@@ -163,7 +167,8 @@ class Readers:
     async def _translate(self, partition: PartitionCopy) -> None:
         index = partition.source.index
         old = {name: each.offsets[index] for name, each in self._readers.items() if index in each.offsets}
-        new = await partition.translate(each.offset for each in old.values())
+        new = await partition.translate(at for each in old.values() for at in offsets_in(each))
+        self._translations[index] = new
         for name, each in old.items():
             self.offsets[name][index] = new[each.offset]
             if has_missed_records(each, partition.source):
@@ -181,7 +186,7 @@ class Readers:
         topic_id = target.topics[name].topic_id
         for group, reader in self._readers.items():
             rows = [
-                moved_offset(each, topic_id, self.offsets[group][at]) for at, each in reader.offsets.items()
+                moved_offset(each, topic_id, self._translations[at]) for at, each in reader.offsets.items()
             ]
             await target.restore_offsets(group, rows, is_native=reader.is_native)
             if reader.is_processor:

@@ -16,12 +16,20 @@ from raftlog.client.consumer.compaction_check import compacted_beyond, is_compac
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.processing.state.layout import PROGRESS_KEY, Progress
 from raftlog.client.restoring.copies import TopicCopy, in_parallel
-from raftlog.client.restoring.positions import Lineage, moved_input, moved_offset, progress_at, state_topic_of
+from raftlog.client.restoring.positions import (
+    Lineage,
+    moved_input,
+    moved_offset,
+    offsets_in,
+    progress_at,
+    state_topic_of,
+)
 from raftlog.client.restoring.target import Target
 from raftlog.errors import OffsetOutOfRange, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, GroupOffset
 from raftlog.record.codec import encode_batch
 from raftlog.record.state_records import pipeline_of
+from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 
 
@@ -55,6 +63,11 @@ class StageRewind:
         """Find the offsets, and check that the sources still have them."""
         target = self._target
         self._now = await target.offsets(self.group)
+        if any(each.metadata.startswith(TABLES_PREFIX) for each in self._now.values()):
+            self.warnings.add(
+                f"group {self.group!r} writes to tables, which keep their own offsets: to load the records "
+                "again, roll the tables back as well"
+            )
         self._is_processor = group is not None and group.is_processor
         names = {topic.topic_id: name for name, topic in self._archived.topics.items()}
         for (topic_id, index), each in () if group is None else group.offsets.items():
@@ -136,9 +149,10 @@ class StageRewind:
             GroupNotEmpty: A worker has started, and may have fetched the former offsets.
         """
         target, rows = self._target, []
-        for place, offset in self.offsets.items():
+        for place in self.offsets:
             old, topic_id = self._then[place], target.topics[place.topic].topic_id
-            rows.append(old if old.topic_id == topic_id else moved_offset(old, topic_id, offset))
+            new = None if old.topic_id == topic_id else await self._translate(place, offsets_in(old))
+            rows.append(old if new is None else moved_offset(old, topic_id, new))
         await target.replace_offsets(self.group, rows)
         if self._is_processor:
             await keep_offsets(target.cluster, self.group)

@@ -191,6 +191,8 @@ class _Write:
         self._table_offsets = {
             name: stored[place] for name in offsets if (place := self._place(name)) in stored
         }
+        self._translated_offsets = self._offsets_in_restored_topics()
+        self._table_offsets |= self._translated_offsets
         self._required_starts = self._origins() | self._table_offsets or self._starts_from_siblings()
         """For each partition, the offset of the next record that the table needs. Partitions for which it is
         unknown are omitted.
@@ -250,6 +252,7 @@ class _Write:
                 # "latest" to a later offset.
                 self._commit_group(given.starts, offsets.starts)
             self._target.append(written, step)
+            self._translated_offsets = {}
             # The Dataset had no rows, so no table was created. A table that is created later can start after
             # these offsets without missing anything.
             if written == Unmade(has_rows=False):
@@ -259,6 +262,32 @@ class _Write:
         self._commit_group(given.starts if self._batches and not self._is_only_table() else offsets, offsets)
 
     # -- where to begin --------------------------------------------------------------------------------------
+
+    def _offsets_in_restored_topics(self) -> dict[TopicPartition, int]:
+        """Return the table's offsets in topics that have been restored, and so renumbered, since it wrote.
+
+        Raises:
+            StaleOffsets: The restore has translated another offset than the table has.
+        """
+        former = {
+            Place(known.before_restore[0], name.partition): (name, known.before_restore[1], known.position)
+            for name, each in self._group_progress.items()
+            if name not in self._table_offsets
+            and (known := each.tables.get(self._table))
+            and known.before_restore
+        }
+        if not former:
+            return {}
+        topics = {place.topic_id: name.topic for place, (name, _, _) in former.items()}
+        stored = self._target.positions(Step(self._group, topics, {}, dict.fromkeys(former, 0))).offsets
+        for place, (name, old, _) in former.items():
+            if stored.get(place, old) != old:
+                raise StaleOffsets(
+                    f"cannot tell where {self._target} continues in the restored topic {name.topic!r}: it "
+                    f"was at offset {stored[place]} of partition {name.partition}, but its group at {old}",
+                    hint="drop the table to load it again, or choose a position with `raftlog groups reset`",
+                )
+        return {name: position for place, (name, _, position) in former.items() if place in stored}
 
     def _origins(self) -> dict[TopicPartition, int]:
         """Return the offsets at which the first write to this table started, as recorded in the group's
@@ -448,6 +477,8 @@ class _Write:
             followed = followed.with_findings(self._findings, int(time.time()))
             followed = followed.with_history(self._table, self._target.result.long_history, int(time.time()))
             extent = TableRange(origin, positions[name], self._tombstones.watch.needed_from(*self._key(name)))
+            if name in self._translated_offsets:  # The table still stores only its former offsets.
+                extent = extent._replace(before_restore=followed.tables[self._table].before_restore)
             rows[name] = followed.with_table(offset, self._table, extent).to_commit()
         _try_commit_offsets(self._log, self._group, rows)
 

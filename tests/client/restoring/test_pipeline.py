@@ -74,7 +74,10 @@ def test_stages_go_back_with_the_records_between_them_even_if_killed_at_any_step
         await total(log, spoil, REGROUPED, **settings)
         for step in count():
             if is_killed := await is_killed_before(step, log.rewind_group("sum", "good")):
+                await log.describe_group("sum")
                 await log.rewind_group("sum", "good")
+            described = await log.describe_topic("raftlog.stage.sum.in.regrouped")
+            assert any(each.start_offset for each in described.partitions), "it must still count as trimmed"
             assert await total(log, add, REGROUPED, **settings) == [7, 15, 31]
             if not is_killed:
                 break

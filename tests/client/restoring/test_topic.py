@@ -168,6 +168,8 @@ def test_clients_wait_for_an_incomplete_topic():
         await log.commit_offsets("g", {("in", 0): 2})
         await log.delete_topic("in")
         assert await is_killed_before(4, log.restore_topic("in"))
+        image = site.cluster.brokers[0].image
+        assert image.restore(image.snapshot()).is_restoring(site.topic_id("in"))
         ((_, remedy),) = incomplete_topics([await log.describe_topic("in")])
         assert "raftlog topics restore in --from" in remedy
         await log.mark_point("meanwhile")
@@ -178,6 +180,7 @@ def test_clients_wait_for_an_incomplete_topic():
         async with log.consumer("in", group="g") as consumer, log.producer() as producer:
             delivery = await producer.send("in", b"4")
             assert not await consumer.poll(5)
+            assert (await log.describe_group("g")).members
             await log.restore_topic("in")
             await delivery
             assert [int(each.value) async for each in consumer.records(until="end")] == [2, 3, 4]
