@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from ray.data import Dataset
 
-    from raftlog import agg, aio, config, errors, joins, schemas, serde, serve, testing, windows
+    from raftlog import agg, aio, backups, config, errors, joins, schemas, serde, serve, testing, windows
     from raftlog.client.admin.client_certificates import ClientCertificateDescription
     from raftlog.client.admin.descriptions import (
         BrokerDescription,
@@ -149,6 +149,7 @@ __all__ = [
     "__version__",
     "agg",
     "aio",
+    "backups",
     "config",
     "connect",
     "console",
@@ -238,7 +239,20 @@ _MODULE_BY_NAME = {
     "WriteResult": "raftlog.data.write_result",
 }
 _SUBMODULES = frozenset(
-    {"schemas", "agg", "aio", "config", "console", "errors", "joins", "serde", "serve", "testing", "windows"}
+    {
+        "schemas",
+        "agg",
+        "aio",
+        "backups",
+        "config",
+        "console",
+        "errors",
+        "joins",
+        "serde",
+        "serve",
+        "testing",
+        "windows",
+    }
 )
 
 

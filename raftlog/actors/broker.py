@@ -173,7 +173,10 @@ def set_aside(data_dir: str, cluster_id: str) -> list[str]:
         if identity.cluster_id == cluster_id:
             folder = broker_folder(data_dir, broker_id)
             target = folder.with_name(f"{folder.name}-of-{cluster_id}")
-            folder.rename(target)
+            try:
+                folder.rename(target)
+            except FileNotFoundError:
+                continue  # Another node on the same file system has just renamed the folder.
             renamed.append(str(target))
     return renamed
 

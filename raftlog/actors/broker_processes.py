@@ -127,7 +127,8 @@ class ClusterSpec(GrowingStruct, frozen=True):
         broker_memory: The bytes of memory to reserve for each broker.
         overrides_brokers: Start brokers with ``config`` even if the running ones have other settings. A
             rolling restart sets this.
-        restores: The user has confirmed with ``raftlog archive restore --yes`` that the disks are lost.
+        restores: The user has confirmed with ``raftlog archive restore --yes`` that the disks are lost or,
+            if ``cut`` is set, that they are to be set aside.
     """
 
     name: str
@@ -159,6 +160,11 @@ class ClusterSpec(GrowingStruct, frozen=True):
     def accepts_lost_disks(self) -> bool:
         """Whether the user has asked for a cluster that does without the disks of the previous one."""
         return bool(self.new_id or self.restores)
+
+    @property
+    def replaces_disks(self) -> bool:
+        """Whether the user has asked to go back to a restore point, even if the disks are intact."""
+        return self.restores and self.cut is not None
 
     def without_one_time_options(self) -> ClusterSpec:
         """Return a copy without the options that apply only to the start that the user requested.

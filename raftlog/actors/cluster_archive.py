@@ -6,21 +6,23 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProcesses, RayNode, cancel
 from raftlog.actors.late_disks import RestoreSite
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import Cut
+from raftlog.archive.cuts import Cut, newest_readable_cut
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
 from raftlog.archive.ownership import check_archive_unused, find_cut, record_archive_move, take
+from raftlog.archive.points import last_saved_cut, mark_before_restore
 from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
 from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError, DataNotFound
+from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError, DataNotFound, ForeignDataDir
 from raftlog.net.rpc import MetadataCommandRequest
 from raftlog.state.metadata import MetadataState
+from raftlog.storage.identity import Identity
 
 
 def now_ms() -> int:
@@ -100,9 +102,28 @@ class ClusterArchive:
         else:
             await site.prepare(cluster_id, where)
         cut = await takeover.take(now_ms(), take_over=take_over)
+        if spec.replaces_disks or cut.has_abandoned(cut.number - 1):
+            await mark_before_restore(bucket, now_ms())
         await processes.restore(where, self._url, cut)
         self.is_restored, self.predecessor = True, newest.cluster_id
         self.warnings += cut.missing
+
+    async def check_may_replace(self, identities: Collection[Identity]) -> None:
+        """Check that the archive belongs to the cluster on these disks, so that its restore can be undone.
+
+        Raises:
+            ForeignDataDir: The archive belongs to another cluster.
+        """
+        used, bucket = {each.cluster_id for each in identities if each.incarnation}, self.named
+        if not used or bucket is None:
+            return
+        cuts = await newest_readable_cut(bucket, ""), await last_saved_cut(bucket)
+        if used.isdisjoint(each.cluster_id for each in cuts if each is not None):
+            raise ForeignDataDir(
+                f"cannot restore from {bucket.url}: {self._processes.spec.data_dir} holds the data of "
+                f"cluster {min(used)}, but the archive belongs to another cluster",
+                hint="check the archive's URL; to restore it anyway, move the brokers' folders away first",
+            )
 
     async def _find_cut(self, bucket: Bucket, cluster_id: str) -> Cut | None:
         if self._processes.spec.take_over:
@@ -153,7 +174,7 @@ class ClusterArchive:
             raise ConfigError(
                 f"cannot restore cut={spec.cut} from the archive: {spec.data_dir} already holds the "
                 "cluster's data, and a restore does not overwrite it",
-                hint="specify an empty data directory",
+                hint="specify an empty data directory, or use `raftlog archive restore --to POINT`",
             )
         claim = ArchiveClaim(self._open_folder, cluster_id, log, take_over=spec.take_over)
         self._claim = await (claim.move if spec.moves_archive else claim.keep)(self._url, now_ms())

@@ -377,21 +377,14 @@ class ClusterHost:
                 awaited_clusters.add(processes.spec)
             probes = await self._probe_data_dirs(nodes)
             known = [each for probe in probes for each in probe.known]
-            minority_of = ""
-            try:
-                plan = await self._plan(nodes, probes)
-            except MajorityLost as lost:
-                await self._check_may_set_aside_minority(lost, known)
-                minority_of = lost.cluster_id
-                emptied = [msgspec.structs.replace(probe, identities={}) for probe in probes]
-                plan = await self._plan(nodes, emptied)
+            plan, replaced = await self._plan_with_replaced_disks(nodes, probes, known)
             if plan.needs_bootstrap:
                 await self._check_no_data_on_excluded_nodes()
             else:
                 user_warnings += await self._compare_with_last_start(plan)
             processes.plan, self._node_of_broker, self._is_bootstrapping, _ = plan
             if plan.needs_bootstrap:
-                site = RestoreSite(processes, probes, self._probe_before_takeover, minority_of)
+                site = RestoreSite(processes, probes, self._probe_before_takeover, replaced)
                 await archive.found(plan.founding.cluster_id, plan.nodes, site)
                 processes.predecessor = archive.predecessor
             else:
@@ -478,6 +471,24 @@ class ClusterHost:
         if not self._allows_empty_disks():
             raise data_not_arrived(self._processes.spec)
         return probes
+
+    async def _plan_with_replaced_disks(
+        self, nodes: dict[str, RayNode], probes: list[NodeProbe], known: list[Known]
+    ) -> tuple[ClusterPlan, list[str]]:
+        """Plan the start. Also return the ids of the clusters whose folders a restore has to set aside."""
+        if self._processes.spec.replaces_disks and self._allows_empty_disks():
+            identities = [each for probe in probes for each in probe.identities.values()]
+            await ClusterArchive(self._processes).check_may_replace(identities)
+            # This includes the folders of an interrupted restore, which therefore simply starts over.
+            replaced = sorted({each.cluster_id for each in identities})
+        else:
+            try:
+                return await self._plan(nodes, probes), []
+            except MajorityLost as lost:
+                await self._check_may_set_aside_minority(lost, known)
+                replaced = [lost.cluster_id]
+        emptied = [msgspec.structs.replace(probe, identities={}) for probe in probes]
+        return await self._plan(nodes, emptied), replaced
 
     async def _plan(self, nodes: dict[str, RayNode], probes: list[NodeProbe]) -> ClusterPlan:
         logs = await self._processes.read_logs(probes)

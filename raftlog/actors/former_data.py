@@ -23,7 +23,7 @@ from raftlog.actors.data_dirs import resolve_data_dir
 from raftlog.actors.options import probe_options
 from raftlog.archive.cuts import Group
 from raftlog.archive.open_bucket import open_bucket
-from raftlog.archive.successor_offsets import read_successor_offsets
+from raftlog.archive.successor_offsets import read_successor_offsets, was_taken_back
 from raftlog.broker.bootstrap.loss_assessment import describe_replica
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import FormerDataRow
@@ -66,6 +66,8 @@ def find_folders(
             identity = parse_identity((path / IDENTITY_PATH).read_bytes())
         except (OSError, RaftlogError):
             continue  # Nothing shows that this folder belongs to an earlier cluster.
+        if identity.recovering and not identity.incarnation:
+            continue  # An interrupted restore has left this folder, which has only data from the archive.
         if identity.cluster_name == name and identity.cluster_id != cluster_id:
             cached = complete.get((str(path), identity.cluster_id))
             found.append(cached or asyncio.run(_read_folder(path, identity.cluster_id)))
@@ -139,6 +141,8 @@ class FormerData:
         """
         self._restored: dict[str, dict[Group, int]] = {}
         """The offsets with which each earlier cluster was restored, by that cluster's id."""
+        self._taken_back: set[str] = set()
+        """The earlier clusters whose newer records the user has left behind by going back to a point."""
         self._slots = asyncio.Semaphore(_CONCURRENT_NODES_MAX)
 
     async def run(self) -> None:
@@ -162,7 +166,7 @@ class FormerData:
             for folder in folders:
                 by_cluster.setdefault(folder.cluster_id, []).append((hosts[node_id], folder))
         rows = [compare(some, *await self._restored_offsets(url, each)) for each, some in by_cluster.items()]
-        self._processes.former_data = [row for row in rows if row is not None]
+        self._processes.former_data = [row for row in rows if row and row.cluster_id not in self._taken_back]
         reported = {row.cluster_id for row in self._processes.former_data}
         failed = {node_id for node_id, has_succeeded in zip(due, succeeded, strict=True) if not has_succeeded}
         for node_id, folders in self._folders.items():
@@ -189,6 +193,8 @@ class FormerData:
         if url and cluster_id not in self._restored:
             try:
                 bucket = open_bucket(f"{url.rstrip('/')}/{self._processes.spec.name}")
+                if await was_taken_back(bucket, cluster_id):
+                    self._taken_back.add(cluster_id)
                 self._restored[cluster_id] = await read_successor_offsets(bucket, cluster_id)
             except RaftlogError as error:
                 return {}, error.message

@@ -28,7 +28,7 @@ class RestoreSite:
         processes: The cluster's broker processes, whose plan is that of the restored cluster.
         probes: What the nodes held when the restore was decided.
         probe_again: Lists and probes the nodes again. It raises if the restore is no longer allowed.
-        minority_of: The id of the old cluster, if a minority of its disks is present and has to be set aside.
+        replaced: The ids of the old clusters whose folders have to be set aside.
     """
 
     def __init__(
@@ -36,12 +36,12 @@ class RestoreSite:
         processes: RayBrokerProcesses,
         probes: Collection[NodeProbe],
         probe_again: Callable[[], Awaitable[list[NodeProbe]]],
-        minority_of: str = "",
+        replaced: Collection[str] = (),
     ) -> None:
         self._processes = processes
         self._probes = probes
         self._probe_again = probe_again
-        self._minority_of = minority_of
+        self._replaced = replaced
 
     async def prepare(self, cluster_id: str, where: Mapping[int, RayNode]) -> None:
         """Give the restored cluster's brokers their folders. Take the archive over right afterwards.
@@ -52,8 +52,9 @@ class RestoreSite:
         processes = self._processes
         await self._check_no_disk_arrived(cluster_id)
         renamed: dict[str, list[str]] = {}
-        if self._minority_of:
-            renamed = await processes.set_aside([each.node_id for each in self._probes], self._minority_of)
+        for old_id in self._replaced:
+            found = await processes.set_aside([each.node_id for each in self._probes], old_id)
+            renamed = {node_id: [*renamed.get(node_id, ()), *paths] for node_id, paths in found.items()}
         try:
             await processes.found(where, is_restored=True)
             # Starting the brokers' processes has taken seconds, so look once more.

@@ -475,6 +475,17 @@ def start_options_of(name: str) -> StartOptions:
     )
 
 
+def check_stopped(name: str) -> None:
+    """Attach to Ray as :func:`start` does, and raise AlreadyRunning if the cluster serves clients."""
+    if not ray.is_initialized():
+        attach_or_start_ray()
+    try:
+        call_actor(metadata_actor(name), "bootstrap", timeout=_CALL_TIMEOUT_S)
+    except (RaftlogError, GetTimeoutError, ActorDiedError):
+        return
+    raise AlreadyRunning(f"cannot restore cluster {name!r} while it is running", hint="shut it down first")
+
+
 def data_dir_of(name: str) -> str | None:
     """Return the data directory of a running cluster, or None if the cluster is ephemeral.
 

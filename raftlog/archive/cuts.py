@@ -180,6 +180,8 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     """The ranges (first, last) of earlier cuts from which this one does not descend, because a restore went
     back to before them.
     """
+    abandons_stop: bool = False
+    """True if this cut records a restore to an older cut, of a cluster that was shut down cleanly."""
 
     def has_abandoned(self, number: int) -> bool:
         """Return whether a restore between that cut and this one went back to before that cut."""
@@ -270,8 +272,11 @@ async def newest_readable_cut(bucket: Bucket, cluster_id: str, known: int = 0) -
     return Cut(cut_number(names[-1]), b"", cluster_id, 1, RUNNING, 0, (), missing=("all cuts are damaged",))
 
 
-async def read_cuts(bucket: Bucket) -> dict[int, Cut | None]:
+async def read_cuts(bucket: Bucket, *, with_tails: bool = True) -> dict[int, Cut | None]:
     """Return all cuts (cluster snapshots) by number, in ascending order. A damaged cut maps to None.
+
+    Args:
+        with_tails: If False, each cut's list of tails is dropped, because thousands of them take much memory.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
@@ -280,7 +285,8 @@ async def read_cuts(bucket: Bucket) -> dict[int, Cut | None]:
 
     async def read(name: str) -> None:
         try:
-            found[cut_number(name)] = await read_cut(bucket, name)
+            cut = await read_cut(bucket, name)
+            found[cut_number(name)] = cut if with_tails else msgspec.structs.replace(cut, tails=())
         except DamagedData:
             found[cut_number(name)] = None
         except FileNotFoundError:

@@ -52,3 +52,8 @@ def open_bucket(url: str, argument: str = "archive", private: bool = True, exist
             f"{given} requires an extra package on every node: pip install 'raftlog[archive]'"
         ) from error
     return ObjectStoreBucket(url)
+
+
+def open_cluster_folder(url: str, cluster: str) -> Bucket:
+    """Return the folder of the cluster with this name, in the archive at ``url``. See :func:`open_bucket`."""
+    return open_bucket(f"{str(url).rstrip('/')}/{cluster}")

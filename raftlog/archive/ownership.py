@@ -242,6 +242,7 @@ def takeover(before: Cut, cluster_id: str, now_ms: int) -> Cut:
         next_s=FIRST_CUT_S,
         follows_stop=before.kind == CLEAN_STOP,
         moved_to="",
+        abandons_stop=False,
         era=before.era + 1,
         contents_ms=before.contents_ms or before.wall_ms,
     )

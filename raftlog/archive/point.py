@@ -37,6 +37,8 @@ class Point(GrowingStruct, frozen=True):
     """The id of the topic that was looked up, if any."""
     end_offsets: tuple[int, ...] = ()
     """The end offset of each partition of that topic."""
+    created_ms: int = 0
+    """When the cut was created. This differs from ``time_ms`` only for a start, which has older contents."""
     understood: str = ""
     """If the point was selected by a time, that time in UTC."""
 
@@ -46,3 +48,27 @@ class Point(GrowingStruct, frozen=True):
         if self.understood:
             text += f", the newest point at or before {self.understood}"
         return text + ", which a restore has abandoned" * self.is_abandoned
+
+
+class Verification(GrowingStruct, frozen=True):
+    """The result of verifying a restore point."""
+
+    point: Point
+    """The point that was verified."""
+    problems: tuple[str, ...]
+    """A sentence for everything that is missing or damaged. There are none if the point is complete."""
+
+
+class RestorePlan(GrowingStruct, frozen=True):
+    """Describes the restore of a whole cluster."""
+
+    point: Point
+    """The point to which the cluster goes back."""
+    changes: tuple[str, ...]
+    """A sentence for each topic, user, ACL and security setting that returns, is removed or changes."""
+    problems: tuple[str, ...]
+    """A sentence for everything that the archive has lost of this point."""
+    undo_time_ms: int
+    """The time of the archive's newest contents, which the restore keeps as the point "before-restore"."""
+    was_shut_down: bool
+    """True if those contents are from a clean shutdown, so that undoing the restore loses nothing."""

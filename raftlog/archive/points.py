@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Final
@@ -34,18 +34,29 @@ from raftlog.archive.point_settings import (
 from raftlog.archive.point_times import format_time, parse_past_time
 from raftlog.errors import ConfigError, DamagedData, DataNotFound
 
-__all__ = ["Point", "PointName", "last_point_with", "list_points", "mark_before_restore", "resolve_point"]
+__all__ = [
+    "Point",
+    "PointName",
+    "last_point_with",
+    "last_saved_cut",
+    "list_points",
+    "mark_before_restore",
+    "resolve_point",
+]
 
 _CONCURRENT_READS: Final = 32
 _STATES: Final = {CLEAN_STOP: "stopped", TAKEOVER: "started"}
 
 
-async def list_points(bucket: Bucket, topic: str | None = None) -> list[Point]:
+async def list_points(
+    bucket: Bucket, topic: str | None = None, progress: Callable[[str], None] = lambda _: None
+) -> list[Point]:
     """Return the archive's cuts, oldest first.
 
     Args:
         topic: Return only the cuts that have a topic of this name, with its id and end offsets. A cut that is
             too damaged to tell is included, in the state "damaged".
+        progress: Called with a description of how many cuts have been read.
     """
     catalogue = await _Catalogue.read(bucket)
     points, summaries = [], []
@@ -54,6 +65,7 @@ async def list_points(bucket: Bucket, topic: str | None = None) -> list[Point]:
             points.append(Point(number, 0, "damaged", catalogue.names_of(number)))
             continue
         summaries.append(CutSummary.of(cut))
+        progress(f"{len(summaries)} of {len(catalogue.numbers)} cuts")
         if catalogue.offers(cut) and (point := await catalogue.describe(cut, topic)):
             points.append(point)
     expiries = catalogue.expiries(summaries)
@@ -112,9 +124,14 @@ async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b""
 async def mark_before_restore(bucket: Bucket, now_ms: int) -> None:
     """Mark what a restore is replacing. Call this after the takeover, and before any broker starts."""
     catalogue = await _Catalogue.read(bucket)
-    if number := await catalogue.last_saved():
-        mark = Mark(f"{BEFORE_RESTORE}-{number}", number, now_ms + catalogue.policy.mark_kept_ms)
-        await write_mark(bucket, mark)
+    if cut := await catalogue.last_saved():
+        expires_ms = now_ms + catalogue.policy.mark_kept_ms
+        await write_mark(bucket, Mark(f"{BEFORE_RESTORE}-{cut.number}", cut.number, expires_ms))
+
+
+async def last_saved_cut(bucket: Bucket) -> Cut | None:
+    """Return the newest undamaged cut that does not merely record a start, or None if there is none."""
+    return await (await _Catalogue.read(bucket)).last_saved()
 
 
 class _Catalogue:
@@ -180,12 +197,11 @@ class _Catalogue:
             hint="`raftlog archive cuts` lists the points",
         )
 
-    async def last_saved(self) -> int:
-        """Return the number of the newest cut that is not a takeover, or 0 if there is none."""
-        async for number, cut in self.walk(self.numbers[::-1]):
+    async def last_saved(self) -> Cut | None:
+        async for _, cut in self.walk(self.numbers[::-1]):
             if cut is not None and cut.kind != TAKEOVER:
-                return number
-        return 0
+                return cut
+        return None
 
     async def number_of(self, name: str) -> int:
         numbers = {each.cut for each in self._marks if each.name == name}
@@ -193,7 +209,8 @@ class _Catalogue:
             numbers = {each.cut for each in self._marks if each.name == f"{name}-{each.cut}"}
             # A restore counts only once its cluster has saved something. Otherwise, repeating an interrupted
             # restore to this name would select the state that the user wants to leave.
-            numbers = numbers - {await self.last_saved()} or numbers
+            if last := await self.last_saved():
+                numbers = numbers - {last.number} or numbers
         if not numbers:
             raise self.not_found(f"no point named {name!r}")
         return max(numbers)
@@ -202,7 +219,7 @@ class _Catalogue:
         with suppress(FileNotFoundError):
             if number in self.numbers and self.offers(cut := await read_cut(self._bucket, cut_name(number))):
                 return cut
-        raise self.not_found(f"no cut {number}")
+        raise self.not_found(f"no cut {number} to restore from")
 
     async def by_time(self, time_ms: int) -> Cut:
         # A takeover counts with the time at which it happened, because from then on the cluster had its data.
@@ -244,6 +261,7 @@ class _Catalogue:
             self.names_of(cut.number),
             is_abandoned=self._newest is not None and self._newest.has_abandoned(cut.number),
             missing=cut.missing,
+            created_ms=cut.wall_ms,
         )
         if topic is None and not cut.left_out:
             return point

@@ -9,7 +9,7 @@ from itertools import takewhile
 import msgspec
 
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import TAKEOVER, Group, read_cuts
+from raftlog.archive.cuts import TAKEOVER, Cut, Group, read_cuts
 from raftlog.errors import DataNotFound
 
 
@@ -31,11 +31,7 @@ async def read_successor_offsets(bucket: Bucket, cluster_id: str) -> dict[Group,
         DataNotFound: The archive does not record these offsets.
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
     """
-    cuts = [cut for cut in (await read_cuts(bucket)).values() if cut is not None]
-    own = max((cut.number for cut in cuts if cut.cluster_id == cluster_id), default=0)
-    later = [cut for cut in cuts if cut.number > own]
-    takeovers = takewhile(lambda cut: cut.kind == TAKEOVER and cut.cluster_id == later[0].cluster_id, later)
-    said = [cut.ends for cut in takeovers if cut.ends is not None]
+    said = [cut.ends for cut in await _read_takeovers(bucket, cluster_id) if cut.ends is not None]
     if not said:
         raise DataNotFound(
             f"cannot tell which records exist only in this cluster: the archive {bucket.url} does not say "
@@ -44,3 +40,16 @@ async def read_successor_offsets(bucket: Bucket, cluster_id: str) -> dict[Group,
             hint="that cluster started from its own disks, or ran an older release",
         )
     return {(topic_id, partition): end for topic_id, partition, end in said[-1]}
+
+
+async def was_taken_back(bucket: Bucket, cluster_id: str) -> bool:
+    """Return whether the cluster was shut down cleanly, and then restored to an earlier point on purpose."""
+    return any(cut.abandons_stop for cut in await _read_takeovers(bucket, cluster_id))
+
+
+async def _read_takeovers(bucket: Bucket, cluster_id: str) -> list[Cut]:
+    """Return the cuts with which the cluster's successor took over the archive."""
+    cuts = [cut for cut in (await read_cuts(bucket, with_tails=False)).values() if cut is not None]
+    own = max((cut.number for cut in cuts if cut.cluster_id == cluster_id), default=0)
+    later = [cut for cut in cuts if cut.number > own]
+    return list(takewhile(lambda cut: cut.kind == TAKEOVER and cut.cluster_id == later[0].cluster_id, later))

@@ -9,6 +9,7 @@ therefore keeps only a count and a total size for the objects within each bundle
 from __future__ import annotations
 
 import asyncio
+import re
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
@@ -21,6 +22,11 @@ from raftlog.record.volume import Volume
 
 DAMAGED: Final = ".damaged"
 """The suffix of an empty object which says that a reader has found damage in the volume of that name."""
+UNNEEDED: Final = ".unneeded-"
+"""Part of the name of an empty object which says from which cut on another object is no longer needed."""
+BELOW: Final = "below-"
+"""Followed by an offset, this takes the place of a volume's name in a marker for all earlier volumes."""
+_BELOW_MARKER: Final = re.compile(f".*/{BELOW}([0-9a-f]{{16}}){re.escape(UNNEEDED)}([0-9a-f]{{16}})")
 SUSPECT_BUNDLES_MAX: Final = 64
 """The maximum number of suspect bundles whose objects one listing keeps by name."""
 EXPIRED_VOLUMES_MAX: Final = 20_000
@@ -41,6 +47,8 @@ class VolumeListing:
 
     Attributes:
         opened: As above, plus the bundle that retention has deleted in part, if there is one.
+        expired_bytes: The size of all objects that precede the first listed volume.
+        range_markers: The (offset, cut number, object name) of each marker for all volumes below an offset.
     """
 
     def __init__(
@@ -64,13 +72,18 @@ class VolumeListing:
         """The objects that precede the first listed volume, by their base offset."""
         self._first_offset = volumes[0].base_offset if volumes else log_start
         self._ignored_from = self._first_offset
+        self.expired_bytes = 0
+        self.range_markers: list[tuple[int, int, str]] = []
 
     def add(self, listed: ListedObject) -> None:
         """Take note of an object in the partition's folder."""
         offset = base_offset_in_name(listed.name)
         if offset is None:
-            return  # raftlog has not written this object.
+            if marker := _BELOW_MARKER.fullmatch(listed.name):
+                self.range_markers.append((int(marker[1], 16), int(marker[2], 16), listed.name))
+            return
         if offset < self._first_offset:
+            self.expired_bytes += listed.size
             self._add_expired(offset, listed)
             return
         number = bisect_right(self._ends, offset)
@@ -96,6 +109,15 @@ class VolumeListing:
     def objects(self) -> Iterator[ListedObject]:
         """Yield the objects that were kept by name."""
         return chain(self._objects.values(), *self._expired.values())
+
+    def unneeded_bytes(self, names: Collection[str]) -> int:
+        """Return the total size of the expired objects, and of the other objects with these names."""
+        return self.expired_bytes + sum(each.size for each in self._objects.values() if each.name in names)
+
+    @property
+    def lowest_offset(self) -> int:
+        """The base offset of the first object, whether or not it has expired."""
+        return min(self._expired, default=self._first_offset)
 
     @property
     def has_more_expired(self) -> bool:
@@ -128,11 +150,17 @@ async def list_volumes(
     volumes: Sequence[Volume],
     log_start: int,
     opened: Collection[Volume] = (),
+    *,
+    with_markers: bool = True,
 ) -> VolumeListing:
     """List a partition's folder, and list it again if that is needed to look into suspect bundles.
 
     The newest suspect bundles are preferred, because brokers are most likely to still have their records. See
-    :class:`VolumeListing` for the arguments.
+    :class:`VolumeListing` for the other arguments.
+
+    Args:
+        with_markers: If False, ignore the removal markers. The volumes of an old restore point may all have
+            one, which would make every bundle suspect.
 
     Raises:
         ArchiveUnavailable, ArchiveRefused: A request to the object store failed.
@@ -142,7 +170,8 @@ async def list_volumes(
         listing = VolumeListing(group, volumes, log_start, opened)
         async for page in bucket.list(volumes_folder(*group)):
             for each in page:
-                listing.add(each)
+                if with_markers or UNNEEDED not in each.name:
+                    listing.add(each)
         return listing
 
     listing = await list_once(opened)

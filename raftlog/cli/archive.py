@@ -5,10 +5,12 @@ cluster.
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+import sys
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftlog.cli import points
 from raftlog.cli.flags import flag_option
 from raftlog.cli.session import (
     ClusterOption,
@@ -18,8 +20,8 @@ from raftlog.cli.session import (
     say,
     session,
     waiting_for,
-    write_out,
 )
+from raftlog.cli.times import POINT_HELP
 from raftlog.errors import (
     AlreadyRunning,
     ConfigError,
@@ -35,12 +37,16 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftlog.archive.bucket import Bucket
+    from raftlog.archive.cuts import Cut
+    from raftlog.archive.point import RestorePlan
     from raftlog.archive.store_check import Step
     from raftlog.archive.successor_offsets import OrphanedRange
     from raftlog.client.admin.descriptions import TopicDescription
+    from raftlog.client.cluster.start_options import StartOptions
 
 app = typer.Typer(
-    help="Check, inspect and restore from archives, which are folders in object stores.", no_args_is_help=True
+    help="Keep restore points in the archive (a folder in an object store), check it, and restore from it.",
+    no_args_is_help=True,
 )
 
 
@@ -85,6 +91,8 @@ def check(
 def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: JsonOption = False) -> None:
     """Show how much data would be lost if all disks failed now. Exit with 1 if the archive has a problem.
 
+    Also show how long restore points are kept, the oldest one, and the bytes that only the points still need.
+
     If another cluster has taken over the archive, also list the records that only this cluster has. Having no
     archive is not an error: the exit code is 0, and unsaved_s in --json is null.
     """
@@ -100,15 +108,18 @@ def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: Json
             log.describe_security()
         url = next((each.archive for each in described.brokers if each.archive_taken_by), "")
         topics = [log.describe_topic(name) for name in log.topics()] if url else []
+        kept, kept_line = points.summarize_points(log, described)
     problems, line = list(archive_problems(described)), archive_line(described)
     if not as_json:
         if not url:
             say(line or "this cluster has no archive: add one with `raftlog start --archive URL`")
+            if line:
+                say(kept_line)
         for problem in problems:
             say(str(problem))
     only_here = _find_unshared_ranges(url, described.cluster_id, topics) if url else []
     if as_json:
-        print_json({"unsaved_s": unsaved_s(described), "problems": problems, "only_here": only_here})
+        print_json({"unsaved_s": unsaved_s(described), "problems": problems, "only_here": only_here, **kept})
     elif url:
         say("only this cluster has:" if only_here else "the other cluster began with all records of this one")
         named = None if cluster == "default" else cluster
@@ -140,109 +151,118 @@ def _find_unshared_ranges(
     return found
 
 
-@app.command("cuts")
-def cuts(
-    url: Annotated[str, typer.Argument(envvar="RAFTLOG_ARCHIVE", metavar="URL", help="URL of the archive.")],
-    cluster: ClusterOption = "default",
-    as_json: JsonOption = False,
-) -> None:
-    """List the archive's cuts (cluster snapshots). To restore one, use `raftlog start --cut NUMBER`."""
-    import asyncio
-
-    from raftlog.archive.cuts import CLEAN_STOP, TAKEOVER, read_cuts
-    from raftlog.archive.open_bucket import open_bucket
-
-    bucket = open_bucket(f"{url.rstrip('/')}/{cluster}")
-    with waiting_for(f"{bucket.url} to respond"):
-        found = asyncio.run(read_cuts(bucket))
-    if not found:
-        raise DataNotFound(f"there is no cluster in the archive {bucket.url}", path=bucket.url, hint="")
-    rows = []
-    for number, cut in found.items():
-        if cut is None:
-            rows.append(_CutRow(number, "", "damaged"))
-        elif cut.tails or cut.missing:
-            state = {CLEAN_STOP: "stopped", TAKEOVER: "started"}.get(cut.kind, "running")
-            rows.append(_CutRow(number, cut.time, "left" if cut.moved_to else state, cut.missing))
-    if as_json:
-        print_json([row._asdict() for row in rows])
-        return
-    for row in rows:
-        write_out(f"{row.number:>8}  {row.time:23}  {row.state}\n".encode())
-        for sentence in row.missing:
-            write_out(f"{'':10}{sentence}\n".encode())
-
-
-class _CutRow(NamedTuple):
-    number: int
-    time: str
-    state: str
-    missing: tuple[str, ...] = ()
+for _command in (points.keep, points.mark, points.unmark, points.expire, points.cuts, points.verify):
+    app.command(_command.__name__)(_command)
 
 
 @app.command("restore")
 def restore(
     ctx: typer.Context,
-    archive: Annotated[
-        str | None,
-        typer.Option(
-            envvar="RAFTLOG_ARCHIVE",
-            metavar="URL",
-            help="URL of the archive. If the cluster is still running, the default is its configured "
-            "archive.",
-        ),
+    to: Annotated[
+        str | None, typer.Option(metavar="POINT", help=f"Take the cluster back to this point: {POINT_HELP}.")
     ] = None,
+    archive: points.ArchiveOption = None,
     cluster: ClusterOption = "default",
     cut: Annotated[
         int | None,
         typer.Option(
             min=1,
             metavar="NUMBER",
-            help="Restore this cut (cluster snapshot). `raftlog archive cuts` lists the cuts.",
+            help="Like --to NUMBER, but take the archive over even if another cluster still writes to it.",
         ),
     ] = None,
-    yes: Annotated[
-        bool, flag_option("--yes", help="Perform the restore, instead of only describing it.")
-    ] = False,
+    yes: Annotated[bool, flag_option("--yes", help="Perform the restore without asking.")] = False,
 ) -> None:
-    """Restore a cluster from its archive after most of its disks are permanently lost. The data on the
-    remaining disks is set aside.
+    """Restore the whole cluster from its archive. The data on its disks is set aside, and not deleted.
 
-    If part of the cluster is still running, it is stopped. A cluster that is running or waiting for its disks
-    keeps its options. Otherwise the options come from the file in RAFTLOG_OPTIONS, or are the defaults.
+    With --to, a cluster that you have shut down goes back to a restore point, and `--to before-restore`
+    undoes that. Without --to, a cluster that has permanently lost most of its disks continues from the newest
+    cut, and its remaining brokers are stopped first.
+
+    The command first describes the restore. The cluster keeps its options, if a node still has them or
+    RAFTLOG_OPTIONS is set.
     """
     import asyncio
 
-    import msgspec
+    from msgspec.structs import replace
 
-    from raftlog.archive.open_bucket import open_bucket
-    from raftlog.client.cluster.options_file import with_options_file
-    from raftlog.client.cluster.start_options import StartOptions
+    from raftlog.archive.open_bucket import open_cluster_folder
 
-    running_id, options = _find_minority_cluster_id(ctx, cluster), StartOptions(name=cluster)
-    find_options = session(ctx).options
-    if running_id is not None and find_options is not None:
-        options = find_options(cluster)
-    url = archive or dict(with_options_file(options).config or {}).get("archive")
-    if url is None:
-        raise ConfigError(
-            "cannot restore the cluster: the location of the archive is unknown",
-            hint="specify it with --archive URL",
-        )
-    bucket = open_bucket(f"{str(url).rstrip('/')}/{cluster}")
+    if to is not None and cut is not None:
+        raise ConfigError("--to and --cut both select the point to restore: pass only one of them")
+    point = cut if to is None else to
+    try:
+        running_id = _find_minority_cluster_id(ctx, cluster)
+    except AlreadyRunning:
+        if point is None:
+            raise
+        _show_plan(points.find_archive(ctx, cluster, archive), point)
+        shutdown = shell_command("raftlog shutdown", cluster=None if cluster == "default" else cluster)
+        if yes:
+            raise AlreadyRunning(
+                f"cannot restore cluster {cluster!r} while it is running", hint=f"run {shutdown} first"
+            ) from None
+        say(f"Nothing was changed. To proceed, run {shutdown}, and then this command again.")
+        return
+    find_options = None if running_id is None else session(ctx).options
+    options = (find_options or session(ctx).last_options)(cluster)
+    url = archive or points.archive_of(options if running_id is None else _with_archive(ctx, options))
+    bucket, take_over = open_cluster_folder(url, cluster), True
     with waiting_for(f"{bucket.url} to be read"):
-        lines = asyncio.run(_describe_restore(bucket, running_id or "", cut))
-    for line in lines:
-        say(line)
-    if not yes:
+        newest = asyncio.run(_read_newest(bucket, running_id or ""))
+        lines = asyncio.run(_describe_newest(bucket, newest)) if point is None else []
+    if point is not None:
+        plan = _show_plan(bucket, point)
+        lines = _describe_undo(plan)
+        # Otherwise the cluster may be running on another Ray, and the start watches the archive for its cuts.
+        take_over = plan.was_shut_down or bool(running_id) or cut is not None
+        cut = plan.point.cut
+    say("\n".join(lines))
+    if not (yes or (sys.stdin.isatty() and typer.confirm(f"Restore cluster {cluster}?", err=True))):
         say("Nothing was changed. Pass --yes to proceed.")
         return
     if running_id:
         with contextlib.suppress(NotRunning):
             session(ctx).shutdown(cluster, True)
-    options = msgspec.structs.replace(options, archive=url, take_over=True, cut=cut, restores=True)
-    session(ctx).start(options).close()
+    session(ctx).start(replace(options, archive=url, take_over=take_over, cut=cut, restores=True)).close()
     say(f"cluster {cluster} is running: {session(ctx).origin(cluster)}")
+    if point is not None:
+        named = None if cluster == "default" else cluster
+        undo = shell_command("raftlog archive restore", to="before-restore", cluster=named)
+        say(f"to undo the restore, shut the cluster down and run {undo}")
+
+
+def _with_archive(ctx: typer.Context, options: StartOptions) -> StartOptions:
+    """Return options that name the archive. A cluster remembers it, so its last start may not have."""
+    return options if dict(options.config or {}).get("archive") else session(ctx).last_options(options.name)
+
+
+def _show_plan(bucket: Bucket, point: str | int) -> RestorePlan:
+    import asyncio
+
+    from raftlog.broker.archiving.restore.point_check import plan_restore
+
+    with waiting_for(f"{bucket.url} to be read"):
+        plan = asyncio.run(plan_restore(bucket, point, points.now_ms()))
+    say(f"all records, offsets and settings go back to {plan.point}")
+    for change in plan.changes or ["the same topics, users and ACLs exist there"]:
+        say(f"  {change}")
+    for problem in plan.problems:
+        say(f"warning: {problem}")
+    say("tables and other systems outside raftlog do not go back, and deployments stay stopped until resumed")
+    return plan
+
+
+def _describe_undo(plan: RestorePlan) -> list[str]:
+    from raftlog.archive.point_times import format_time
+
+    lines = [
+        f"the state of {format_time(plan.undo_time_ms)} is kept as the point before-restore",
+        "each broker's folder is renamed to broker-N-of-ID, and takes disk space until you delete it",
+    ]
+    if not plan.was_shut_down:
+        lines.append("warning: the cluster was not shut down cleanly, so later writes are only on its disks")
+    return lines
 
 
 def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str | None:
@@ -264,22 +284,20 @@ def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str | None:
         raise AlreadyRunning(
             f"cannot restore cluster {cluster!r}: it is running with a majority of its brokers, whose "
             "disks are still in use",
-            hint="run `raftlog health` to see what is wrong with it",
+            hint="run `raftlog health` to see what is wrong with it, or pass --to POINT to undo a mistake",
         )
     return described.cluster_id
 
 
-async def _describe_restore(bucket: Bucket, running_id: str, number: int | None) -> list[str]:
-    """Read the archive cut (cluster snapshot) that would be restored, and return lines that describe it.
+async def _read_newest(bucket: Bucket, running_id: str) -> Cut:
+    """Return the archive's newest cut (cluster snapshot).
 
     Raises:
         DataNotFound: The archive has no cut that can be restored.
         ArchiveTaken: The archive belongs to a different cluster than the one that is running.
-        DamagedData: Too much of the archive is lost to restore it.
     """
     from raftlog.archive.cuts import newest_readable_cut
     from raftlog.archive.ownership import taken
-    from raftlog.broker.archiving.restore.takeover import Takeover
 
     newest = await newest_readable_cut(bucket, running_id)
     if newest is None or not newest.tails:
@@ -288,7 +306,13 @@ async def _describe_restore(bucket: Bucket, running_id: str, number: int | None)
         )
     if running_id and newest.cluster_id != running_id:
         raise taken(bucket, newest.cluster_id, f", and not {running_id}, which runs here")
-    cut = await Takeover(bucket, "", newest, number).prepare(repair=False)
+    return newest
+
+
+async def _describe_newest(bucket: Bucket, newest: Cut) -> list[str]:
+    from raftlog.broker.archiving.restore.cut_check import check_cut
+
+    cut = await check_cut(bucket, newest, repair=False)
     what = "what" if cut.missing else "all that"
     said = f"the archive has {what} was acknowledged until {cut.time}; later writes are lost"
     return [said, *cut.missing]

@@ -17,7 +17,7 @@ import typer
 
 from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import terminate, warn_if_interrupted
-from raftlog.errors import ConfigError, RaftlogError
+from raftlog.errors import ConfigError, NotRunning, RaftlogError
 from raftlog.telemetry.visible import redact_address, visible
 
 if TYPE_CHECKING:
@@ -45,6 +45,7 @@ PIPE_WIDTH = 200
 MUTATING_COMMANDS: Final = frozenset(
     {"abort", "add", "allow", "alter", "create", "delete", "delete-records", "deny", "drain", "passwd"}
     | {"remove", "reset", "restore", "retry", "revive", "rewind", "set", "upgrade"}
+    | {"expire", "keep", "mark", "unmark"}
 )
 """The names of the subcommands that modify a cluster."""
 INTERRUPTED_CHANGE_WARNING: Final = "the cluster may still carry out the request"
@@ -71,6 +72,7 @@ class Session:
             cluster, and of where its data is.
         options: Takes a cluster name and returns the options that it was started with, or raises NotRunning.
         supervisor: Takes a cluster name and returns a client for its deployment supervisor.
+        last_options: Takes the name of a stopped cluster, and returns the options with which to restore it.
     """
 
     connect: Callable[[str], Log]
@@ -80,6 +82,7 @@ class Session:
     origin: Callable[[str], object] = lambda _: "runs"
     options: Callable[[str], StartOptions] | None = None
     supervisor: Callable[[str], SupervisorClient] = lambda name: _supervisor(name)
+    last_options: Callable[[str], StartOptions] = lambda name: _default_options(name)
 
 
 _real_stdout: TextIO | None = None
@@ -102,7 +105,13 @@ def session(ctx: typer.Context) -> Session:
     if _real_stdout is None:
         _real_stdout, sys.stdout = sys.stdout, sys.stderr
     return Session(
-        connect=_connect, start=_start, shutdown=_shutdown, plan=_plan, origin=_start_report, options=_options
+        connect=_connect,
+        start=_start,
+        shutdown=_shutdown,
+        plan=_plan,
+        origin=_start_report,
+        options=_options,
+        last_options=_last_options,
     )
 
 
@@ -264,6 +273,23 @@ def _options(name: str) -> StartOptions:
     return start_options_of(name)
 
 
+def _default_options(name: str) -> StartOptions:
+    from raftlog.client.cluster.start_options import StartOptions
+
+    return StartOptions(name=name)
+
+
+def _last_options(name: str) -> StartOptions:
+    try:
+        _attach()
+    except NotRunning:  # The archive can be inspected without Ray.
+        return _default_options(name)
+    from raftlog.actors.stopped_cluster import last_start_options
+
+    with waiting_for("the nodes to report how the cluster was last started"):
+        return last_start_options(name)
+
+
 def _shutdown(name: str, force: bool) -> str | None:
     import raftlog
     from raftlog.cli import connection_cache
@@ -324,7 +350,7 @@ def _explain_if_slow(log: Log, ended: threading.Event) -> None:
         say(f"still waiting: {found}")
 
 
-def waiting_for(what: str) -> AbstractContextManager[None]:
+def waiting_for(what: str | Callable[[], str]) -> AbstractContextManager[None]:
     """Return a context manager that prints "waiting for <what>" on stderr if its block takes over three
     seconds.
     """

@@ -660,6 +660,10 @@ class BrokerStatusResponse(Struct, frozen=True):
     """What earlier clusters have left on the nodes, as the controller last reported it."""
     restoring: dict[str, str] = {}
     """The topics whose restore has not finished, each with the command that finishes it."""
+    archive_held_bytes: int = 0
+    """This broker's share of the bytes in the archive that only restore points still need."""
+    archive_oldest_time_ms: int = 0
+    """The time of the oldest restore point. Only the leader of the metadata reports it."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

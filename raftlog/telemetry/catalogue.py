@@ -362,6 +362,16 @@ ARCHIVE_AGE = Metric(
     Kind.GAUGE,
     "Seconds of acknowledged writes that are not in the archive yet, and would be lost with all disks.",
 )
+ARCHIVE_OLDEST_POINT = Metric(
+    "raftlog_archive_oldest_point_age_seconds",
+    Kind.GAUGE,
+    "Age of the oldest restore point in the archive. It is 0 except on the leader of the metadata.",
+)
+ARCHIVE_HELD = Metric(
+    "raftlog_archive_held_bytes",
+    Kind.GAUGE,
+    "Bytes in the archive that only restore points still need, at the last scan. Sum it over the brokers.",
+)
 ARCHIVE_CUT_KNOWN = Metric(
     "raftlog_archive_cut_known",
     Kind.GAUGE,
@@ -448,6 +458,7 @@ BROKER_METRICS: Final = (
     *(OPEN_TRANSACTIONS, GROUP_LAG, MEMORY, DISK_FREE, STORAGE_FAULT, REFUSALS, FAILED_LOGINS, THROTTLED),
     *(ARCHIVED_BYTES, ARCHIVE_READ_BYTES, ARCHIVE_ERRORS, QUEUE_TASKS, QUEUE_FINISHED, QUEUE_FAILED),
     *(ARCHIVE_AGE, ARCHIVE_CUT_KNOWN, ARCHIVE_HOLD, ARCHIVE_MISSING, ARCHIVE_REWRITTEN, DEAD_LETTERS),
+    *(ARCHIVE_OLDEST_POINT, ARCHIVE_HELD),
     *(MIXED_PARTITIONERS, QUEUE_FORGETTING_IDS, SKIPPED_RECORDS, TABLE_FINDING, TOMBSTONE_EXPIRY),
     *(OLDEST_UNREAD, GROUP_STALLED, PROCESSOR_STATE, PROCESSOR_WORKERS, PROCESSOR_ERROR, DISK_FULL),
     *(WATERMARK, RECENT_RECORDS, STATE_ENTRIES, STATE_BYTES, OPEN_FILES, OPEN_FILES_LIMIT),

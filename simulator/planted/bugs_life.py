@@ -189,7 +189,7 @@ LIFE: Final = (
     _bug(
         "what is unneeded since when is only in memory",
         "broker.archiving.access.removal",
-        'await self._archive.bucket.put(f"{name}{_UNNEEDED}{cuts.newest:016x}", b"")',
+        'await self._archive.bucket.put(f"{name}{UNNEEDED}{cuts.newest:016x}", b"")',
         "pass",
         _SHORT,
     ),

@@ -158,7 +158,7 @@ def test_restore_keeps_the_running_clusters_settings_and_rejects_another_cluster
 
 def test_cuts_are_listed_and_one_is_chosen(saved: str) -> None:
     listed = CliRunner().invoke(app, ["archive", "cuts", saved, "--cluster", "sim"])
-    number, *_, state = listed.stdout.splitlines()[-1].split()
+    number, _, _, _, state, *_ = listed.stdout.splitlines()[-1].split()
     assert state == "stopped"
     assert restore("--archive", saved, "--cut", number).exit_code == 0
     assert "has no cut 99 to restore from" in restore("--archive", saved, "--cut", "99").stderr

@@ -28,6 +28,7 @@ MODULES: Final = {
     "raftlog.windows": _MAIN,
     "raftlog.agg": _MAIN,
     "raftlog.joins": _MAIN,
+    "raftlog.backups": _MAIN,
     "raftlog.aio": "api-aio.md",
     "raftlog.serve": "api-serve.md",
     "raftlog.testing": "api-testing.md",

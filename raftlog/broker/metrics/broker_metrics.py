@@ -321,3 +321,6 @@ class BrokerSampler:
         yield Sample(c.ARCHIVE_AGE, (part.unsaved_s if archive else 0.0,))
         yield Sample(c.ARCHIVE_CUT_KNOWN, (int(part.saved_s is not None),))
         yield Sample(c.ARCHIVE_HOLD, (part.held_s,))
+        oldest_ms = broker.cut_maker.oldest_ms if broker.cut_maker else 0
+        yield Sample(c.ARCHIVE_OLDEST_POINT, (oldest_ms and max(broker.wall_ms() - oldest_ms, 0) / 1000,))
+        yield Sample(c.ARCHIVE_HELD, (broker.cut_maker.held_bytes if broker.cut_maker else 0,))

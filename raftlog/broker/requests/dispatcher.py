@@ -623,7 +623,7 @@ class RequestDispatcher:
                 free = await self._broker.free_bytes()
         archive, tls = self._broker.archive, self._broker.server.tls
         expires_ms = 0 if tls is None else await tls.expires_ms()
-        claimed_s = self._broker.cut_participant.claimed_s
+        claimed_s, cut_maker = self._broker.cut_participant.claimed_s, self._broker.cut_maker
         full_in_s = self._broker.disk_forecast.full_in_s()
         reply.ok(
             msgspec.structs.replace(
@@ -641,6 +641,8 @@ class RequestDispatcher:
                 archive_claimed_s=-1
                 if claimed_s is None
                 else int(asyncio.get_running_loop().time() - claimed_s),
+                archive_held_bytes=0 if cut_maker is None else cut_maker.held_bytes,
+                archive_oldest_time_ms=0 if cut_maker is None else cut_maker.oldest_ms,
                 knows_no_cut=archive is not None and self._broker.cut_participant.saved_s is None,
                 settings=shown_settings(self._broker),
                 disk_full_in_s=-1 if full_in_s is None else int(full_in_s),

@@ -176,6 +176,10 @@ class BrokerDescription(Description, frozen=True):
     """
     worker_group: str = ""
     """The Ray worker group of the broker's node, or an empty string if it has none or that is unknown."""
+    archive_held_bytes: int = 0
+    """This broker's share of the bytes in the archive that only restore points still need."""
+    archive_oldest_time_ms: int = 0
+    """The time of the oldest restore point. The value is 0 except on the leader of the metadata."""
 
     _first_fields = 16
 
@@ -581,6 +585,8 @@ def describe_brokers(
                 archive_claimed_s=None
                 if status is None or status.archive_claimed_s < 0
                 else status.archive_claimed_s,
+                archive_held_bytes=0 if status is None else status.archive_held_bytes,
+                archive_oldest_time_ms=0 if status is None else status.archive_oldest_time_ms,
                 knows_no_cut=status is not None and status.knows_no_cut,
                 settings=None if status is None else status.settings,
                 disk_full_in_s=None if status is None or status.disk_full_in_s < 0 else status.disk_full_in_s,

@@ -44,6 +44,8 @@ class Archive:
         """The id of the cluster that has taken over the archive, or an empty string if none has."""
         self.bytes_written = 0
         self.errors = 0
+        self.held_volume_bytes = 0
+        """The size of the volumes that this broker will remove once the cuts that need them have expired."""
         self.chunks: Final = ChunkCache(bucket, cache_bytes)
         self.losses: Final = MissingObjects(asyncio.get_running_loop().time)
 

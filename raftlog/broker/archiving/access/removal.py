@@ -8,6 +8,7 @@ The first cut that no longer needs an object is recorded in the archive, in the 
 object::
 
     volumes/<topic id>/<partition>/<volume>.unneeded-<number of the cut>
+    volumes/<topic id>/<partition>/below-<offset>.unneeded-<number>           all volumes before the offset
     volumes/<topic id>/all.unneeded-<number of the cut>                       the topic was deleted
 
 Removal therefore works across restarts and leader changes. When that cut has become the oldest retained one,
@@ -22,10 +23,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from raftlog.archive.volume_listing import UNNEEDED
 from raftlog.broker.archiving.access.archive import Archive
 
-_UNNEEDED: Final = ".unneeded-"
-_MARKER: Final = re.compile(f"(.+){re.escape(_UNNEEDED)}([0-9a-f]{{16}})")
+_MARKER: Final = re.compile(f"(.+){re.escape(UNNEEDED)}([0-9a-f]{{16}})")
 _DELETE_BATCH_SIZE: Final = 1000
 _CONCURRENT_WRITES: Final = 16
 
@@ -79,6 +80,8 @@ class UnneededObjects:
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
         self._items: dict[str, _Item] = {}
+        self._idle_for: tuple[int, int] | None = None
+        """The (takeover cut, oldest cut) for which all items are known to be marked and not yet due."""
 
     def note(self, unneeded_items: Mapping[str, set[int]]) -> None:
         """Replace the set of archive items that are waiting to be removed.
@@ -87,7 +90,7 @@ class UnneededObjects:
             unneeded_items: Maps each item's name to the cut numbers in its removal markers. A marker is an
                 empty object that names the first cut (cluster snapshot) which does not need the item.
         """
-        now_s = asyncio.get_running_loop().time()
+        now_s, self._idle_for = asyncio.get_running_loop().time(), None
         self._items = {
             name: self._items.get(name) or _Item(now_s, set(markers))
             for name, markers in unneeded_items.items()
@@ -106,6 +109,12 @@ class UnneededObjects:
         """Return whether there is work to do: an unneeded item still lacks its removal marker, or can be
         removed now.
         """
+        # This runs every second, and restore points may hold back many thousands of items.
+        if self._idle_for == (cuts.taken, cuts.oldest) or cuts.taken < 0:
+            return False
+        if all(_unneeded_from_cut(each, cuts) > cuts.oldest for each in self._items.values()):
+            self._idle_for = cuts.taken, cuts.oldest
+            return False
         return any(
             self._needs_removal_marker(each, cuts) or _is_due(each, cuts) for each in self._items.values()
         )
@@ -125,7 +134,7 @@ class UnneededObjects:
         names = [name for name, item in self._items.items() if self._needs_removal_marker(item, cuts)]
 
         async def mark(name: str) -> None:
-            await self._archive.bucket.put(f"{name}{_UNNEEDED}{cuts.newest:016x}", b"")
+            await self._archive.bucket.put(f"{name}{UNNEEDED}{cuts.newest:016x}", b"")
             if name in self._items:
                 self._items[name].markers.add(cuts.newest)
 
@@ -149,9 +158,7 @@ class UnneededObjects:
         """
         names = list(names)
         markers = [
-            f"{name}{_UNNEEDED}{number:016x}"
-            for name in names
-            for number in sorted(self._items[name].markers)
+            f"{name}{UNNEEDED}{number:016x}" for name in names for number in sorted(self._items[name].markers)
         ]
         for some in (list(names if objects is None else objects), markers):
             for start in range(0, len(some), _DELETE_BATCH_SIZE):

@@ -128,7 +128,6 @@ class CutMaker:
     Attributes:
         kept: Decides which cuts stay in the archive.
         last_failure: Why the last attempt at a cut has failed, or an empty string.
-        held_bytes: The size of the archived log files (tails) that the newest cut does not need.
     """
 
     def __init__(self, host: CutMakerHost, part: CutParticipant) -> None:
@@ -174,7 +173,7 @@ class CutMaker:
         """The metadata index of the spare copy of the metadata that was last written to the archive."""
         self._last_scan_s = -SCAN_INTERVAL_S
         self._scan_intervals = 1.0
-        self.held_bytes = 0
+        self._held_tail_bytes = 0
         self.last_failure = ""
         self._wanted_after = -1
         """A caller of :meth:`take_cut` needs a cut from a later attempt than this, even when idle."""
@@ -220,6 +219,17 @@ class CutMaker:
                 pause_s = min(2 * max(min_pause_s, _RETRY_S), _RETRY_S_MAX) if is_costly else _RETRY_S
                 min_pause_s = pause_s
             min_pause_s = max(min_pause_s, _RUN_TO_PAUSE_RATIO * self._held_s)
+
+    @property
+    def held_bytes(self) -> int:
+        """This broker's share of the bytes that only older cuts need. The shares of all brokers add up."""
+        volumes = 0 if self._host.archive is None else self._host.archive.held_volume_bytes
+        return volumes + self._held_tail_bytes * self._is_responsible
+
+    @property
+    def oldest_ms(self) -> int:
+        """The time of the oldest restore point, or 0 unless this broker creates the cuts and knows it."""
+        return self.kept.oldest_ms * self._is_responsible
 
     @property
     def attempt(self) -> int:
@@ -425,7 +435,7 @@ class CutMaker:
         try:
             sizes, needed = await self.kept.look(), pieces.sizes
             self._scan_intervals = max(len(sizes) / TAILS_PER_SCAN_INTERVAL, 1.0)
-            self.held_bytes = max(sum(sizes.values()) - sum(needed.values()), 0)
+            self._held_tail_bytes = max(sum(sizes.values()) - sum(needed.values()), 0)
             self._lost_tails |= {tail for tail, size in needed.items() if sizes.get(tail.name, 0) < size}
             for tail in self._scrub.next(needed):
                 if not await pieces.is_tail_intact(tail):

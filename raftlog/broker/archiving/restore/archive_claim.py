@@ -15,9 +15,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import list_cuts
 from raftlog.archive.ownership import check_archive_unused, find_cut, take
+from raftlog.archive.point_settings import read_policy_or_default, write_policy
 from raftlog.archive.volumes import VOLUMES, parse_volume_name
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog
 from raftlog.errors import ArchiveInUse, ArchiveRefused, ArchiveUnavailable, ConfigError, NeedsUpgrade
@@ -141,6 +144,9 @@ class ArchiveClaim:
         old, warning = await self._compare(self._open_folder(current_url), new_volumes, new)
         if new is not None:
             await self._claim(new, now_ms, take_over=False)
+        if new is not None and old is not None and (keep_ms := (await read_policy_or_default(old)).keep_ms):
+            # The new folder need not be a copy of the old one, and must keep points for just as long.
+            await write_policy(new, replace(await read_policy_or_default(new), keep_ms=keep_ms))
         is_elsewhere = old is not None and (new is None or new.url != old.url)
         return Claim(command, old if is_elsewhere else None, (warning,) if warning else ())
 

@@ -36,7 +36,7 @@ from raftlog.errors import DamagedData, DataDirError
 from raftlog.raft.types import Append, ConfState, Entry, HardState
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.volume import Volume
-from raftlog.state.metadata import GAPS_LEVEL, METADATA_TOPIC_ID, MetadataState
+from raftlog.state.metadata import GAPS_LEVEL, METADATA_TOPIC_ID, PRODUCER_ID_BLOCK_MAX, MetadataState
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_metadata, restored_state
 from raftlog.storage.config import ReplicaSpec
@@ -86,6 +86,10 @@ async def restore_broker(
     pieces = await CutIndex.read(bucket, cut)
     before = await read_metadata(pieces)
     metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
+    if cut.abandoned:
+        # Kafka producers may still use ids from the abandoned cuts. Cut numbers never go back, so ids that
+        # are derived from them are above those of every earlier cluster.
+        metadata.next_producer_id = max(metadata.next_producer_id, cut.number * PRODUCER_ID_BLOCK_MAX)
     is_copy = archive not in (None, metadata.archive)
     metadata.archive = archive or metadata.archive
     # Check whether the data comes from a clean stop. After an interrupted restore, ``cut`` is this cluster's

@@ -345,7 +345,9 @@ class _CutCheck:
     async def _list(self, group: Group, state: PartitionState, opened: set[Volume]) -> VolumeListing:
         """List the partition's objects, and keep those of the ``opened`` bundles by name."""
         if self._volumes is None:
-            return await list_volumes(self._bucket, group, state.volumes, state.log_start, opened)
+            return await list_volumes(
+                self._bucket, group, state.volumes, state.log_start, opened, with_markers=False
+            )
         listing = VolumeListing(group, state.volumes, state.log_start, set(state.volumes))
         for each in self._volumes.get(volumes_folder(*group), ()):
             listing.add(each)

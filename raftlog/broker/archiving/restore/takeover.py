@@ -7,7 +7,7 @@ from __future__ import annotations
 import msgspec
 
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import CLEAN_STOP, RUNNING, Cut, read_cuts
+from raftlog.archive.cuts import CLEAN_STOP, RUNNING, Cut, cut_name, read_cut, read_cuts
 from raftlog.archive.ownership import takeover, try_create_cut
 from raftlog.broker.archiving.restore.cut_check import check_cut, max_abandoned_gaps
 from raftlog.errors import ArchiveInUse, DataDirError, DataNotFound
@@ -46,8 +46,8 @@ class Takeover:
         if number in (None, newest.number):
             self._verified_cut = await check_cut(self._bucket, newest, repair=repair)
             return self._verified_cut
-        cuts = await read_cuts(self._bucket)
-        older = cuts.get(number)
+        cuts = await read_cuts(self._bucket, with_tails=False)
+        older = await read_cut(self._bucket, cut_name(number)) if cuts.get(number) else None
         if older is None or not older.tails:
             raise DataNotFound(
                 f"the archive {self._bucket.url} has no cut {number} to restore from (a cut is a numbered "
@@ -124,10 +124,10 @@ class Takeover:
         """Try to create the next cut (cluster snapshot). Return it, or the competing cut if another cluster
         got its number first.
         """
+        cut = takeover(msgspec.structs.replace(verified, number=newest.number), self._cluster_id, now_ms)
         if self._number is not None and self._number < newest.number:
             abandoned = (*verified.abandoned, (self._number + 1, newest.number))
-            verified = msgspec.structs.replace(verified, abandoned=abandoned)
-        cut = takeover(msgspec.structs.replace(verified, number=newest.number), self._cluster_id, now_ms)
+            cut = msgspec.structs.replace(cut, abandoned=abandoned, abandons_stop=newest.kind == CLEAN_STOP)
         return await try_create_cut(self._bucket, cut) or cut
 
 

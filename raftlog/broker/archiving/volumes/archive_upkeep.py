@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import chain, islice
@@ -120,7 +121,7 @@ class ArchiveUpkeep:
         """List the volume files in the archive, and pass each replica its part. Returns the number of listing
         requests.
         """
-        requests = 0
+        requests, sizes = 0, Counter[str]()
         topics: dict[str, set[int]] = {}
         upkeeps = {volumes_folder(*group): upkeep for group, upkeep in self._find_upkeeps().items()}
         listings: dict[str, VolumeListing] = {}
@@ -134,6 +135,7 @@ class ArchiveUpkeep:
                 topic, _, rest = object_name.removeprefix(f"{VOLUMES}/").partition("/")
                 if _TOPIC.fullmatch(topic):  # Other names were not written by raftlog.
                     topics.setdefault(topic, set()).update([number] if rest == _ALL_FILES else [])
+                    sizes[topic] += each.size
                 if (folder := each.name.rpartition("/")[0]) in listings:
                     listings[folder].add(each)
         # A listing has no order, so a partition's files are known only when the whole listing has arrived.
@@ -142,6 +144,10 @@ class ArchiveUpkeep:
                 await upkeep.compare(listings.pop(folder))
             await asyncio.sleep(0)
         await self._note_deleted_topics(topics)
+        deleted = () if self._metadata.staged is None else self._deleted_topics.names()
+        self._archive.held_volume_bytes = sum(sizes[name.split("/")[1]] for name in deleted) + sum(
+            each.held_bytes for each in upkeeps.values()
+        )
         await self._scrub_volumes()
         return requests
 

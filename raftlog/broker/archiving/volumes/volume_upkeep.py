@@ -18,12 +18,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, aclosing
 from hashlib import sha256
 from typing import Final, Protocol
 
 from raftlog.archive.volume_listing import (
+    BELOW,
     DAMAGED,
     SUSPECT_BUNDLES_MAX,
     VolumeListing,
@@ -91,6 +93,9 @@ class VolumeUpkeep:
         compaction: the replica's compaction component.
         find_archive: returns the current archive, or None if there is none.
         find_cuts: returns the known archive cuts (cluster snapshots) that are being retained.
+
+    Attributes:
+        held_bytes: the size of the files that only older cuts need, as of this leader's last listing.
     """
 
     def __init__(
@@ -110,6 +115,7 @@ class VolumeUpkeep:
 
     def _forget(self) -> None:
         """Reset all cached knowledge about the archive."""
+        self.held_bytes = 0
         self._term = 0
         """The Raft term in which this replica most recently was the leader."""
         self._copied_volumes: set[Volume] = set()
@@ -410,6 +416,7 @@ class VolumeUpkeep:
         """
         machine, archive = self._partition.machine, self._find_archive()
         if self._partition.staged is None or archive is None:
+            self.held_bytes = 0
             return
         end = machine.volumes[-1].end_offset if machine.volumes else machine.log_start
         found = dict.fromkeys(each.name for each in listing.objects())
@@ -430,8 +437,29 @@ class VolumeUpkeep:
             return
         if self._unneeded_objects is None:
             self._unneeded_objects = UnneededObjects(archive)
+        self.held_bytes = listing.unneeded_bytes(unneeded)
+        stale_markers += self._apply_range_markers(listing, unneeded)
         self._unneeded_objects.note(unneeded)
         self._stale_markers, self._has_more_expired = stale_markers, listing.has_more_expired
+
+    def _apply_range_markers(self, listing: VolumeListing, unneeded: dict[str, set[int]]) -> list[str]:
+        """Add the markers for whole ranges of offsets to ``unneeded``, and return those that are obsolete.
+
+        A listing keeps only the oldest expired volumes. If the others were marked only after those are gone,
+        each round of removals would wait for all restore points to expire, and never catch up. One marker
+        therefore covers the volumes that the listing has left out.
+        """
+        taken, lowest = self._find_cuts().taken, listing.lowest_offset
+        markers = sorted(each for each in listing.range_markers if each[1] > taken)
+        offsets = [offset for offset, _, _ in markers]
+        for name, numbers in unneeded.items() if markers else ():
+            if not numbers and (at := bisect_right(offsets, base_offset_in_name(name) or 0)) < len(markers):
+                numbers.add(markers[at][1])
+        if listing.has_more_expired and listing.volumes:
+            end = min(listing.volumes[0].base_offset, listing.log_start)
+            if end > max(offsets, default=0):
+                unneeded[f"{self._folder}/{BELOW}{end:016x}"] = set()
+        return [name for offset, _, name in listing.range_markers if offset <= lowest]
 
     async def _find_needed_names(self, names: Collection[str]) -> set[str]:
         """Return a set that contains each of these object names if the applied or the staged state needs it.

@@ -1,0 +1,63 @@
+"""Finds the archive, the data directory and the options of a stopped cluster, in the records on the nodes."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import ray
+from msgspec.structs import replace
+from ray.exceptions import RayError
+
+from raftlog.actors.broker_processes import alive_nodes
+from raftlog.actors.data_dirs import KnownDataDir, recorded_data_dirs
+from raftlog.actors.options import probe_options
+from raftlog.actors.start_records import StartRecord, read_here
+from raftlog.client.cluster.options_file import configured_data_dir, with_options_file
+from raftlog.client.cluster.start_options import StartOptions
+from raftlog.config import BrokerConfig
+from raftlog.errors import RequestTimeout
+
+_TIMEOUT_S: Final = 120.0
+
+
+def last_start_options(name: str) -> StartOptions:
+    """Return the options with which to restore a stopped cluster. Ray must be initialised.
+
+    They are those of the options file if there is one, and otherwise those of the cluster's last start. If no
+    node remembers the cluster, they are the defaults.
+
+    Raises:
+        RequestTimeout: A node did not respond.
+    """
+    options, data_dir = with_options_file(StartOptions(name=name)), configured_data_dir(name)
+    task = ray.remote(_read_records)
+    refs = [task.options(**probe_options(node_id)).remote(name, data_dir) for node_id in alive_nodes()]
+    if refs and ray.wait(refs, num_returns=len(refs), timeout=_TIMEOUT_S)[1]:
+        raise RequestTimeout(f"a node did not report how cluster {name!r} was last started")
+    found: list[tuple[KnownDataDir | None, StartRecord | None]] = []
+    for ref in refs:
+        try:
+            found.append(ray.get(ref))
+        except RayError:  # raftlog need not be installed on the nodes that a label selector excludes.
+            continue
+    place = max((each for each, _ in found if each), key=lambda each: each.used_ms, default=None)
+    record = max((each for _, each in found if each), key=lambda each: each.sequence, default=None)
+    config: dict[str, Any] = {"archive": place.archive} if place and place.archive else {}
+    if record is not None and options.options_file is None:
+        config |= {key: value for key, value in record.options.items() if key in BrokerConfig.model_fields}
+        others = (record.options.keys() - config.keys()) & set(StartOptions.__struct_fields__)
+        options = replace(options, **{key: record.options[key] for key in others})
+    if record is not None and place is not None and data_dir is None:
+        # A start would not choose this directory by itself after an interrupted restore has emptied it.
+        options = replace(options, data_dir=place.data_dir)
+    return replace(options, config=config | BrokerConfig.given_in(options.config))
+
+
+def _read_records(name: str, data_dir: str | None) -> tuple[KnownDataDir | None, StartRecord | None]:
+    """Return where the cluster last ran on this node, and the record of that start."""
+    places = [
+        each.place for each in recorded_data_dirs(name, data_dir or "") if each.is_asked or not data_dir
+    ]
+    place = max(places, key=lambda each: each.used_ms, default=None)
+    folder = data_dir or (place and place.data_dir)
+    return place, read_here(folder) if folder else None

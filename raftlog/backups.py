@@ -1,0 +1,74 @@
+"""Lists, verifies and restores the points in an archive. These functions need no running cluster.
+
+The methods of a Log, such as ``keep_points`` and ``mark_point``, manage the points of a running cluster.
+"""
+
+from __future__ import annotations
+
+import time
+
+from msgspec.structs import replace
+
+from raftlog.archive.open_bucket import open_cluster_folder
+from raftlog.archive.point import Point, PointName, RestorePlan, Verification
+from raftlog.archive.points import list_points
+from raftlog.broker.archiving.restore.point_check import plan_restore, verify_point
+from raftlog.client import connect
+from raftlog.client.cluster.io_thread import io_thread
+
+__all__ = ["points", "restore", "verify"]
+
+
+def points(archive: str, *, name: str = "default", topic: str | None = None) -> list[Point]:
+    """Return a cluster's restore points, oldest first.
+
+    Args:
+        archive: The URL of the archive, as it was passed to ``raftlog.start``.
+        name: The name of the cluster.
+        topic: Return only the points that have this topic, with its id and its end offsets.
+    """
+    return io_thread().call(list_points(open_cluster_folder(archive, name), topic))
+
+
+def verify(
+    archive: str, point: PointName | None = None, *, name: str = "default", all_data: bool = False
+) -> Verification:
+    """Check that a restore point is complete. This only reads, so the cluster may be running.
+
+    Args:
+        archive: The URL of the archive, as it was passed to ``raftlog.start``.
+        point: A name, a cut number or a time. The default is the newest cut.
+        name: The name of the cluster.
+        all_data: Also download the older records of ordinary topics, instead of only listing their files.
+
+    Raises:
+        DataNotFound: There is no such point.
+    """
+    bucket = open_cluster_folder(archive, name)
+    return io_thread().call(verify_point(bucket, point, int(time.time() * 1000), all_data=all_data))
+
+
+def restore(archive: str, to: PointName, *, name: str = "default", dry_run: bool = False) -> RestorePlan:
+    """Restore a stopped cluster to a point, and start it with the options of its last start.
+
+    The brokers' folders are renamed and not deleted. To undo the restore, restore to "before-restore".
+
+    Args:
+        archive: The URL of the archive, as it was passed to ``raftlog.start``.
+        to: A name, a cut number or a time.
+        name: The name of the cluster.
+        dry_run: Only return what the restore would do. The cluster may then be running.
+
+    Raises:
+        DataNotFound: There is no such point.
+        AlreadyRunning: The cluster is running. Call ``raftlog.shutdown`` first.
+    """
+    plan = io_thread().call(plan_restore(open_cluster_folder(archive, name), to, int(time.time() * 1000)))
+    if not dry_run:
+        from raftlog.actors.launch import check_stopped
+        from raftlog.actors.stopped_cluster import last_start_options
+
+        check_stopped(name)
+        options = replace(last_start_options(name), archive=archive, cut=plan.point.cut, restores=True)
+        connect.start(replace(options, take_over=plan.was_shut_down)).close()
+    return plan

@@ -1,0 +1,161 @@
+"""Verifies a restore point, and describes what restoring it would do. Nothing here writes to the archive."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.cut_survey import CutSurvey
+from raftlog.archive.cuts import (
+    CLEAN_STOP,
+    Cut,
+    cut_name,
+    cut_number,
+    list_cuts,
+    newest_readable_cut,
+)
+from raftlog.archive.point import PointName, RestorePlan, Verification
+from raftlog.archive.point_settings import read_marks, read_policy
+from raftlog.archive.points import last_saved_cut, resolve_point
+from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
+from raftlog.archive.volumes import is_volume_intact
+from raftlog.broker.archiving.restore.cut_check import check_cut
+from raftlog.errors import DamagedData
+from raftlog.security.acls import ANY_HOST, Acl, Pattern
+from raftlog.state.metadata import MetadataState
+from raftlog.util.units import format_rounded_size
+
+_CONCURRENT_VOLUMES: Final = 8
+
+
+async def verify_point(
+    bucket: Bucket,
+    name: PointName | None,
+    now_ms: int,
+    *,
+    all_data: bool = False,
+    progress: Callable[[str], None] = lambda _: None,
+) -> Verification:
+    """Check that the archive has everything that a point needs, and that every name still has its cut.
+
+    Args:
+        name: The point, or None for the newest one.
+        all_data: Also download the volumes of ordinary topics, and compare their checksums.
+        progress: Called with a description of how far the download has come.
+
+    Raises:
+        DataNotFound, ConfigError, DamagedData: The point's cut could not be found or read.
+    """
+    marks = await read_marks(bucket)  # A mark is younger than its cut, so list the marks first.
+    numbers = {cut_number(each.name) for each in await list_cuts(bucket)}
+    point, cut = await resolve_point(bucket, max(numbers, default=0) if name is None else name, now_ms)
+    problems = [
+        f"the point {each.name} is lost, because {cut_name(each.cut)} is gone"
+        for each in marks
+        if each.cut not in numbers and each.expires_ms > now_ms
+    ]
+    try:
+        await read_policy(bucket)
+    except DamagedData as error:
+        problems.append(error.message)
+    try:
+        problems += await _find_losses(bucket, cut)
+        if all_data:
+            problems += await _check_volumes(bucket, cut, progress)
+    except DamagedData as error:
+        problems.append(error.message)
+    if problems and cut.number not in {cut_number(each.name) for each in await list_cuts(bucket, cut.number)}:
+        problems = [f"cut {cut.number} expired while it was being verified: mark a point, and verify that"]
+    return Verification(point, tuple(dict.fromkeys(problems)))
+
+
+async def _find_losses(bucket: Bucket, cut: Cut) -> tuple[str, ...]:
+    # What an earlier restore has left behind is not a defect of this cut.
+    return (await check_cut(bucket, replace(cut, missing=()), repair=False)).missing
+
+
+async def _check_volumes(bucket: Bucket, cut: Cut, progress: Callable[[str], None]) -> list[str]:
+    problems: list[str] = []
+    read_bytes = 0
+
+    async def check(partition: ArchivedPartition, position: str) -> None:
+        nonlocal read_bytes
+        volumes = [each for each in partition.volumes if not each.is_on_disk]  # check_cut reads the others.
+        for start in range(0, len(volumes), _CONCURRENT_VOLUMES):
+            progress(f"{position}, {format_rounded_size(read_bytes)} read")
+            some = volumes[start : start + _CONCURRENT_VOLUMES]
+            checks = (is_volume_intact(bucket, partition.topic_id, partition.index, each) for each in some)
+            for volume, is_intact in zip(some, await asyncio.gather(*checks), strict=True):
+                read_bytes += volume.length
+                if not is_intact:
+                    first, last = volume.base_offset, volume.end_offset - 1
+                    problems.append(f"{partition!r} lacks the records at offsets {first} to {last}")
+
+    archived = await ArchivedTopics.read(bucket, cut)
+    topics = [each for each in (await _read_metadata(bucket, cut)).topics.values() if not each.internal]
+    partitions = [(topic, index) for topic in topics for index in range(len(topic.partitions))]
+    for number, (topic, index) in enumerate(partitions, 1):
+        try:
+            partition = await archived.partition(topic, index, "read_uncommitted")
+        except DamagedData as error:
+            problems.append(f"the volumes of {topic.name}[{index}] were not checked: {error.message}")
+        else:
+            await check(partition, f"partition {number} of {len(partitions)}")
+    return problems
+
+
+async def plan_restore(bucket: Bucket, name: PointName, now_ms: int) -> RestorePlan:
+    """Describe what restoring the whole cluster to a point would do.
+
+    Raises:
+        DataNotFound, ConfigError, DamagedData: The point cannot be restored.
+    """
+    point, cut = await resolve_point(bucket, name, now_ms)
+    losses, last = await _find_losses(bucket, cut), await last_saved_cut(bucket) or cut
+    try:
+        changes = tuple(_changes(await _read_metadata(bucket, last), await _read_metadata(bucket, cut)))
+    except DamagedData as error:
+        changes = (f"the changes of topics, users and ACLs are unknown: {error.message}",)
+    # After an interrupted restore, the newest cut belongs to a cluster that has never run.
+    newest = await newest_readable_cut(bucket, "", last.number) or last
+    has_restarted = newest.number > last.number and newest.cluster_id == last.cluster_id
+    return RestorePlan(point, changes, losses, last.wall_ms, last.kind == CLEAN_STOP and not has_restarted)
+
+
+async def _read_metadata(bucket: Bucket, cut: Cut) -> MetadataState:
+    survey = CutSurvey(bucket)
+    await survey.visit(cut)
+    return survey.metadata
+
+
+def _changes(now: MetadataState, then: MetadataState) -> Iterator[str]:
+    """Yield a sentence for each topic, user, ACL and security setting that a restore would change."""
+    for has, lacks, verb in ((then, now, "returns"), (now, then, "is removed")):
+        for name, topic in sorted(has.topics.items()):
+            if not topic.internal and lacks.topic_by_id(topic.topic_id) is None:
+                yield f"topic {name} {verb}"
+        for name in sorted(has.users.keys() - lacks.users.keys()):
+            yield f"user {name} {verb}"
+        for acl in sorted(has.acls.keys() - lacks.acls.keys()):
+            yield f"ACL {verb}: {_describe_acl(acl)}"
+    for name in sorted(now.users.keys() & then.users.keys()):
+        if now.users[name] != then.users[name]:
+            yield f"user {name} gets the earlier password back"
+    for name in sorted(now.security.keys() | then.security.keys()):
+        if now.security.get(name) != then.security.get(name):  # The value may be a secret.
+            which = "earlier" if name in then.security else "default"
+            yield f"security setting {name} goes back to its {which} value"
+
+
+def _describe_acl(acl: Acl) -> str:
+    permission, operation, resource = (
+        it.name.lower() for it in (acl.permission, acl.operation, acl.resource)
+    )
+    name = acl.name + "*" * (acl.pattern is Pattern.PREFIXED)
+    return f"{permission} {acl.principal} {operation} on {resource} {name}" + f" from {acl.host}" * (
+        acl.host != ANY_HOST
+    )

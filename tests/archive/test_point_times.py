@@ -1,0 +1,66 @@
+"""Times are read as people type them, and a missing zone is never guessed in silence."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from raftlog.archive.point_times import format_time, parse_past_time
+from raftlog.errors import ConfigError
+
+NINE = datetime(2026, 12, 28, 9, tzinfo=UTC)
+NINE_MS = int(NINE.timestamp() * 1000)
+NOW_MS = NINE_MS + 86_400_000
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        "2026-12-28 09:00Z",
+        "2026-12-28T10:00:00.000+01:00",
+        "2026/12/28 9:00 utc",
+        "2026-12-28 14:30 +0530",
+        "2026-12-28 01:00 UTC-8",
+        "2026-12-28 19:00+10",
+        "Yesterday at 4am America/New_York",
+        "1 day ago",
+        "24h",
+        "yesterday 11pm Pacific/Honolulu",
+        f"@{NINE_MS}",
+        NINE,
+    ],
+)
+def test_the_spellings_of_one_time(given, caplog):
+    assert list(parse_past_time(given, NOW_MS)) == [NINE_MS]
+    assert not caplog.text
+
+
+def test_a_time_without_a_zone_is_utc_and_says_so(caplog):
+    assert parse_past_time("09:00", NOW_MS)[0] == NOW_MS
+    assert "has no zone, so it is read as UTC" in caplog.text
+
+
+def test_a_printed_time_includes_the_moment_that_it_was_printed_for():
+    assert NINE_MS + 700 in parse_past_time(format_time(NINE_MS + 700), NOW_MS)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        "",
+        "9",
+        "12/11/2026",
+        "2026-13-01",
+        "25:00Z",
+        "13pm",
+        "08:00 CST",
+        "08:00 Mars/Base",
+        "08:00+99",
+        "10:00Z",
+        "2026-10-25 02:30 Europe/Berlin",
+        NINE.replace(tzinfo=None),
+        None,
+    ],
+)
+def test_invalid_ambiguous_and_future_times_are_rejected(given):
+    with pytest.raises(ConfigError):
+        parse_past_time(given, NOW_MS)
