@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program, check_name, check_program
 from raftlog.deployment.outcomes import DeployOutcome, outcome_of
 from raftlog.deployment.packages import check_package
-from raftlog.deployment.status import DeploymentStatus, DeployTicket, JobStatus
+from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket, JobStatus
 from raftlog.environment import Environment
 from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
 from raftlog.telemetry.visible import redact_address
@@ -222,6 +222,8 @@ class Deployment:
     def _wait_for(
         self, ticket: DeployTicket, stop_first: bool, show_progress: Callable[[str], None] = lambda _: None
     ) -> DeployOutcome:
+        if ticket.point and (warning := DeployPoint(*ticket.point).warning):
+            log.warning("%s: %s", self._name, warning)
         responded_at = time.monotonic()
         while True:
             try:

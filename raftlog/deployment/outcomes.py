@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftlog.deployment.status import DeploymentStatus, DeployTicket
+from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket
 from raftlog.deployment.wording import version_note
 from raftlog.errors import DeployFailed
 from raftlog.telemetry.visible import shell_command
@@ -29,7 +29,7 @@ def outcome_of(
     status: DeploymentStatus, ticket: DeployTicket, stop_first: bool, cluster: str = "default"
 ) -> DeployOutcome | None:
     """Return the outcome of a deploy, or None if it is still in progress."""
-    number = ticket.version
+    number, point = ticket.version, DeployPoint(*ticket.point or ("", (), ""))
     version = next((each for each in status.versions if each.number == number), None)
     if version is None:
         return DeployOutcome(status, number, True, [f"version {number} was replaced by later deploys"])
@@ -38,11 +38,13 @@ def outcome_of(
     if version.outcome == "failed":
         sentences = [version_note(version)]
         if status.version == number and status.new_version is None:
-            sentences += _way_back(status, stop_first, cluster)
+            sentences += _way_back(status, point, stop_first, cluster)
         elif status.version is not None and status.new_version is None:
             sentences.append(_fate_of_old_version(status, stop_first or version.has_opened_gate))
         return DeployOutcome(status, number, True, sentences)
     sentences = [] if ticket.is_changed else ["nothing has changed"]
+    if point.name:
+        sentences.append(f"the restore point from before version {number} is {point.name}")
     if status.state in ("paused", "held"):
         sentences.append(
             f"version {number} is stored, and starts when you resume the {status.state} deployment"
@@ -54,7 +56,7 @@ def outcome_of(
     return DeployOutcome(status, number, False, sentences)
 
 
-def _way_back(status: DeploymentStatus, stop_first: bool, cluster: str) -> list[str]:
+def _way_back(status: DeploymentStatus, point: DeployPoint, stop_first: bool, cluster: str) -> list[str]:
     stays = f"version {status.version} stays current, because it may have changed state"
     if (earlier := status.rollback_version) is None:
         return [stays]
@@ -62,10 +64,19 @@ def _way_back(status: DeploymentStatus, stop_first: bool, cluster: str) -> list[
     command = shell_command(
         "raftlog deployments rollback", status.name, to=earlier, stop_first=stop_first or None, cluster=option
     )
-    return [
-        stays,
-        f"to go back to version {earlier}, run {command}",
-    ]
+    sentences = [stays, f"to go back to version {earlier}, run {command}"]
+    if point.groups:
+        steps = [
+            shell_command("raftlog deployments pause", status.name, cluster=option),
+            *(
+                shell_command("raftlog groups rewind", each, to_point=point.name, cluster=option)
+                for each in point.groups
+            ),
+            command,
+            shell_command("raftlog deployments resume", status.name, cluster=option),
+        ]
+        sentences.append(f"to take its state and offsets back as well, instead run {', then '.join(steps)}")
+    return sentences
 
 
 def _current_state(status: DeploymentStatus) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from raftlog.client.admin.descriptions import ProcessorDescription
 from raftlog.client.admin.display import Description
@@ -120,9 +120,23 @@ class DeploymentStatus(Description, frozen=True):
     _first_fields = 14
 
 
+class DeployPoint(NamedTuple):
+    """Describes the restore point that was marked before a deploy."""
+
+    name: str
+    """The point's name, or an empty string if marking has failed."""
+    groups: tuple[str, ...]
+    """The groups of the processors that were running at that point."""
+    warning: str = ""
+
+
 class DeployTicket(Description, frozen=True):
     """The supervisor's response to a deploy or a rollback."""
 
     version: int
     is_changed: bool
     """False if this version already was the current one, or already was being deployed."""
+    point: tuple[str, tuple[str, ...], str] | None = None
+    """The fields of a :class:`DeployPoint`. They are plain values, because older clients lack that class."""
+
+    _first_fields = 2

@@ -32,6 +32,7 @@ from raftlog.deployment.declaration import (
 from raftlog.deployment.progress import stored_id
 from raftlog.deployment.protocol import Instruction, LoopId, ProgramReport
 from raftlog.deployment.reconciler import Jobs, Reconciler, unavailable
+from raftlog.deployment.restore_point import point_before
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
 from raftlog.deployment.store import DeclarationStore
 from raftlog.errors import (
@@ -123,8 +124,10 @@ class Supervisor:
         await self.check_deploy(name, program, replaces)
         digest, declaration = packages.digest_of(package), self._declaration_or_new(name)
         same = changes.unchanged_version(declaration, program, digest, timeout_s, stop_first)
-        if same is None and not _is_repeated(declaration, request):
+        is_new = same is None and not _is_repeated(declaration, request)
+        if is_new:
             changes.check_may_deploy(declaration, replaces)
+        point = await point_before(self._log, declaration, is_new=is_new)
         is_stored = same is not None and await self._is_readable(same.package)
         ref = (
             same.package
@@ -150,7 +153,7 @@ class Supervisor:
             return self._begin(declaration, number, timeout_s, stop_first, request)
 
         await self._change(name, change, creates=True)
-        return ticket
+        return replace(ticket, point=point and (point.name, point.groups, point.warning))
 
     async def rollback(
         self, name: str, to: int | None, timeout_s: float, stop_first: bool, replaces: bool, request: str

@@ -1,0 +1,42 @@
+"""Marks a restore point before a new version is deployed, so that its changes to state can be undone."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from raftlog import aio
+from raftlog.deployment.declaration import Declaration
+from raftlog.deployment.status import DeployPoint
+from raftlog.errors import NeedsUpgrade, RaftlogError
+
+MARK_TIMEOUT_S: Final = 15.0
+
+
+async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) -> DeployPoint | None:
+    """Return the point from before a version, or None if it needs none. A failure becomes a warning.
+
+    Args:
+        is_new: Whether a version is about to be added. Otherwise the caller has repeated the deploy of the
+            newest version, which may already have changed state, so its point is only looked up.
+    """
+    if declaration.current is None or not (is_new or declaration.rollout):
+        return None
+    number = max(each.number for each in declaration.versions) + is_new
+    name = f"deploy-{declaration.name}-v{number}-{declaration.uid[:6]}"
+    try:
+        async with asyncio.timeout(MARK_TIMEOUT_S):
+            kept = await log.describe_points()
+            if not (kept.keeps_points if is_new else name in kept.marks):
+                return None
+            if is_new:
+                if name in kept.marks:  # An earlier attempt was interrupted before it added the version.
+                    await log.unmark_point(name, missing_ok=True)
+                await log.mark_point(name, keep=kept.keep_ms / 1000)
+    except NeedsUpgrade:
+        return None
+    except (RaftlogError, TimeoutError) as error:
+        why = str(error) or f"the archive took longer than {MARK_TIMEOUT_S:g} s"
+        return DeployPoint("", (), f"the deploy continues without a restore point: {why}")
+    loops = declaration.version(declaration.current).loops
+    return DeployPoint(name, tuple(sorted({each.owner for each in loops if each.kind == "process"})))
