@@ -300,7 +300,7 @@ class BlockingMethods(ABC):
         """Delete a group and its committed offsets.
 
         If the group is a pipeline with :func:`raftlog.regroup`, its earlier stages are deleted too, with
-        their state and their internal topics.
+        their internal topics and the state of the whole pipeline.
 
         Raises:
             UnknownGroup, GroupNotEmpty, UnstableOffsets, ConnectionLost, RequestTimeout.
