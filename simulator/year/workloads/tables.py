@@ -16,7 +16,7 @@ from simulator.year.workloads.windows import EVENT_TIME
 from simulator.year.workloads.workload import Workload
 
 _PRICES: Final = "prices"
-_PURCHASES: Final = "purchases"
+_PURCHASES: Final = "unpriced"
 _PRICED: Final = "priced"
 _LOOKUP: Final = "lookup"
 _ROWS: Final = 2
