@@ -10,7 +10,7 @@ from raftlog import aio
 from raftlog.errors import TransactionAborted
 from simulator.year.workloads.workload import Workload
 
-_TOPIC: Final = "ledger"
+_TOPIC: Final = "transfers-log"
 """An open transaction here hides all later records, so the topic is not shared with other workloads."""
 _CRASHER: Final = "crashing writer"
 
