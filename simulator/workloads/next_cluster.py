@@ -98,7 +98,7 @@ def shut_down(cluster: SimCluster, bucket: SimBucket) -> Cut:
             ]
             if cluster.run(is_complete(bucket, tails)):
                 level = min(broker.feature_level for broker in cluster.brokers.values())
-                cluster.run(save(bucket, cluster.plan.cluster_id, level, tails, 0))
+                cluster.run(save(bucket, cluster.plan.cluster_id, level, tails, cluster.loop.wall_ms()))
                 cut = cluster.run(newest_cut(bucket))
                 assert cut is not None, "the archive has no cut, although one was just saved"
                 return cut
