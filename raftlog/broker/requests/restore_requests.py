@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
-from raftlog.broker.broker import Broker
 from raftlog.broker.coordinators import group_offsets
 from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.metadata.internal_topics import check_reserved
-from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX, check_topic
+from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX, MetadataService, check_topic
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.record_replica import ignore_result
 from raftlog.broker.requests.metadata_changes import propose_changes
@@ -29,7 +29,25 @@ from raftlog.net.rpc_restores import (
 from raftlog.net.server import Reply
 from raftlog.record.batch import TIMESTAMP_TYPE, BatchHeader, check_batch, stamp
 from raftlog.record.frame import BATCH
+from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import BeginRestore, Command, DeleteTopic, FinishRestore
+from raftlog.storage.store import BrokerStore
+
+
+class RestoreHost(Protocol):
+    """The parts of the broker that these handlers need."""
+
+    @property
+    def broker_id(self) -> int: ...
+    @property
+    def image(self) -> MetadataState: ...
+    @property
+    def metadata(self) -> MetadataService: ...
+    @property
+    def replicas(self) -> ReplicaTable: ...
+    @property
+    def store(self) -> BrokerStore: ...
+    def check_archive_is_mine(self) -> None: ...
 
 
 class RestoreRequests:
@@ -39,7 +57,7 @@ class RestoreRequests:
         handlers: The handler for each request type.
     """
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: RestoreHost) -> None:
         self._broker = broker
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             DescribeRestoresRequest: self._describe,

@@ -89,6 +89,8 @@ class TopicDescription(Description, frozen=True):
     restoring: str | None = None
     """If the topic is incomplete because it is being restored, the command that finishes the restore."""
 
+    _first_fields = 4
+
 
 class BrokerDescription(Description, frozen=True):
     """Describes one broker."""
