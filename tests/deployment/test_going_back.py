@@ -56,6 +56,13 @@ def function(**settings):
     return lambda fn: {"fn": fn} | settings
 
 
+def concurrently(fn):
+    async def call(record):
+        return fn(record)
+
+    return {"fn": call, "threads": 2, "rate_limit": 100, "time_limit": 5, "batch_records": 2}
+
+
 def in_batches(fn):
     return {"fn": lambda records: [fn(each) for each in records], "batch_size": 4}
 
@@ -84,7 +91,7 @@ SETTINGS = {
 VARIANTS = {
     "at-most-once": ("plain", function(semantics="at-most-once")),
     "no sink": ("plain", lambda fn: {"fn": lambda record: fn(record) and None, "sink": None}),
-    "threads and limits": ("plain", function(threads=2, rate_limit=100, time_limit=5, batch_records=2)),
+    "threads and limits": ("plain", concurrently),
     "transactional id": ("plain", function(transactional_id="one", transaction_timeout_ms=5000)),
     "own dead letters": ("no order", function(dead_letters="middle")),
     "no order and own dead letters": ("plain", function(order="none", dead_letters="middle")),
