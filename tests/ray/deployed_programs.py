@@ -127,6 +127,6 @@ PROGRAMS = {
 if __name__ == "__main__":
     program, name, folder = sys.argv[1:]
     # On one machine, the head unpacks the folder again when the program attaches, so this has to come first.
-    lake = Path("lake").resolve()
+    lake = str(Path("lake").resolve())
     log = raftlog.connect()
     PROGRAMS[program]()

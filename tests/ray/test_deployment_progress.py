@@ -2,6 +2,7 @@
 hung deployments are reported. The cases of a test run side by side, because they mostly wait.
 """
 
+import json
 import os
 import shutil
 import tempfile
@@ -9,6 +10,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -21,7 +23,8 @@ from raftlog.errors import DeployFailed
 
 pytestmark = pytest.mark.slow
 
-TIMEOUT_S = 120
+HANGING = ("hang", "hung-sink", "hung-restart")
+HANG_S = 60
 
 
 class Site:
@@ -47,20 +50,31 @@ class Site:
         for number, program in enumerate(programs or [name], 1):
             command = ["python", "main.py", program, name, str(self.folder)]
             env = {"env_vars": {"NUMBER": str(number)}}
+            deploy = partial(
+                raftlog.deploy, name, command, working_dir=self.folder / "code", runtime_env=env, **options
+            )
             try:
-                raftlog.deploy(
-                    name,
-                    command,
-                    working_dir=self.folder / "code",
-                    runtime_env=env,
-                    timeout=TIMEOUT_S,
-                    **options,
-                )
+                if program in HANGING:
+                    self._deploy_with_short_timeout(name, deploy)
+                else:
+                    deploy()
             except DeployFailed as error:
                 print(time.strftime("%X"), error)
                 return str(error)
             print(time.strftime("%X"), name, number, "has succeeded")
         return "succeeded"
+
+    def _deploy_with_short_timeout(self, name, deploy):
+        """Lower the timeout only after the gate, so that a slow machine has the time to start the program."""
+
+        def has_started():
+            return first.done() or (name in raftlog.deployments() and self.status(name).phase == "confirming")
+
+        with ThreadPoolExecutor(1) as pool:
+            first = pool.submit(deploy)
+            until(f"{name} has passed the gate", has_started, every_s=2)
+            deploy(timeout=HANG_S)
+            first.result()
 
     def status(self, name):
         return raftlog.deployments()[name].describe()
@@ -164,8 +178,9 @@ def test_dying_hanging_and_leaking_programs_and_temporary_tables_are_noticed(tmp
         (broker,) = brokers()
         side_by_side(run, [*restarted, *stalled, "relative-table"])
         assert (brokers(), site.status("hung-sink").restarts) == ([broker], 0)
-        health = site.nodes.run("raftlog", "health").stdout
-        assert all(f"deployment {name} is stalled" in " ".join(health.split()) for name in stalled), health
+        health = site.nodes.run("raftlog", "health", "--json").stdout
+        assert all(f"deployment {name} is stalled" in health for name in stalled), health
+        assert json.loads(health)["says"].startswith("deployment "), "the single broker is a lesser problem"
 
 
 def read_if_there(path):
