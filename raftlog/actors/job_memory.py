@@ -17,7 +17,7 @@ import ray
 
 from raftlog.actors.ray_internals import ray_private
 from raftlog.deployment.observed import Job
-from raftlog.util.units import format_rounded_size
+from raftlog.util.units import format_rounded_size, format_size
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -91,7 +91,7 @@ class MemoryGuard:
         size, job = max(measured, key=lambda each: each[0] - each[1].reserved_bytes)
         if size - job.reserved_bytes < MARGIN * memory.total_bytes:
             return
-        reserved = format_rounded_size(job.reserved_bytes) if job.reserved_bytes else "no memory"
+        reserved = format_size(job.reserved_bytes) if job.reserved_bytes else "no memory"
         self.reasons[job.id] = (
             f"raftlog killed the program because its node was nearly out of memory "
             f"({memory.used_bytes / memory.total_bytes:.0%} used): it used {format_rounded_size(size)}, and "

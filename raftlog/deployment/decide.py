@@ -26,6 +26,7 @@ from raftlog.deployment.declaration import LOOPS_STORED_MAX, Declaration, Failur
 from raftlog.deployment.observed import NOT_STARTED, SILENCE_S, Job, storable
 from raftlog.deployment.progress import Watch, stored_id
 from raftlog.deployment.verdict import CONFIRM_S
+from raftlog.deployment.wording import reserves
 
 READY_S: Final = 2.0
 """How long all loops must have waited at the gate. A program may be about to create further loops."""
@@ -221,10 +222,7 @@ def why_not_ready(declaration: Declaration, rollout: Rollout, jobs: Mapping[str,
 
 def why_pending(program: Program) -> str:
     """Say why Ray may not have started a program's job yet."""
-    amounts = {"CPU": program.num_cpus, "GPU": program.num_gpus, "memory": program.memory}
-    needs = ", ".join(
-        f"{name}: {amount:g}" for name, amount in (amounts | program.resources).items() if amount
-    )
+    needs = reserves(program)
     node = f"with free resources ({needs})" if needs else "with CPUs"
     return f"Ray has not started its job yet; it may be installing packages, or waiting for a node {node}"
 

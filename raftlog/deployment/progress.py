@@ -65,7 +65,7 @@ class Group(NamedTuple):
         elif self.lacks_success and any(each.late for each in self.loops):
             why = "its records were late"
         else:
-            why = "no record has succeeded; if one may take longer, deploy with a larger --timeout"
+            why = "no record succeeded in that time; if one may take longer, deploy with a larger --timeout"
         error = self.cause and f" (last error{self.cause})"
         return (
             f"group {self.id.group} has made no progress for {format_rounded_duration(for_s)}: {why}{error}"

@@ -45,7 +45,8 @@ def deployment_problems(statuses: Iterable[DeploymentStatus], cluster: str) -> I
     held = []
     for each in statuses:
         failure = each.last_failure
-        cause = "" if failure is None else f" ({visible(failure.error[:_ERROR_CHARS_MAX])})"
+        error = "" if failure is None else failure.error
+        cause = error and f" ({visible(error[:_ERROR_CHARS_MAX])}{'…' * (len(error) > _ERROR_CHARS_MAX)})"
         logs = shell_command("raftlog deployments logs", each.name, cluster=option)
         describe = shell_command("raftlog deployments describe", each.name, cluster=option)
         replicas = f"deployment {each.name} is down, with {each.running} of {each.replicas} replicas running"

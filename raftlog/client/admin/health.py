@@ -175,7 +175,6 @@ def judge(
         *_lost_broker_problems(cluster),
         *_drains(cluster, topics),
         *_lagging_replica_problems(all_topics, cluster),
-        *_single_node_risks(cluster, all_topics),
         *certificates(cluster),
         *_client_certificates(cluster),
         *archive_problems(cluster),
@@ -196,6 +195,8 @@ def judge(
         *(Problem("queue", "attention", *each) for each in unprotected_queues(queues, topics)),
         *(Problem("partitioner", "attention", *each) for each in mixed_partitioners(cluster)),
         *_dead_letters(dead_letters, queues, cluster.name),
+        # A small cluster has this problem for good, so it must not displace any other from the summary.
+        *_single_node_risks(cluster, all_topics),
     ]
     found.sort(key=lambda problem: problem.severity != "failing")
     return Health(found, _summary(found, cluster, all_topics)) if found else Health(found)

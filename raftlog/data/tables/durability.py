@@ -19,8 +19,8 @@ def check_durable(what: str, location: object) -> None:
         return
     if "/runtime_resources/working_dir_files/" in f"{path.resolve().as_posix()}/":
         raise ConfigError(
-            f"the {what} {location!r} is inside the deployment's temporary folder, so its rows would be lost "
-            "with the next version or node",
+            f"the {what} is inside the deployment's temporary folder, so its rows would be lost with the "
+            f"next version or node: {location!r}",
             hint="use an object store, or an absolute path that every node has",
         )
 

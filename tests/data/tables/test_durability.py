@@ -18,7 +18,7 @@ def folder(tmp_path, monkeypatch):
 
 
 def rejected(what):
-    return pytest.raises(ConfigError, match=f"the {what} .* is inside the deployment's temporary folder")
+    return pytest.raises(ConfigError, match=f"the {what} is inside the deployment's temporary folder")
 
 
 def test_only_locations_in_the_folder_of_a_deployment_are_rejected(folder, tmp_path, monkeypatch):
