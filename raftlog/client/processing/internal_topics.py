@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Container, Iterable, Mapping
 from contextlib import AsyncExitStack, aclosing
 from typing import Final, TypeAlias
 
@@ -13,7 +13,13 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.client.processing.dead_letters import EXTRA_BYTES, replication_factor_like
+from raftlog.client.processing.dead_letters import (
+    EXTRA_BYTES,
+    dead_letter_topic_for,
+    exists,
+    original_record,
+    replication_factor_like,
+)
 from raftlog.client.processing.state.layout import is_watermark
 from raftlog.client.processing.state.topic import SEGMENT_BYTES, read_batches
 from raftlog.client.processing.work import Stage, Work
@@ -22,7 +28,7 @@ from raftlog.errors import RaftlogError
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, TopicRow
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.state_records import STATE_SUFFIX
-from raftlog.record.types import TopicPartition
+from raftlog.record.types import Record, TopicPartition
 from raftlog.util.names import name_with_suffix
 
 log = logging.getLogger("raftlog.client")
@@ -32,7 +38,7 @@ TRIM_S: Final = 60.0
 _LAST_TRIM_S: Final = 5.0
 """The longest time by which that may delay the end of a worker."""
 _UNTOUCHED_OFFSETS_MAX: Final = 20_000
-"""A topic that has only had watermarks keeps its start record until this many of its offsets are used."""
+"""A topic keeps its start record until a record succeeds, or its reader has passed this many offsets."""
 _CATCH_UP_CHECK_S: Final = 0.1
 
 Offsets: TypeAlias = dict[TopicPartition, int]
@@ -85,27 +91,65 @@ async def committed_in(cluster: ClusterClient, group: str, topic: str) -> Offset
     return await GroupAdmin(cluster).committed(group, places, CALL_TIMEOUT_S)
 
 
-async def has_records(
-    cluster: ClusterClient, topic: str, starts: Offsets, ends: Offsets | None = None
-) -> bool:
-    """Return whether a topic has anything but watermarks from ``starts`` up to ``ends`` or to its end."""
+async def _read(
+    cluster: ClusterClient, topic: str, starts: Offsets, ends: Offsets | None
+) -> AsyncGenerator[list[Record], None]:
     first = await offsets_at(cluster, topic, OFFSET_EARLIEST)
     for place, end in (await offsets_at(cluster, topic, OFFSET_LATEST) if ends is None else ends).items():
         if (start := max(starts.get(place, 0), first[place])) < end:
             async with aclosing(read_batches(cluster, place, start, end)) as batches:
                 async for records in batches:
-                    if not all(map(is_watermark, records)):
-                        return True
+                    yield records
+
+
+async def has_records(
+    cluster: ClusterClient,
+    topic: str,
+    starts: Offsets,
+    ends: Offsets | None = None,
+    ignored: Container[tuple[int, int]] = (),
+) -> bool:
+    """Return whether a topic has anything but watermarks from ``starts`` up to ``ends`` or to its end.
+
+    Args:
+        ignored: the partitions and offsets of further records that do not count.
+    """
+    async with aclosing(_read(cluster, topic, starts, ends)) as batches:
+        async for records in batches:
+            if not all(is_watermark(each) or (each.partition, each.offset) in ignored for each in records):
+                return True
     return False
+
+
+async def dead_lettered(cluster: ClusterClient, topic: str) -> set[tuple[int, int]]:
+    """Return the partitions and offsets of the first records in a topic's default dead-letter topic."""
+    name, found = dead_letter_topic_for(topic), set[tuple[int, int]]()
+    if await exists(cluster, name):
+        async with aclosing(_read(cluster, name, {}, None)) as batches:
+            async for letters in batches:
+                found.update(
+                    (each.partition, each.offset)
+                    for each in map(original_record, letters)
+                    if each is not None
+                )
+                if len(found) > _UNTOUCHED_OFFSETS_MAX:
+                    break
+    return found
 
 
 async def _is_trimmed(cluster: ClusterClient, topic: str) -> bool:
     return any((await offsets_at(cluster, topic, OFFSET_EARLIEST)).values())
 
 
-async def is_untouched(cluster: ClusterClient, topic: str, position: Offsets | None = None) -> bool:
+async def is_untouched(
+    cluster: ClusterClient,
+    topic: str,
+    position: Offsets | None = None,
+    ignored: Container[tuple[int, int]] = (),
+) -> bool:
     """Return whether a reader at this position, by default the end, is known to have passed no record."""
-    return not (await _is_trimmed(cluster, topic) or await has_records(cluster, topic, {}, position))
+    # The order matters, because a worker that has just left its group may still be trimming.
+    return not (await has_records(cluster, topic, {}, position, ignored) or await _is_trimmed(cluster, topic))
 
 
 async def wait_until_caught_up(
@@ -137,7 +181,7 @@ class Trimmer:
         self._work = work
         self._own = [each for each in work.stages if each.group == work.group]
         self._checked: dict[str, Offsets] = {}
-        """For each topic, the offsets below which it has nothing left to delete but watermarks."""
+        """For each topic, the offsets below which its records are deleted or have not succeeded."""
 
     async def start(self, stack: AsyncExitStack) -> None:
         """Keep trimming until ``stack`` is closed.
@@ -181,7 +225,7 @@ class Trimmer:
         if committed != checked and (
             sum(committed.values()) > _UNTOUCHED_OFFSETS_MAX
             or await _is_trimmed(cluster, name)
-            or await has_records(cluster, name, checked, committed)
+            or await has_records(cluster, name, checked, committed, await dead_lettered(cluster, name))
         ):
             await Admin(cluster).delete_records(name, dict(committed.items()))
         self._checked[name] = committed

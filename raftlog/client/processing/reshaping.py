@@ -7,10 +7,11 @@ change is rejected before its first step, so the former program can still run.
 Unfinished records in the topic of a removed stage never block a change, which may be the return from a failed
 deploy. They are outputs of a function that the program no longer has, so no other stage can process them:
 
-- If the next stage has not processed any record, the stage is *taken back*: its sources are read again from
+- If no record has succeeded in the next stage, the stage is *taken back*: its sources are read again from
   its start record (``stage_start``).
 - Otherwise nothing says which source records they came from, and the topic is *kept* for a later program that
   has the stage again. Meanwhile the pipeline's group holds the position in it, and ``health`` reports it.
+  A topic is also kept for its dead letters, which could be neither listed nor reported without it.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.queues import QueueAdmin
@@ -30,21 +32,30 @@ from raftlog.client.admin.stages import describe_kept, stages_in
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC
+from raftlog.client.processing.dead_letters import dead_letter_topic_for
 from raftlog.client.processing.internal_topics import (
     Offsets,
     committed_in,
     create_internal_topics,
+    dead_lettered,
     has_records,
     is_untouched,
     offsets_at,
     partitions_for,
 )
-from raftlog.client.processing.retries import is_listed
+from raftlog.client.processing.retries import is_listed, retry_topic_for
 from raftlog.client.processing.stage_start import Start, read_start
 from raftlog.client.processing.state.topic import sources_of_state, stored_progress
 from raftlog.client.processing.work import Stage, Work
 from raftlog.errors import ConfigError, GroupNotEmpty, StateMismatch, UnknownGroup, UnknownQueue, UnknownTopic
-from raftlog.net.rpc import OFFSET_EARLIEST, DeleteOffsetsRequest, DescribeGroupsRequest, GroupRow, TopicRow
+from raftlog.net.rpc import (
+    OFFSET_EARLIEST,
+    OFFSET_LATEST,
+    DeleteOffsetsRequest,
+    DescribeGroupsRequest,
+    GroupRow,
+    TopicRow,
+)
 from raftlog.record.state_records import REGROUPED_SUFFIX, STATE_SUFFIX, pipeline_of, stage_of
 from raftlog.record.types import TopicPartition
 from raftlog.telemetry.visible import shell_command
@@ -77,7 +88,9 @@ class _Plan:
     """The (group, topic) pairs in which a stage stays, but another one now reads the topic."""
     positions: dict[str, Offsets] = field(default_factory=dict)
     """Where to continue in each topic that gets a new reader, or loses its reader."""
-    taken_back: set[str] = field(default_factory=set)
+    obsolete: list[str] = field(default_factory=list)
+    """The dead-letter topics whose records are all dealt with, or will be read again from their source."""
+    warnings: list[str] = field(default_factory=list)
     kept: set[str] = field(default_factory=set)
     removed: list[str] = field(default_factory=list)
     """The removed stages, each before those that it has read."""
@@ -225,8 +238,16 @@ class _Reshaper:
         in_state = await sources_of_state(cluster, stage)
         is_unfinished = await has_records(cluster, topic, position)
         plan.removed.append(stage)
-        if (in_state or is_unfinished) and (start := await self._way_back(survey, topic, position)):
-            plan.taken_back.add(stage)
+        has_letters = await self._has_dead_letters(survey, topic)
+        has_work = bool(in_state) or is_unfinished or has_letters
+        start = await self._way_back(survey, topic, position) if has_work else None
+        if not has_work or (start is not None and not start.has_older_dead_letters):
+            plan.obsolete.append(dead_letter_topic_for(topic))
+        if start is not None:
+            plan.warnings.append(
+                f"group {self._work.pipeline}: the input of the removed stage {stage} is read again. If that "
+                "stage has written dead letters, remove them, because retrying them would repeat results"
+            )
             for name in start.offsets.keys() & survey.topics.keys() & {*self._wanted, *start.inherited}:
                 plan.hand_over(name, start.offsets_in(name))
             return
@@ -237,17 +258,46 @@ class _Reshaper:
                 position[TopicPartition(topic, 0)] = 1  # drop the start record, so that the decision is final
             plan.kept.add(stage)
             plan.positions[topic] = position
+            plan.warnings.append(": ".join(describe_kept(topic)))
+        elif has_letters:
+            plan.kept.add(stage)
+            plan.positions[topic] = await offsets_at(cluster, topic, OFFSET_LATEST)
+            plan.warnings.append(
+                f"group {self._work.pipeline}: {topic} has dead letters, whose retries are processed only by "
+                "a version that has its stage"
+            )
         for name in sorted(survey.read[stage]):
             plan.hand_over(name, await committed_in(cluster, stage, name))
 
+    async def _has_dead_letters(self, survey: _Survey, topic: str) -> bool:
+        """Return whether an internal topic may have dead letters, or retries of them that are unfinished."""
+        counted = await count_dead_letters(self._cluster)
+        letters = survey.topics.get(dead_letter_topic_for(topic))
+        is_unknown = letters is not None and not counted.covers([letters.topic_id])
+        if is_unknown or any(each.topic == topic for each in counted.counts):
+            return True
+        for group in survey.read:
+            if (name := retry_topic_for(group, topic)) in survey.topics:
+                with suppress(UnknownQueue):
+                    if (await QueueAdmin(self._cluster).describe_queue(name, group)).size:
+                        return True
+        return False
+
     async def _way_back(self, survey: _Survey, topic: str, position: Offsets) -> Start | None:
         """Return a stage's start record, if reading from there again neither repeats nor loses a record."""
-        if not await is_untouched(self._cluster, topic, position):
-            return None
         if (start := await read_start(self._cluster, topic)) is None:
+            return None
+        # A dead letter is not a success, unless it has been retried.
+        is_retried = any(retry_topic_for(group, topic) in survey.topics for group in survey.read)
+        failed = (
+            () if is_retried or start.has_older_dead_letters else await dead_lettered(self._cluster, topic)
+        )
+        if not await is_untouched(self._cluster, topic, position, failed):
             return None
         for name in start.offsets:
             if name in survey.topics:
+                if survey.topics[name].topic_id.hex() != start.topic_ids[name]:
+                    return None
                 first = await offsets_at(self._cluster, name, OFFSET_EARLIEST)
                 if any(first.get(place, 0) > at for place, at in start.offsets_in(name).items()):
                     return None
@@ -335,12 +385,14 @@ class _Reshaper:
                 )
         for topic in kept:
             await Admin(self._cluster).delete_records(topic, dict(plan.positions[topic].items()))
-            log.warning("%s: %s", *describe_kept(topic))
         # A reader goes last, because a repeated attempt needs its position in the topics before it.
         for stage in reversed(plan.removed):
             await self._groups._delete_stage(stage, CALL_TIMEOUT_S, keeps_records=stage in plan.kept)
-        for stage in sorted(plan.taken_back):
-            log.info("group %s: reading the input of its removed stage %s again", self._work.pipeline, stage)
+        for topic in filter(survey.topics.__contains__, plan.obsolete):
+            with suppress(UnknownTopic):
+                await Admin(self._cluster).delete_topic(topic)
+        for warning in plan.warnings:
+            log.warning("%s", warning)
 
     async def _create_topics(self, survey: _Survey) -> None:
         """Create the internal topics, and give their readers offsets in them.

@@ -13,7 +13,8 @@ from typing import Any, Final
 import msgspec
 
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.consumer.offsets import RESETS
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, RESETS
+from raftlog.client.processing.dead_letters import dead_letter_topic_for, exists
 from raftlog.client.processing.internal_topics import Offsets, committed_in, offsets_at
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.state.layout import WATERMARK_HEADER, Forwarded, is_watermark
@@ -35,6 +36,10 @@ class Start(msgspec.Struct):
     """The first offset that the stage reads in each partition of each source."""
     inherited: list[str]
     """The sources in which the pipeline had offsets before."""
+    topic_ids: dict[str, str]
+    """The id of each source, because the offsets mean nothing in a restored or recreated topic."""
+    has_older_dead_letters: bool
+    """Whether the dead-letter topic of the internal topic is left over from an earlier topic of that name."""
 
     def offsets_in(self, topic: str) -> Offsets:
         """Return the offsets in one source."""
@@ -43,8 +48,10 @@ class Start(msgspec.Struct):
 
 async def write_start(cluster: ClusterClient, work: Work, producer: Producer) -> None:
     """Write the start record of an earlier stage, unless the stage has already done any work."""
-    start, reset = Start({}, []), RESETS[work.consumer_config().auto_offset_reset]
+    start = Start({}, [], {}, await exists(cluster, dead_letter_topic_for(str(work.sink))))
+    reset = RESETS[work.consumer_config().auto_offset_reset]
     for name in work.source:
+        start.topic_ids[name] = (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).topic_id.hex()
         committed = await committed_in(cluster, work.group, name)
         offsets = await offsets_at(cluster, name, OFFSET_EARLIEST if reset is None else reset) | committed
         start.offsets[name] = {place.partition: at for place, at in offsets.items()}
@@ -97,4 +104,6 @@ async def read_start(cluster: ClusterClient, topic: str) -> Start | None:
                     return None
                 if record.value and start is None:
                     start = msgspec.json.decode(record.value, type=Start)
+            if records and start is None:  # it would have come first, so a backlog need not be read
+                break
     return start

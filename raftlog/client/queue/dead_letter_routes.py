@@ -12,6 +12,7 @@ from typing import Final
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.queues import WORKERS
+from raftlog.client.admin.stages import stages_in
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.processing.dead_letters import (
@@ -26,6 +27,7 @@ from raftlog.client.processing.retries import find_retry_topic, retry_topic_for,
 from raftlog.client.queue.browsing import QueuePartition, current_topic
 from raftlog.errors import ConfigError, InvalidTopic, PermissionDenied, UnknownTask, UnknownTopic
 from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.state_records import pipeline_of, pipeline_of_stage
 from raftlog.record.types import Record
 
 _ADVICE_FOR_TIMERS: Final = {
@@ -50,6 +52,7 @@ class DeadLetterRoutes:
         self._topic = topic
         self._positions: dict[tuple[str, str], tuple[bool, bool] | PermissionDenied] = {}
         self._has_retry_topic: dict[tuple[str, str], bool] = {}
+        self._successors: dict[str, str] = {}
         self._prepared: dict[str, int | PermissionDenied] = {}
         """The number of partitions of each group's retry topic, once it is ready."""
 
@@ -76,6 +79,9 @@ class DeadLetterRoutes:
             return None
         is_of_processor = await self._is_of_processor(letter, self._topic)
         positions = await self._positions_of(self._topic, group)
+        if positions == (False, False) and is_of_processor and kind is None:
+            group = await self._successor_of(group)
+            positions = await self._positions_of(self._topic, group)
         if positions == (False, False) and (is_of_processor or (group != WORKERS and not _is_unfit(letter))):
             raise UnknownTask(
                 f"cannot retry the record, because group {group!r} has no position in topic {self._topic!r}: "
@@ -92,6 +98,20 @@ class DeadLetterRoutes:
                 f"cannot retry the record: topic {self._topic!r} has no partition {original.partition}"
             )
         return group
+
+    async def _successor_of(self, group: str) -> str:
+        """Return the one stage of the group's pipeline that reads the topic now, or else the group itself."""
+        if group not in self._successors:
+            pipeline = pipeline_of_stage(group) or group
+            topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
+            stages = pipeline, *stages_in((each.name for each in topics), pipeline)
+            readers = [
+                each for each in stages if await self._positions_of(self._topic, each) == (True, False)
+            ]
+            # A pipeline also holds the position in the internal topic of a removed stage, without reading it.
+            is_clear = len(readers) == 1 and pipeline_of(self._topic) is None
+            self._successors[group] = readers[0] if is_clear else group
+        return self._successors[group]
 
     async def _is_of_processor(self, letter: Record, topic: str) -> bool:
         if PROCESSOR_HEADER in added_headers(letter):

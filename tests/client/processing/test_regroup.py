@@ -282,7 +282,6 @@ def test_in_a_replay_an_idle_partition_follows_the_others(world: World, workers:
         world.start(total, node, (regroup("in", hourly), "out", "g"), event_time=EventTime(0, idle="2s"))
     world.loop.run_for(10)
     world.write([(b"rare", b"", 0)], partition=1)
-    world.loop.run_for(1.5)  # Until the next stage hears of this record, it does not wait for the partition.
     world.write([(b"busy", b"", hour * HOUR) for hour in range(4)], partition=0)
     world.loop.run_for(20)
     assert [each[-1] for each in world.windows()] == [2, 1, 1]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import threading
 from collections.abc import Iterator
 from itertools import count as numbers
@@ -221,7 +222,7 @@ def test_going_back_may_be_interrupted_at_each_deletion(world: World, monkeypatc
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", [BY_VALUE, regroup(BY_VALUE)], ids=["one stage", "two stages"])
-@pytest.mark.parametrize("why", ["partly processed", "other outputs", "retention"])
+@pytest.mark.parametrize("why", ["partly processed", "other outputs", "retention", "recreated"])
 def test_records_that_cannot_be_taken_back_wait_for_their_stage(world: World, why: str, source: Any) -> None:
     feed(world, 0)
     if why == "partly processed":
@@ -231,6 +232,10 @@ def test_records_that_cannot_be_taken_back_wait_for_their_stage(world: World, wh
         world.create("audit")
         source = regroup(source.source, lambda record: [by_value(record), Output(b"", topic="audit")])
         fail(world, source)
+    elif why == "recreated":
+        fail(world, source)
+        world.ask(lambda log: log.delete_topic("in"))
+        world.create("in", 2)
     else:
         fail(world, source)
         world.ask(lambda log: log.delete_records("in", {("in", 0): 1}))
@@ -243,6 +248,45 @@ def test_records_that_cannot_be_taken_back_wait_for_their_stage(world: World, wh
     assert "unprocessed records" in problem
     world.process(by_value, names=(source, "out", "g"))
     assert (results(world), problems(world)) == (list(range(12)), [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("failed", "fixed"), [(regroup("in", broken), "in"), ("in", BY_VALUE)])
+def test_a_retried_dead_letter_goes_to_the_present_reader(world: World, failed: Any, fixed: Any) -> None:
+    feed(world, 0)
+    world.process(broken, names=(failed, "out", "g"), retries=0)
+    world.process(by_value, names=(fixed, "out", "g"))
+    world.ask(lambda log: log.retry_dead_letters("in", "all"))
+    world.process(by_value, names=(fixed, "out", "g"))
+    assert results(world) == list(range(6))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{}, {"event_time": EventTime("1h")}])
+def test_an_internal_topic_stays_until_its_dead_letters_are_processed(world: World, settings: Any) -> None:
+    topic = "raftlog.stage.g.in.regrouped"
+    feed(world, 0)
+    world.process(by_value, names=NAMES, **settings)
+    feed(world, 6)
+    world.process(broken, names=NAMES, retries=0, **settings)
+    world.process(by_value, **settings)
+    assert [each.count for each in world.describe().dead_letters] == [6]
+    assert problems(world) == []
+    world.ask(lambda log: log.retry_dead_letters(topic, "all"))
+    for source in ("in", BY_VALUE, "in"):
+        world.process(by_value, names=(source, "out", "g"), **settings)
+    assert results(world) == list(range(12))
+    assert topic not in world.topics()
+
+
+@pytest.mark.slow
+def test_a_version_that_has_only_written_dead_letters_is_taken_back(world: World) -> None:
+    for start in (0, 6):
+        feed(world, start)
+        world.process(broken, names=(regroup(SPOILT), "out", "g"), retries=0)
+        world.process(by_value)
+    assert results(world) == list(range(12))
+    assert not any("stage" in each for each in world.topics())
 
 
 def test_a_stop_lets_the_later_stages_finish(world: World) -> None:
@@ -286,3 +330,41 @@ def test_a_deployment_stops_the_stages_in_order(
     until("the first stage has ended", lambda: own.report().loops[0].state == "ended")
     may_finish.set()
     assert work.wait(PATIENCE_S).records_in == 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_two_replicas_go_through_good_and_failed_deploys_while_records_arrive(seed: int) -> None:
+    rng, sent = random.Random(seed), []
+    shapes = ["in", BY_VALUE, NAMED, regroup(NAMED), regroup(regroup("in"), by_value, "named")]
+    settings = {"event_time": EventTime("1h", idle="2s")} if seed % 2 else {}
+
+    async def keep_feeding() -> None:
+        async with world.log("feeder") as log, log.producer() as producer:
+            while not is_over:
+                sent.append(len(sent))
+                await producer.send("in", b"%d" % sent[-1], b"%d" % sent[-1])
+                await asyncio.sleep(rng.uniform(0, 0.4))
+
+    async def replica(node: str, source: Any, function: Any) -> None:
+        await asyncio.sleep(rng.uniform(0, 0.05))
+        async with world.log(node) as log, log.process(source, "out", "g", function, **settings):
+            await asyncio.sleep(4)
+
+    def deploy(source: Any, function: Any) -> None:
+        replicas = [world.loop.run_as(node, replica(node, source, function)) for node in "ab"]
+        while not all(each.done() for each in replicas):
+            world.loop.run_for(0.5)
+        for each in replicas:
+            each.result()
+
+    with World(partitions=2, seed=seed) as world:
+        is_over = False
+        world.loop.run_as("feeder", keep_feeding())
+        for shape in rng.sample(shapes, 3):
+            deploy(shape, by_value)
+            deploy(rng.choice([regroup("in", spoil, "bad"), regroup(shape, spoil, "bad")]), broken)
+            deploy(shape, by_value)
+        is_over = True
+        deploy(shape, by_value)
+        assert (results(world), problems(world)) == (sent, [])

@@ -167,6 +167,13 @@ class PartitionState:
             return Promise(None, limit, self.has_ended)
         return Promise(mark, limit if limit > mark else None, self.has_ended)
 
+    def must_forward_now(self, promise: Promise) -> bool:
+        """Return whether the next stage should receive this promise without the usual delay."""
+        if self.forwarded is None or self.has_ended or self.is_drained:
+            return True
+        # Until the next stage hears that the partition is active again, it does not wait for its records.
+        return self.forwarded.idle_limit is not None and promise.idle_limit is None
+
     def has_work(self) -> bool:
         """Return whether a timer is due, or a record can be processed."""
         return self.store.first_timer(self.watermark) is not None or self.has_next_record()

@@ -43,7 +43,7 @@ STEP_S: Final = 1.0
 PAUSED_STEP_S: Final = 0.25
 """A step that waits for a failed call or for the rate limit is committed once it is this old."""
 FORWARD_S: Final = 1.0
-"""The shortest time between two watermark records of a worker, except at the start and the end."""
+"""The shortest time between two watermark records of a worker, unless a partition has urgent news."""
 REPORT_S: Final = 1.0
 
 ReadRetried: TypeAlias = Callable[[TopicPartition, int], Awaitable[list[Record]]]
@@ -229,7 +229,7 @@ class StateSource:
                         each.kind in ("record", "timer") and not each.is_dead for each in some
                     )
         promises = self._unforwarded()
-        is_urgent = any(part.forwarded is None or part.has_ended or part.is_drained for part in promises)
+        is_urgent = any(part.must_forward_now(each) for part, each in promises.items())
         if not (is_urgent or calls.is_winding_down or now >= self._forward_at):
             promises = {}
         affected = [part for part in self._parts.values() if part.is_changed or part in promises]
