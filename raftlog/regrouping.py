@@ -62,7 +62,7 @@ def regroup(
             for ``log.process``, a window or a join. With None, the records keep their keys, and only move to
             the partitions in which the other sources have those keys.
         name: Identifies the stage, and may contain letters, digits, "_" and "-". The default is the
-            name of the first source topic, and of the field. See docs/REGROUP.md for names that would clash.
+            name of the first source topic. A field is appended to either, as in "sales-by-item".
         state: Gives ``fn`` a state for each key of ``source``, as in ``log.process``.
         hold: How much older than its record or timer an output may be, if ``fn`` sets the timestamps itself.
         value_deserializer: Converts the values for ``fn``. By default, that of ``log.process`` is used.
@@ -77,7 +77,10 @@ def regroup(
     if isinstance(fn, str):
         fn = name_of(path_of(fn, "fn"))
     elif not (fn is None or callable(fn)):
-        raise ConfigError(f"fn must be a field name, a function, a window, a join or None, got {fn!r}")
+        raise ConfigError(
+            f"fn must be a field name, a function, a window, a join or None, got {fn!r}",
+            hint="to group by several fields, pass a function that returns Output(value, key=...)",
+        )
     if not (name is None or (isinstance(name, str) and _NAME.fullmatch(name))):
         raise ConfigError(f"name must consist of letters, digits, '_' and '-', got {name!r}")
     settings = {"state": state, "value_serializer": value_serializer}

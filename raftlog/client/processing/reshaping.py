@@ -343,7 +343,7 @@ class _Reshaper:
         return self._mismatch(
             f"the stages of group {self._work.pipeline} have changed, so the state that {group} has built "
             f"from {topic!r} cannot carry over",
-            "if a stage has only got another name, pass its former name= to regroup; otherwise ",
+            "if a function has only got another stage name, pass its former name= to regroup; otherwise ",
         )
 
     def _mismatch(self, problem: str, first_advice: str = "") -> StateMismatch:

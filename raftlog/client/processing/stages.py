@@ -111,12 +111,12 @@ class _Planner:
                     raise ConfigError(
                         f"{each!r} is an internal topic of this pipeline, and not a valid source"
                     )
-            elif each.name in self.taken:
-                raise ConfigError(f"each regroup of a pipeline needs its own name, got {each.name!r} twice")
-            elif each.name is not None:
-                self.taken.add(each.name)
-            else:
+            elif each.name is None:
                 self.unnamed.update({_base_name(each), _name_with_function(each)})
+            elif (name := _with_field(each.name, each)) in self.taken:
+                raise ConfigError(f"each regroup of a pipeline needs its own name, got {name!r} twice")
+            else:
+                self.taken.add(name)
 
     def add_sources(
         self, sources: Sequence[str | Regrouped], reader: object, *, feeds_table: bool
@@ -130,7 +130,7 @@ class _Planner:
 
     def _add(self, node: Regrouped, *, feeds_table: bool) -> str:
         topics = self.add_sources(node.source, node.fn, feeds_table=feeds_table)
-        name = node.name or self._default_name(node)
+        name = self._default_name(node) if node.name is None else _with_field(node.name, node)
         group = stage_group(self.group, name)
         sink = group + REGROUPED_SUFFIX
         try:
@@ -184,7 +184,12 @@ class _Planner:
 
 def _base_name(node: Regrouped) -> str:
     topic = next(each for each in _walk(node.source) if isinstance(each, str)).replace(".", "-")
-    return f"{topic}-by-{_as_name(node.fn)}" if isinstance(node.fn, str) else topic
+    return _with_field(topic, node)
+
+
+def _with_field(name: str, node: Regrouped) -> str:
+    """Add the field to a stage's name, so that the state for one field never continues with another."""
+    return f"{name}-by-{_as_name(node.fn)}" if isinstance(node.fn, str) else name
 
 
 def _name_with_function(node: Regrouped) -> str:

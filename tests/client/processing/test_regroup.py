@@ -71,6 +71,11 @@ def test_stages_are_named_after_their_first_topic_and_numbered() -> None:
     ]
 
 
+def test_the_field_is_also_part_of_a_chosen_name() -> None:
+    first, _ = plan_stages(regroup("in", "item", name="s"), "out", "g", by_value, None, {})
+    assert first.work.group == "raftlog.stage.g.s-by-item"
+
+
 def test_fields_and_named_functions_identify_their_stages_in_any_order() -> None:
     functions = {"in-by-order-item": "order.item", "in-by_value": by_value, "in-repr": repr}
     for names in permutations(functions):
