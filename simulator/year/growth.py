@@ -38,6 +38,7 @@ MAY_GROW: Final = (
     MayGrow("_Reader._cache", "A process keeps the newest 32 MiB of the task results that it has read."),
     MayGrow("_Reader._offsets", "A process remembers where 100,000 task results are.", limit=100_000),
     MayGrow("MixedPartitioners._sampled_ms", "A time for each producer, emptied at 10,000.", limit=10_000),
+    MayGrow("_Evidence.murmur2_only", "Up to 26 keys for each topic with several partitions.", limit=26 * 5),
     MayGrow("PartitionQueues._markers", "The newest 256 to 512 transaction markers.", limit=512),
     MayGrow(".seg bytes", "This topic has no retention, and each election adds an entry.", "*.late", 10_000),
     MayGrow(

@@ -8,6 +8,8 @@ from contextlib import ExitStack, suppress
 from random import Random
 from typing import Final
 
+from kio.schema.errors import ErrorCode
+
 from raftlog import aio
 from raftlog.record.frame import Buffer
 from simulator.checks.history import Place
@@ -27,6 +29,12 @@ from simulator.year.workloads.workload import Workload
 _TOPIC: Final = "kafka"
 _MEMBER: Final = "kafka-member"
 _SHARER: Final = "kafka-sharer"
+_BACKOFF_S: Final = 0.1
+_COORDINATOR_MOVED: Final = (
+    ErrorCode.not_coordinator,
+    ErrorCode.coordinator_not_available,
+    ErrorCode.coordinator_load_in_progress,
+)
 
 
 class _ProtocolInvariants(KafkaInvariants):
@@ -118,8 +126,19 @@ class Kafka(Workload):
                         self._has_uncommitted = True
                         for record in records:
                             self._read.arrive(record.value)
-                        await member.commit({0: records[-1].offset + 1})
+                        await self._commit(member, records[-1].offset + 1)
                         self._has_uncommitted = False
+
+    async def _commit(self, member: GroupMember, offset: int) -> None:
+        """Commit an offset, and retry as real clients do if the coordinator has moved."""
+        while True:
+            try:
+                return await member.commit({0: offset})
+            except Refused as error:
+                if error.code not in _COORDINATOR_MOVED:
+                    raise
+            self.site.counts["Kafka commits repeated"] += 1
+            await asyncio.sleep(_BACKOFF_S)
 
     async def _join_share_group(self) -> None:
         """Poll for a while, because a share group starts at the end of the topic when it first fetches."""
