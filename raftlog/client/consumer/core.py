@@ -226,7 +226,8 @@ class ConsumerCore:
     def take(self, records_max: int) -> list[Record]:
         """Take up to ``records_max`` buffered records, and advance the positions past them.
 
-        The records count as delivered once the caller sets ``assignment.undo`` to None.
+        The records of each partition are adjacent. They count as delivered once the caller sets
+        ``assignment.undo`` to None.
 
         Raises:
             DeserializationError, CorruptFrame, CorruptBatch, OffsetOutOfRange, LogTruncated, UnknownTopic:

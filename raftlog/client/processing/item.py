@@ -28,7 +28,8 @@ class Item(msgspec.Struct, Generic[RecordT], eq=False, gc=False):
     record: RecordT
     value: bytes | None = None
     """The function's result, if that was plain bytes. It stands for one output with the record's key, and
-    saves constructing an ``Output``, which costs more than a cheap function.
+    saves constructing an ``Output``, which costs more than a cheap function. For a timer, the output also
+    has the timer's timestamp.
     """
     outputs: Sequence[Output] = ()
     is_dead: bool = False
@@ -56,6 +57,15 @@ class Item(msgspec.Struct, Generic[RecordT], eq=False, gc=False):
     """Whether the function has reordered a batch with this record."""
     reason: tuple[str, str] = ("", "")
     """The error and the traceback that are logged when the item's dead letter is committed."""
+    size: int = 1
+    """The number of records. One item stands for a whole run that named aggregates have added at once."""
+
+    def all_outputs(self) -> Sequence[Output]:
+        """Return the outputs, also if ``value`` stands for them."""
+        if self.value is None:
+            return self.outputs
+        at = self.record.timestamp_ms if self.kind == "timer" else None
+        return [Output(self.value, self.record.key, timestamp_ms=at)]
 
     def adopt_verdict(self, trial: Item[Any]) -> None:
         """Become the dead letter that a trial of the same record has become."""

@@ -45,7 +45,7 @@ from raftlog.client.processing.source import POLL_S, MakeSource, RejectedOutput
 from raftlog.client.processing.stage_start import check_destinations, write_start
 from raftlog.client.processing.state.source import StateSource
 from raftlog.client.processing.status_reporter import reporting_status
-from raftlog.client.processing.work import Output, ProcessStats, Work
+from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.deployment.gate import GatedLoop
 from raftlog.errors import (
@@ -348,9 +348,10 @@ class ProcessLoop:
         await self._source.finish(items)
         self._work.note_step("committed")
         busy_before_s, self._busy_at_commit_s = self._busy_at_commit_s, self._calls.running.busy_s(clock())
-        batches = max(len(items) / self._config.batch_records, 1)
+        count = len(items) if self._config.event_time is None else sum([item.size for item in items])
+        batches = max(count / self._config.batch_records, 1)
         self._may_overlap = (self._busy_at_commit_s - busy_before_s) / batches < OVERLAPPED_CALLS_S_MAX
-        if len(items) >= self._config.batch_records:
+        if count >= self._config.batch_records:
             self._writing_s += clock() - started_at - (self._busy_at_commit_s - calls_busy_s)
         elif self._config.semantics == "exactly-once":
             self._marker_prompt.schedule(producer._manager.partitions_awaiting_markers)
@@ -359,12 +360,16 @@ class ProcessLoop:
     def _count(self, items: _Items) -> None:
         others = [item for item in items if item.value is None]
         stats = self.stats
-        stats.records_in += len(items) - len(others)
-        stats.records_out += len(items) - len(others)
-        stats.succeeded += len(items) - len(others)
+        plain, timers = len(items) - len(others), 0
+        if self._config.event_time is not None:  # the outputs of records need timestamps, so none is plain
+            plain, timers = 0, plain
+        stats.records_in += plain
+        stats.records_out += plain + timers
+        stats.succeeded += plain
+        stats.timers_fired += timers
         for item in others:
             if item.kind in ("record", "late"):
-                stats.records_in += 1
+                stats.records_in += item.size
             if item.is_dead:
                 stats.dead_letters += 1
                 self._report.log_dead_letter(item, asyncio.get_running_loop().time())
@@ -372,7 +377,7 @@ class ProcessLoop:
                 stats.late += 1
             else:
                 stats.records_out += len(item.outputs)
-                stats.succeeded += item.kind == "record"
+                stats.succeeded += item.size if item.kind == "record" else 0
                 stats.timers_fired += item.kind == "timer"
         if stats.records_in >= LOGGED_DEAD_LETTERS_MAX and not self._warned_at_count:
             self._warn_if_all_failed()
@@ -403,7 +408,7 @@ class ProcessLoop:
     async def _handle_rejection(self, item: Item[Any], error: RaftlogError) -> None:
         """Deal with an output that passed its check after the call, but that the producer has rejected."""
         if not self._calls.policy.is_counting:
-            outputs = list(item.outputs) if item.value is None else [Output(item.value, item.record.key)]
+            outputs = list(item.all_outputs())
             try:
                 await self._check.check_after_lookup(outputs)
             except FailedResult:

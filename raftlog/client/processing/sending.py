@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
-from itertools import filterfalse
+from itertools import filterfalse, groupby
 from typing import Any, Final
 
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -13,7 +14,6 @@ from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.output_check import is_unrelated_to_record
 from raftlog.client.processing.source import RejectedOutput
-from raftlog.client.processing.work import Output
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import InvalidRecord, RaftlogError, UnknownTopic
 from raftlog.net.rpc import OFFSET_LATEST
@@ -22,6 +22,8 @@ PROMPT_AFTER_S: Final = 0.002
 """How long a worker waits for its next transaction before it prompts the partitions for their markers."""
 PROMPTED_PARTITIONS_MAX: Final = 16
 """Each prompted partition sends requests of its own, so wider transactions are left to the coordinator."""
+_BATCH_RECORDS_MIN: Final = 32
+"""With fewer results for each partition of the sink, sending them apart from others makes tiny batches."""
 _PLAIN_TYPES: Final = {bytes, type(None)}
 
 
@@ -35,11 +37,31 @@ async def send_outputs(
     apart = [item for item in items if item.is_dead and item.outputs[0].topic != sink]
     others = list(filterfalse(set(apart).__contains__, items)) if apart else items
     if sink is not None and await _send_as_batch(producer, sink, others):
-        items = apart
+        return await _send_each(producer, sink, apart)
+    route = None if sink is None else producer._core.route(sink)
+    count_min = math.inf if route is None else _BATCH_RECORDS_MIN * len(route.topic.partitions)
+    # The records of a batch share a timestamp, as the results of windows with the same end do.
+    for at, group in groupby(items, lambda item: item.record.timestamp_ms if item.kind == "timer" else None):
+        some = list(group)
+        if (
+            sink
+            and at is not None
+            and len(some) >= count_min
+            and await _send_as_batch(producer, sink, some, at)
+        ):
+            continue
+        if (rejected := await _send_each(producer, sink, some)) is not None:
+            return rejected
+    return None
+
+
+async def _send_each(
+    producer: Producer, sink: str | None, items: Sequence[Item[Any]]
+) -> RejectedOutput | None:
     for item in items:
         topic = None
         try:
-            for each in item.outputs if item.value is None else [Output(item.value, item.record.key)]:
+            for each in item.outputs if item.value is None else item.all_outputs():
                 topic = each.topic or sink
                 assert topic is not None, "OutputCheck ensures that every output has a topic"
                 await producer.send(
@@ -53,20 +75,24 @@ async def send_outputs(
     return None
 
 
-async def _send_as_batch(producer: Producer, sink: str, items: Sequence[Item[Any]]) -> bool:
+async def _send_as_batch(
+    producer: Producer, sink: str, items: Sequence[Item[Any]], timestamp_ms: int | None = None
+) -> bool:
     """Send all outputs in one call, which takes a third of the time, and return True.
 
-    Send nothing and return False if an output has more than a key and a value, or might be rejected. The
-    caller then sends the outputs one by one, which also shows whose output is rejected.
+    Send nothing and return False if an output has more than a key, a value and this timestamp, or might be
+    rejected. The caller then sends the outputs one by one, which also shows whose output is rejected.
     """
     values, keys = [], []
     for item in items:
         if item.value is not None:
+            if item.kind == "timer" and item.record.timestamp_ms != timestamp_ms:
+                return False
             values.append(item.value)
             keys.append(item.record.key)
             continue
         for each in item.outputs:
-            if each.topic or each.headers or each.partition is not None or each.timestamp_ms is not None:
+            if each.topic or each.headers or each.partition is not None or each.timestamp_ms != timestamp_ms:
                 return False
             values.append(each.value)
             keys.append(each.key)
@@ -77,7 +103,7 @@ async def _send_as_batch(producer: Producer, sink: str, items: Sequence[Item[Any
     if not producer._core.fits(sink, _longest(values) + _longest(keys)):
         return False
     try:
-        await producer.send_batch(sink, values, None if keyless else keys)
+        await producer.send_batch(sink, values, None if keyless else keys, timestamp_ms=timestamp_ms)
     except InvalidRecord:  # raised before anything is buffered, for example if the sink requires keys
         return False
     for item in items:

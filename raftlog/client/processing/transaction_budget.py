@@ -49,9 +49,14 @@ class TransactionBudget:
         self.deadline = asyncio.get_running_loop().time() + DEFER_S
         self._records = self._bytes = 0
 
-    def spend(self, items: Sequence[Item[Any]]) -> None:
-        """Count finished items that the transaction will hold."""
-        self._records += len(items)
+    def spend(self, items: Sequence[Item[Any]], entries: int = 0) -> None:
+        """Count finished items that the transaction will hold.
+
+        Args:
+            entries: how many entries of state the runs among the items have changed. A run is a single item
+                and keeps none of its records, so its entries count in their place.
+        """
+        self._records += len(items) + entries
         if self._records < self._records_max:
             self._bytes += _size_of(items)
 

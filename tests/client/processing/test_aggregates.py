@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raftlog import EventTime, Record, agg, joins, windows
+from raftlog import EventTime, Record, agg, joins, regroup, windows
 from raftlog.client.processing.arguments import describe_work
 from raftlog.client.processing.state_table import StateFormat, window_results
 from raftlog.errors import ConfigError, InvalidField, ProcessingFailed, StateMismatch
@@ -233,3 +233,43 @@ def test_records_of_another_source_do_not_show_that_a_name_is_right(world, caplo
     world.loop.run_for(30.0)
     assert "the call for other[0] offset 0 has been failing" in caplog.text
     assert "dead letter:" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "window", [SUM, windows.tumbling("1s", lambda n, _: n + 1, 0)], ids=["named", "function"]
+)
+def test_results_that_are_sent_in_batches_keep_their_order_and_timestamps(world, window):
+    opened = [
+        (b"%02d" % key, at)
+        for at, keys in ((999, 2), (1999, 40), (2999, 2), (3999, 40))
+        for key in range(keys)
+    ]
+    world.write((key, encoded(at, 1), 0) for key, at in [*opened, (b"late", 0), (b"last", 9999)])
+    stats = world.process(window, event_time=TIME)
+    assert [(each.key, each.timestamp_ms) for each in world.records()] == opened
+    assert (stats.records_in, stats.succeeded, stats.late) == (86, 85, 1)
+    assert (stats.records_out, stats.timers_fired) == (84, 84)
+
+
+@pytest.mark.slow
+def test_a_window_that_the_sink_rejects_keeps_its_results_for_a_retry(world):
+    long = "x" * 5000
+    world.ask(lambda log: log.alter_topic("out", {"max_message_bytes": 4096}))
+    world.write((b"%d" % key, encoded(1, x), 0) for key, x in enumerate(["a", long, "b", "c"]))
+    world.write([(b"0", encoded(5000, "d"), 0)])
+    world.process(window := windows.tumbling("1s", agg.last("x")), event_time=TIME)
+    assert [json.loads(each) for each in world.values("in.dead")] == [[[0, 1000, long]]]
+    world.ask(lambda log: log.alter_topic("out", {"max_message_bytes": 8192}))
+    world.ask(lambda log: log.retry_dead_letters("in"))
+    world.process(window, event_time=TIME)
+    assert values_of(world.records()) == ["a", "b", "c", long]
+
+
+@pytest.mark.slow
+def test_regrouped_records_keep_the_time_from_their_field():
+    with StateWorld(partitions=2) as world:
+        world.write((b"%d" % at, encoded(at, 1 + at % 2), 0) for at in range(0, 2000, 25))
+        world.process(SUM, "drain", (regroup("in", "x"), "out", "g"), event_time=TIME)
+        assert sorted(world.windows()) == [
+            (b"%d" % x, at, at + 1000, 20 * x) for x in (1, 2) for at in (0, 1000)
+        ]

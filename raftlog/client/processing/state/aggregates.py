@@ -120,11 +120,20 @@ class Mean(Aggregate):
         float(value)  # the result is a float, so this rejects an integer that is too large for one
         if stored is None:
             return ["agg.mean", value, 1]
-        stored[1] += value
-        stored[2] += 1
-        if type(stored[1]) is float:
+        return ["agg.mean", _finite(stored[1] + value), stored[2] + 1]
+
+    def _fold(
+        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
+    ) -> None:
+        sum(values, 0.0)  # like float(), this raises for an integer that is too large
+        for key, value in zip(keys, values, strict=True):
+            if (stored := by_key[key]) is None:
+                by_key[key] = ["agg.mean", value, 1]
+            else:
+                stored[1] += value
+                stored[2] += 1
+        for stored in filter(None, by_key.values()):
             _finite(stored[1])
-        return stored
 
     def _merge(self, earlier: Any, later: Any) -> Any:
         return ["agg.mean", _finite(earlier[1] + later[1]), earlier[2] + later[2]]

@@ -13,11 +13,13 @@ from raftlog.client.processing.evidence import blame, recheck
 from raftlog.client.processing.item import TIMER_HEADER
 from raftlog.client.processing.output import Converter
 from raftlog.client.processing.runner import Raised, retry_signal
+from raftlog.client.processing.state.closing import Closer
+from raftlog.client.processing.state.folding import Folder
 from raftlog.client.processing.state.function import KeyedFunction, PlainFunction
 from raftlog.client.processing.state.layout import MAIN, address_of, split_address, value_of
 from raftlog.client.processing.state.operator import LATE, Effect, Operator, Scope, Update
 from raftlog.client.processing.state.partition import RETRIED_SLOT, PartitionState, TimerRecord
-from raftlog.client.processing.state.window_operators import FixedWindows
+from raftlog.client.processing.state.window_operators import FixedWindows, WindowOperator
 from raftlog.client.processing.work import Output, Work
 from raftlog.errors import InvalidField, InvalidRecord
 from raftlog.record.time_field import TimeField
@@ -47,7 +49,7 @@ class StateCall:
         function: Callable[..., Any],
         converter: Converter,
         check: Callable[[list[Output]], list[Output]] = lambda outputs: outputs,
-        sink_accepts: Callable[[bytes, bytes | None], bool] = lambda value, key: False,
+        sink_accepts: Callable[[bytes, bytes | None], bool] | None = None,
     ) -> None:
         config = work.config
         self.work: Final = work
@@ -55,14 +57,15 @@ class StateCall:
         self._deserialized = converter.input_of
         self._outputs_of = self._effect_of
         self._check = check
-        self._sink_accepts = sink_accepts
+        self.sink_accepts: Final = sink_accepts or (lambda value, key: False)
         # With event time, an output also needs the timestamp of its record.
         self._keeps_bytes = converter.keeps_bytes and config.event_time is None
         self._event_time = config.event_time
         self._regrouped = work.regrouped
         self.time_max = FOREVER - 1
         """The highest valid event time."""
-        self._bytes_max = 0
+        self.bytes_max = 0
+        """The size limit of an entry together with its address."""
         self._last_timed: Record | None = None
         """The latest record for which the timestamp function has worked."""
         self._has_slots = isinstance(function, Operator)
@@ -75,10 +78,14 @@ class StateCall:
         else:
             has_time = config.event_time is not None
             self.operator = KeyedFunction(function, config.state, has_event_time=has_time)
+        self.folder = Folder.of(self.operator, work)
+        """The shortcut for runs of records, if the operator has one."""
+        self.closer = Closer(function) if isinstance(function, WindowOperator) and sink_accepts else None
+        """The shortcut for due windows. Its outputs have no other check than ``sink_accepts``."""
 
     def update_limits(self, now_ms: int, record_bytes_max: int) -> None:
         """Take note of the worker's clock, and of the current size limit of the state topic."""
-        self._bytes_max = record_bytes_max - RECORD_OVERHEAD_BYTES
+        self.bytes_max = record_bytes_max - RECORD_OVERHEAD_BYTES
         if self._event_time is not None and self._event_time.lateness_ms is not None:
             self.time_max = now_ms + AHEAD_MS
 
@@ -128,7 +135,7 @@ class StateCall:
 
     def call(self, part: PartitionState, record: Record, at: int | None = None) -> Effect:
         """Return the effect of a timer, or of a record whose event time is ``at`` or else its timestamp."""
-        scope = Scope(part, record.key or b"", self._bytes_max, self._deserialized, self._outputs_of)
+        scope = Scope(part, record.key or b"", self.bytes_max, self._deserialized, self._outputs_of)
         if type(record) is TimerRecord:
             effect = self._effect_of(self._on_timer(scope, record), record)
         else:
@@ -136,7 +143,7 @@ class StateCall:
                 record = msgspec.structs.replace(record, timestamp_ms=at)
             if (made := self.operator.on_record(scope, record)) is None:
                 return scope
-            if type(made) is bytes and self._keeps_bytes and self._sink_accepts(made, record.key):
+            if type(made) is bytes and self._keeps_bytes and self.sink_accepts(made, record.key):
                 scope.value = made
                 return scope
             if made is LATE:
@@ -161,7 +168,7 @@ class StateCall:
         if not isinstance(self.operator, FixedWindows):
             return None
         deserialized = None if self.work.config.value_deserializer is None else self._deserialized
-        return self.operator.updater(part, self._bytes_max, deserialized)
+        return self.operator.updater(part, self.bytes_max, deserialized)
 
     def _effect_of(self, made: Any, record: Record) -> Effect:
         if made is None:

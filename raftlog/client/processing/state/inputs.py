@@ -101,6 +101,16 @@ class Input:
         self.waiting.extend(records)
         self.note_active(now_ms)
 
+    def pass_records(self, count: int) -> None:
+        """Move past the first waiting records, none of which is a retried dead letter."""
+        waiting = self.waiting
+        self.offset, self.first_time = waiting[count - 1].offset + 1, None
+        if count == len(waiting):
+            waiting.clear()
+        else:
+            for _ in range(count):
+                waiting.popleft()
+
     def add_retried(self, records: list[Record]) -> None:
         """Put retried dead letters ahead of the waiting records."""
         self.waiting.extendleft(reversed(records))

@@ -18,10 +18,10 @@ LATE: Final = object()
 """What :meth:`Operator.on_record` returns for a record that comes too late."""
 
 Update: TypeAlias = Callable[[Record], tuple[bytes, bytes] | Literal[False]]
-"""A cheaper form of :meth:`Operator.on_record`, for a record that only changes the value of one entry.
+"""A cheaper form of :meth:`Operator.on_record`, for a record that only creates or changes one entry.
 
-The function returns the entry's address and the new entry, which must keep its timer. For any other record,
-it returns False without running user code. It is called only while no timer is due.
+The function returns the entry's address and the new entry. An existing entry must keep its timer. For any
+other record, it returns False without running user code. It is called only while no timer is due.
 """
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
-from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
@@ -26,7 +26,7 @@ from raftlog.client.processing.state.topic import StateTopic
 from raftlog.client.processing.work import Work
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED
-from raftlog.record.types import TopicPartition
+from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import FOREVER
 
 log = logging.getLogger("raftlog.client")
@@ -35,6 +35,20 @@ LOOKUP_S: Final = 1.0
 """The interval at which the topics' metadata and the inputs' ends are refreshed."""
 UPSTREAM_GRACE_MS: Final = 10_000
 """How long a drain waits for a previous stage whose last run was not a drain, in case it is just starting."""
+_PLACE: Final = attrgetter("topic", "partition")
+
+
+def _by_partition(records: list[Record]) -> Iterator[list[Record]]:
+    """Split the records of one poll, in which those of each partition are adjacent."""
+
+    def is_elsewhere(record: Record) -> bool:
+        return _PLACE(record) != _PLACE(records[start])
+
+    start = 0
+    while start < len(records):
+        stop = bisect_left(records, True, start, key=is_elsewhere)
+        yield records[start:stop]
+        start = stop
 
 
 class OwnedPartitions:
@@ -214,8 +228,8 @@ class OwnedPartitions:
                     (core.pause if is_paused else core.resume)([source.place])
         records = await self._reader.poll(self._work.config.batch_records)
         self.has_backlog = len(records) == self._work.config.batch_records
-        for (topic, index), run in groupby(records, attrgetter("topic", "partition")):
-            source, some = self._parts[index].input_of(topic), list(run)
+        for some in _by_partition(records):
+            source = self._parts[some[0].partition].input_of(some[0].topic)
             if some[0].offset < source.offset:
                 raise self._topic.advice.went_back(source.place)
             if source.stop is not None and some[-1].offset >= source.stop:

@@ -111,7 +111,7 @@ class TimeReport:
             self._last_late = late[-1]
         if not self._recent or self._recent[-1][0] != now // _BUCKET_S:
             self._recent.append([int(now // _BUCKET_S), 0, 0])
-        self._recent[-1][1] += len(late) + [item.kind for item in items].count("record")
+        self._recent[-1][1] += len(late) + sum([item.size for item in items if item.kind == "record"])
         self._recent[-1][2] += len(late)
         self._late_total += len(late)
         if now >= self._late_warned_at + LATE_WARNING_S:

@@ -243,7 +243,7 @@ class StateSource:
         """Add a step's items to the transaction, and return whether another step may precede the commit."""
         for part, some in step.items.items():
             self._deferred.setdefault(part, []).extend(some)
-            self._budget.spend(some)
+            self._budget.spend(some, step.folded_entries[part])
         state_bytes = sum(part.store.changed_bytes for part in self._deferred)
         # A step that empties the inputs is not full if timers have pushed some records out of the one before.
         has_backlog = step.is_full or (step.is_complete and self._owned.has_backlog)

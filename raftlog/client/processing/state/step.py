@@ -3,15 +3,18 @@
 :meth:`Step.run` runs on the thread of the user's function, and has the partitions to itself meanwhile. The
 watermark advances record by record, so the results do not depend on where one step ends and the next begins.
 A step pauses at a call that fails, and ``failures`` finds out what becomes of that call.
+
+``_consume`` and ``_fire`` can process any record and timer. Windows have shortcuts with the same results,
+which leave everything unusual to those two methods.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, Final
 
@@ -19,29 +22,36 @@ import msgspec
 
 from raftlog.client.processing.call_watch import CallWatch
 from raftlog.client.processing.evidence import Code, Success
-from raftlog.client.processing.item import TIMER_HEADER, Item
+from raftlog.client.processing.item import TIMER_HEADER, TIMER_OFFSET, Item
 from raftlog.client.processing.runner import Convert, Raised, unconverted
 from raftlog.client.processing.state.call import StateCall
+from raftlog.client.processing.state.closing import Closed, Closer
+from raftlog.client.processing.state.columns import Columns
+from raftlog.client.processing.state.folding import Folder
 from raftlog.client.processing.state.inputs import Input
 from raftlog.client.processing.state.layout import (
     KEY_PREFIX,
     LATE_SUFFIX,
     NEW_FORMAT,
+    SLOT_PREFIX,
     forwarded_in,
     is_watermark,
+    timer_of,
 )
 from raftlog.client.processing.state.operator import Effect, Update
 from raftlog.client.processing.state.partition import PartitionState, TimerRecord
 from raftlog.client.processing.state.values import NeedsNewFormat
 from raftlog.client.processing.state.verdicts import Verdicts
 from raftlog.client.processing.work import Output
-from raftlog.errors import InvalidRecord
+from raftlog.errors import InvalidField, InvalidRecord
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER
 from raftlog.util.names import name_with_suffix
 
 _OUTPUTS: Final = attrgetter("outputs")
 _VALUE: Final = attrgetter("value")
+_SLOT_AT: Final = -9
+"""The address of a window ends with a slot of eight bytes, and one byte for that length."""
 
 
 class _Paused(Exception):
@@ -63,7 +73,7 @@ class Step:
         call: StateCall,
         verdicts: Verdicts,
         partitions: Iterable[PartitionState],
-        reject: Callable[[Item[Record], Exception], None],
+        reject: Callable[[Item[Record], BaseException], None],
     ) -> None:
         config = call.work.config
         self.items: Final[dict[PartitionState, list[Item[Record]]]] = {each: [] for each in partitions}
@@ -75,6 +85,11 @@ class Step:
         """The failure at which the latest run has paused."""
         self.successes = 0
         """The number of calls that have succeeded in the latest run."""
+        self.folded_entries: Final = Counter[PartitionState]()
+        """How many entries runs of records have added to the next commit."""
+        self._columns: dict[PartitionState, Columns] = {}
+        self._unfoldable_to: dict[PartitionState, int] = {}
+        """The last offset of a run that was discarded, and whose records are processed one at a time."""
         self._timer_successes = 0
         self._timers_had_outputs = False
         self._state_call = call
@@ -132,7 +147,8 @@ class Step:
 
     def _records_had_outputs(self) -> bool:
         items = list(chain.from_iterable(self.items.values()))
-        return any(map(_VALUE, items)) or any(
+        # With event time, only the results of windows are plain values.
+        return (self._event_time is None and any(map(_VALUE, items))) or any(
             item.kind == "record" and not item.is_dead for item in filter(_OUTPUTS, items)
         )
 
@@ -142,13 +158,22 @@ class Step:
         self._converts = self._operator.converts_main_entries and part.version >= NEW_FORMAT
         self._call_in_partition = partial(self._state_call.call, part)
         only = inputs[0] if len(inputs) == 1 else None
-        update = self._state_call.updater(part) if self._verdicts.is_empty else None
+        folder, closer, verdicts = self._state_call.folder, self._state_call.closer, self._verdicts
+        update = self._state_call.updater(part) if folder is None else None
         while self._room > 0 and self.successes < self._permits and not self.is_cut_short:
             item: Item[Record] | None
             if (timer := first_timer(part.watermark)) is not None:
+                if closer is not None and verdicts.are_all_used and self._close_windows(part, closer):
+                    continue
                 item = self._fire(part, *timer)
             elif only is not None and only.waiting and part.overrun is None:
-                if update is not None and not self._consume_simple(part, only, update):
+                if folder is not None and verdicts.are_all_used and self._consume_run(part, only, folder):
+                    continue
+                if (
+                    update is not None
+                    and verdicts.are_all_used
+                    and not self._consume_simple(part, only, update)
+                ):
                     continue
                 item = self._consume(part, only)
             elif part.has_next_record():
@@ -181,7 +206,7 @@ class Step:
         elif self._event_time is None:
             self._call(part, item, record.timestamp_ms)
         elif not isinstance(at := self._time_of(source) if self._extracts_time else record.timestamp_ms, int):
-            if not self._adopt_verdict(part, item):
+            if not (self._adopt_verdict(part, item) or self._reject_if_witnessed(part, item, at)):
                 source.first_time = None
                 self.current, self.failure = item, at
                 raise _Paused
@@ -218,7 +243,7 @@ class Step:
         waiting, items, store, call = source.waiting, self.items[part], part.store, self._watch.call
         if source.retried or (timer := store.first_timer(FOREVER)) is None:
             return True
-        due_at, time_max = timer[0], self._state_call.time_max  # an update sets no timer
+        due_at, time_max = timer[0], self._state_call.time_max
         for _ in range(min(len(waiting), self._room, self._permits - self.successes)):
             record = timed = waiting[0]
             if record.key is None or (record.headers and is_watermark(record)):
@@ -235,7 +260,8 @@ class Step:
                 if change is not None:  # see _run
                     self.failure = change
                 raise _Paused
-            store.update(change[0], change[1])
+            if store.update(change[0], change[1]):
+                due_at = min(due_at, timer_of(change[1]) or 0)
             part.note_time(source, at)
             waiting.popleft()
             source.first_time, source.offset = None, record.offset + 1
@@ -245,6 +271,63 @@ class Step:
             if part.watermark > due_at or self.is_cut_short:
                 break
         return False
+
+    def _consume_run(self, part: PartitionState, source: Input, folder: Folder) -> bool:
+        """Add a run of the input's first records to named aggregates, and return whether there was one."""
+        waiting, store, call = source.waiting, part.store, self._state_call
+        if source.retried or not source.watermark <= part.watermark < FOREVER:
+            return False
+        if waiting[0].offset <= self._unfoldable_to.get(part, -1):
+            return False
+        count_max = min(self._room, self._permits - self.successes)
+        columns = self._columns.get(part)
+        if columns is None or waiting[0].offset > columns.records[-1].offset:
+            columns = self._columns[part] = folder.parse(list(islice(waiting, count_max)))
+        start = columns.position_of(waiting[0])
+        stop = min(columns.next_irregular(start), start + count_max)
+        run = folder.find_run(part, columns.times, start, stop, call.time_max)
+        if not (count := run.stop - start):
+            return False
+        last = columns.records[run.stop - 1]
+        if (changes := folder.changes(store.entries, columns, run, call.bytes_max)) is None:
+            self._unfoldable_to[part] = last.offset
+            return False
+        changed_before = len(store.undo)
+        for entries, timer in changes:
+            if timer is not None:
+                store.update_all(timer, entries)
+            else:
+                for address, entry in entries.items():
+                    store.put(address, entry)
+        self.folded_entries[part] += len(store.undo) - changed_before
+        for position in run.late:  # the copy of a late record has the watermark that the record has met
+            part.note_time(source, max(columns.times[start : position + 1]))
+            self._set_aside(part, item := Item(columns.records[position]))
+            self.items[part].append(item)
+            start = position
+        part.note_time(source, max(columns.times[start : run.stop]))
+        if added := count - len(run.late):
+            self.items[part].append(Item(last, size=added))
+        source.pass_records(count)
+        self.successes += added
+        self._room -= count
+        return True
+
+    def _reject_if_witnessed(self, part: PartitionState, item: Item[Record], failure: Raised) -> bool:
+        """Make a dead letter of a record with an invalid field if a later record is known to be valid.
+
+        The failure policy would reach the same verdict, but pausing for it costs as much as 1,000 records.
+        """
+        columns = self._columns.get(part)
+        is_invalid = item.kind == "record" and isinstance(failure.error, InvalidField)
+        if (
+            is_invalid
+            and self._state_call.work.waits_out_outages
+            and columns
+            and columns.has_valid_after(item.record)
+        ):
+            self._reject(item, failure.error)
+        return item.is_dead
 
     def _time_of(self, source: Input) -> int | Raised:
         """Return the time of an input's first record, or the failure to extract it."""
@@ -318,6 +401,47 @@ class Step:
             self._apply(part, timer.key or b"", self._state_call.after_failed_timer(part, timer))
         return item
 
+    def _close_windows(self, part: PartitionState, closer: Closer) -> bool:
+        """Close due windows until one of them needs ``_fire``, and return whether any has closed."""
+        store, items, accepts = part.store, self.items[part], self._state_call.sink_accepts
+        topic, key_at, room = part.inputs[0].place.topic, len(SLOT_PREFIX), self._room
+        call = self._watch.call
+
+        def close(timer: Record) -> Closed:
+            return closer.close(key, entry)
+
+        for _ in range(min(room, self._permits - self.successes)):
+            if (due := store.first_timer(part.watermark)) is None or self.is_cut_short:
+                break
+            at, address = due
+            if address[:key_at] != SLOT_PREFIX:  # the key is still in the old format
+                break
+            key, entry = address[key_at:_SLOT_AT], store.entries[address]
+            timer = TimerRecord(topic, part.index, TIMER_OFFSET, at, key, None, (), address[_SLOT_AT:-1])
+            item = self.current = Item(timer, kind="timer")
+            if closer.runs_user_code or not (closed := closer.close_plain(key, entry)):
+                if (closed := call(close, timer, unconverted)) is None:  # see _run
+                    raise _Paused
+                if type(closed) is Raised:
+                    self.failure = closed
+                    raise _Paused
+                if not closed or type(closed[1]) is not bytes:
+                    break
+            value, new_key, rest = closed
+            if not accepts(value, new_key):
+                break
+            if new_key is key:
+                item.value = value
+            else:
+                item.outputs = [Output(value, new_key, timestamp_ms=at)]
+            store.replace_first_timer(rest)
+            items.append(item)
+            self._room -= 1
+            self.successes += 1
+            self._timer_successes += 1
+            self._timers_had_outputs = True
+        return self._room < room
+
     def _call_timer(self, part: PartitionState, item: Item[Record]) -> None:
         successes = self.successes
         self._call(part, item, item.record.timestamp_ms)
@@ -354,6 +478,8 @@ class Step:
             if type(effect) is Raised:
                 if isinstance(effect.error, NeedsNewFormat):
                     raise effect.error.error from None
+                if self._reject_if_witnessed(part, item, effect):
+                    return
                 self.failure = effect
                 raise _Paused
             self.successes += effect.ran_user_code

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, insort
-from collections.abc import Iterator, KeysView, Sequence
+from collections.abc import Collection, Iterable, Iterator, KeysView, Mapping, Sequence
+from itertools import compress
 from typing import Final
 
 from raftlog.client.processing.state.layout import split_address, timer_of
@@ -18,6 +19,11 @@ _SPACE: Final = ord(" ")
 def _growth(address: bytes, old: bytes | None, new: bytes | None) -> int:
     """Return by how many bytes the state grows when an entry is added, replaced or deleted."""
     return (0 if new is None else len(address) + len(new)) - (0 if old is None else len(address) + len(old))
+
+
+def _size_of(addresses: Iterable[bytes], entries: Collection[bytes | None]) -> int:
+    """Return the size of those entries that exist, together with their addresses."""
+    return sum(map(len, compress(addresses, entries))) + sum(map(len, filter(None, entries)))
 
 
 class Store:
@@ -55,12 +61,44 @@ class Store:
             else:
                 self._replace(address, old, entry)
 
-    def update(self, address: bytes, entry: bytes) -> None:
-        """Do the same as :meth:`put`, but faster, for an entry that exists and keeps its timer."""
-        if address in self.undo:
-            self.entries[address] = entry
-        else:
-            self.put(address, entry)
+    def update(self, address: bytes, entry: bytes) -> bool:
+        """Do the same as :meth:`put`, but faster, for an entry that is new or keeps its timer.
+
+        Return whether the entry is new.
+        """
+        old = self.entries.get(address)
+        if address not in self.undo:
+            self.undo[address] = old
+            self.changed_bytes += len(address) + len(entry)
+        if old is None:
+            self._replace(address, None, entry)
+            return True
+        self.entries[address] = entry
+        return False
+
+    def update_all(self, timer: int, changes: Mapping[bytes, bytes]) -> None:
+        """Do the same as :meth:`update` for many entries with this timer, in a store that is not ordered."""
+        entries, undo, timers = self.entries, self.undo, self._timers
+        for address, entry in changes.items():
+            if (old := entries.get(address)) is None:
+                heapq.heappush(timers, (timer, address))
+            if address not in undo:
+                undo[address] = old
+                self.changed_bytes += len(address) + len(entry)
+            entries[address] = entry
+        if len(timers) > 2 * len(entries) + _STALE_TIMERS_MIN:
+            self._drop_stale_timers()
+
+    def replace_first_timer(self, entry: bytes | None) -> None:
+        """Do the same as :meth:`put`, but faster, for the address that :meth:`first_timer` has just returned.
+
+        The entry must be None, or have another timer.
+        """
+        old = self.entries[address := heapq.heappop(self._timers)[1]]
+        if address not in self.undo:
+            self.undo[address] = old
+            self.changed_bytes += len(address) + len(entry or b"")
+        self._replace(address, old, entry)
 
     def load(self, address: bytes, entry: bytes | None) -> None:
         """Apply a committed record of the state topic."""
@@ -78,8 +116,8 @@ class Store:
     def clear_undo(self) -> None:
         """Make the current entries those to which :meth:`roll_back` returns."""
         # Count once for each commit, because doing so in `put` would slow down every call.
-        get = self.entries.get
-        self.committed_bytes += sum(map(_growth, self.undo, self.undo.values(), map(get, self.undo)))
+        current = list(map(self.entries.get, self.undo))
+        self.committed_bytes += _size_of(self.undo, current) - _size_of(self.undo, self.undo.values())
         self.undo.clear()
         self.changed_bytes = 0
 
@@ -134,7 +172,9 @@ class Store:
         """Return the time and address of the earliest timer, if it is earlier than ``before``."""
         timers = self._timers
         while timers and timers[0][0] < before:
-            if timer_of(self.entries.get(timers[0][1])) == timers[0][0]:
+            at, address = timers[0]
+            entry = self.entries.get(address, b"")
+            if entry.startswith(b"%d " % at) or timer_of(entry) == at:  # the first test is only faster
                 return timers[0]
             heapq.heappop(timers)
         return None

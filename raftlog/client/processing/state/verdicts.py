@@ -31,6 +31,13 @@ class Verdicts:
         self._final: dict[CallId, Item[Record]] = {}
         self._provisional: dict[tuple[int, bytes], dict[CallId, tuple[int, Item[Record]]]] = {}
         """By partition and key, each outcome with the watermark that its call has seen."""
+        self._unused: set[CallId] = set()
+        """The final outcomes that no step has reached since they were added, or since the last rollback."""
+
+    @property
+    def are_all_used(self) -> bool:
+        """Whether no outcome concerns a call that is still to come, so that a step may take shortcuts."""
+        return not (self._provisional or self._unused)
 
     def add_provisional(self, part: PartitionState, item: Item[Record]) -> None:
         """Remember the outcome of a call that has seen the partition as it is now."""
@@ -41,6 +48,7 @@ class Verdicts:
     def add_final(self, item: Item[Record]) -> None:
         """Remember a dead letter until it is committed."""
         self._final[call_id(item.record)] = item
+        self._unused.add(call_id(item.record))
         self.is_empty = False
 
     def take(self, part: PartitionState, record: Record) -> Item[Record] | None:
@@ -54,6 +62,7 @@ class Verdicts:
                 self.add_final(item)
             elif watermark == part.watermark:
                 return item
+        self._unused.discard(identity)
         return self._final.get(identity)
 
     def note_changed(self, part: PartitionState, key: bytes) -> None:
@@ -64,13 +73,16 @@ class Verdicts:
         """Forget the outcomes of these calls."""
         for item in items if self._final else ():
             self._final.pop(call_id(item.record), None)
+        self._unused.intersection_update(self._final)
         self.is_empty = not (self._final or self._provisional)
 
     def note_rollback(self) -> None:
         """Forget the provisional outcomes, because any key may have changed."""
         self._provisional.clear()
+        self._unused = set(self._final)
 
     def note_revoked(self, index: int) -> None:
         """Forget all outcomes in a partition."""
         self._final = {each: item for each, item in self._final.items() if each[0] != index}
+        self._unused.intersection_update(self._final)
         self._provisional = {each: item for each, item in self._provisional.items() if each[0] != index}

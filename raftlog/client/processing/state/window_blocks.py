@@ -10,7 +10,7 @@ aggregate in them is the output of the window's serde.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -21,11 +21,13 @@ from raftlog.client.processing.private_copies import FreshValues, fixed_bytes
 from raftlog.client.processing.state import values
 from raftlog.client.processing.state.layout import NEW_FORMAT
 
+Bounds: TypeAlias = tuple[int, int]
+"""The start and the end of a window."""
 Rows: TypeAlias = list[list[Any]]
 """Windows as [start, end, stored aggregate], sorted by :func:`by_end`."""
 
 
-def by_end(row: list[Any]) -> tuple[int, int]:
+def by_end(row: Sequence[Any]) -> tuple[int, int]:
     """Return the key by which the windows of a block are sorted."""
     return row[1], row[0]
 
@@ -33,6 +35,17 @@ def by_end(row: list[Any]) -> tuple[int, int]:
 def header_of(bounds: Iterable[Iterable[int]]) -> bytes:
     """Return the beginning of a block in a slot that has exactly these windows."""
     return b",".join([b"%d,%d" % (start, end) for start, end, *_ in bounds]) + b";"
+
+
+def entry_start_of(bounds: Sequence[Bounds]) -> bytes:
+    """Return the timer and the header with which the entry of a block with these sorted windows begins."""
+    return b"%d %s" % (bounds[0][1] - 1, header_of(bounds))
+
+
+def bounds_in(head: bytes) -> list[Bounds]:
+    """Return the windows of a block in a slot, given its entry up to the semicolon."""
+    times = map(int, head.partition(b" ")[2].split(b","))
+    return list(zip(times, times, strict=True))
 
 
 class BlockCodec:

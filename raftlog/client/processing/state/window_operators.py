@@ -15,10 +15,17 @@ import msgspec
 from raftlog import serde as serdes
 from raftlog.client.processing.private_copies import IMMUTABLE, copy_of, fingerprint, fixed_bytes
 from raftlog.client.processing.state import values
-from raftlog.client.processing.state.layout import MAIN, NEW_FORMAT, SLOT_PREFIX, address_of, time_slot
+from raftlog.client.processing.state.layout import (
+    KEY_PREFIX,
+    MAIN,
+    NEW_FORMAT,
+    SLOT_PREFIX,
+    address_of,
+    time_slot,
+)
 from raftlog.client.processing.state.operator import LATE, Operator, Scope, Update, entry_too_large
 from raftlog.client.processing.state.partition import PartitionState
-from raftlog.client.processing.state.window_blocks import BlockCodec, Rows, by_end, header_of
+from raftlog.client.processing.state.window_blocks import BlockCodec, Rows, by_end, entry_start_of
 from raftlog.client.processing.state.window_bounds import bounds_at
 from raftlog.client.processing.work import Output
 from raftlog.errors import ConfigError
@@ -104,18 +111,23 @@ class Window(ABC):
         return [self._output(key, *each) for each in closed]
 
     def _output(self, key: bytes, start: int, end: int, aggregate: Any, is_final: bool = True) -> Output:
+        value = self._output_value(start, end, aggregate, is_final)
+        return Output(value, self._output_key(key, start, end), timestamp_ms=end - 1)
+
+    def _output_key(self, key: bytes, start: int, end: int) -> Any:
+        return key if self._key is None else fixed_bytes(self._key(key, start, end))
+
+    def _output_value(self, start: int, end: int, aggregate: Any, is_final: bool = True) -> bytes:
         result = {"start": start, "end": end, "value": self._result_of(aggregate)}
         if self._early:
             result["final"] = is_final
         try:
-            value = values.as_json(result)
+            return values.as_json(result)
         except TypeError:  # for example a pydantic model, whose own serde writes JSON
             if self._is_json:
                 raise
             result["value"] = serdes.json.deserialize(self._serde.serialize(aggregate))
-            value = serdes.json.serialize(result)
-        new_key = key if self._key is None else fixed_bytes(self._key(key, start, end))
-        return Output(value, new_key, timestamp_ms=end - 1)
+            return serdes.json.serialize(result)
 
 
 def _unchanged(aggregate: Any) -> Any:
@@ -216,7 +228,7 @@ class _Share(NamedTuple):
     @classmethod
     def of(cls, slot: bytes, bounds: _Bounds) -> _Share:
         address_end = address_of(b"", slot).removeprefix(SLOT_PREFIX)
-        return cls(slot, bounds, address_end, b"%d %s" % (bounds[0][1] - 1, header_of(bounds)))
+        return cls(slot, bounds, address_end, entry_start_of(bounds))
 
 
 class FixedWindows(WindowOperator):
@@ -244,13 +256,18 @@ class FixedWindows(WindowOperator):
             text += f", offset={self._offset_ms}ms"
         return text + (")" if self._zone is None else f", timezone={self._zone})")
 
+    @property
+    def is_tumbling(self) -> bool:
+        """Whether each time belongs to only one window."""
+        return self._size_ms == self._step_ms
+
     @cached_property
     def _block_ms(self) -> int:  # type: ignore[override]
         count = min(self._size_ms // self._step_ms, BLOCK_WINDOWS_MAX)
         return 1 if count == 1 else count * self._step_ms
 
     @cached_property
-    def _grain_ms(self) -> int:
+    def grain_ms(self) -> int:
         """All times within one multiple of this span belong to the same windows."""
         return gcd(self._size_ms, self._step_ms, self._offset_ms, 0 if self._zone is None else _ZONE_GRAIN_MS)
 
@@ -263,7 +280,7 @@ class FixedWindows(WindowOperator):
 
     def plan(self, at: int) -> list[_Share]:
         """Return the windows that contain this time, block by block."""
-        if (plan := self._plans.get(grain := at // self._grain_ms)) is None:
+        if (plan := self._plans.get(grain := at // self.grain_ms)) is None:
             if len(self._plans) >= _PLANS_MAX:
                 self._plans.clear()
             span = self._block_ms
@@ -308,7 +325,7 @@ class FixedWindows(WindowOperator):
 
     def on_record(self, scope: Scope, record: Record) -> Any:
         """Add a record to those of its windows that are open. It is late if there is none."""
-        plan = self._plans.get(record.timestamp_ms // self._grain_ms) or self.plan(record.timestamp_ms)
+        plan = self._plans.get(record.timestamp_ms // self.grain_ms) or self.plan(record.timestamp_ms)
         if plan[-1].bounds[-1][1] <= scope.watermark:
             return LATE
         if self._size_ms <= self._step_ms:
@@ -347,6 +364,8 @@ class FixedWindows(WindowOperator):
             # Usually the block has exactly the record's windows, so all of them are open, and only the
             # aggregates change. This path is most of the cost of a record, so it works on the raw entry.
             entry = part.store.entries.get(address := SLOT_PREFIX + scope.key + address_end)
+            if entry is None and self._is_json and bounds[0][1] > scope.watermark:
+                entry = self._empty_block(entry_start, len(bounds))
             if entry is None or self._early or (data := entry.removeprefix(entry_start)) == entry:
                 results += self._add_to_block(scope, slot, bounds, add, record)
             elif not self._is_json:
@@ -363,11 +382,17 @@ class FixedWindows(WindowOperator):
                 scope.put_entry(address, entry_start + values.encode_list(stored))
         return results or None
 
+    def _empty_block(self, entry_start: bytes, count: int) -> bytes | None:
+        """Return an entry with this many empty windows, or None if the initial value is not plain JSON."""
+        if (initial := self._initial or b"null").startswith(values.TYPED):
+            return None
+        return b"%s[%s]" % (entry_start, b",".join([initial] * count))
+
     def updater(
         self, part: PartitionState, bytes_max: int, deserialized: Callable[[Record], Record] | None
     ) -> Update | None:
-        """Return a function that adds a record to a tumbling window which its key has already opened."""
-        if self._size_ms != self._step_ms or self._early or not self._is_json or part.version < NEW_FORMAT:
+        """Return a function that adds a record to a tumbling window, unless the record is late."""
+        if not self.is_tumbling or self._early or not self._is_json or part.version < NEW_FORMAT:
             return None
         entries, add = part.store.entries, self._add
         start = end = 0
@@ -380,9 +405,13 @@ class FixedWindows(WindowOperator):
                 start, end = bounds[0]
             # No timer is due, so a window that still has an entry is open, and the record is not late.
             entry = entries.get(address := SLOT_PREFIX + (record.key or b"") + address_end)
-            if entry is None or (data := entry.removeprefix(entry_start)) == entry:
+            if entry is not None and (data := entry.removeprefix(entry_start)) != entry:
+                aggregate = values.decode(data)[0]
+            elif entry is None and end > part.watermark and KEY_PREFIX + (record.key or b"") not in entries:
+                aggregate = self._new_aggregate()
+            else:  # the record is late, or its key has to be converted from the old format
                 return False
-            aggregate = add(values.decode(data)[0], record if deserialized is None else deserialized(record))
+            aggregate = add(aggregate, record if deserialized is None else deserialized(record))
             entry = entry_start + values.encode_list([aggregate])
             if len(entry) + len(address) > bytes_max:
                 raise entry_too_large(len(entry) + len(address), bytes_max)
