@@ -12,12 +12,15 @@ from __future__ import annotations
 
 from raftlog.client.processing.state import aggregates
 from raftlog.client.processing.state.aggregates import Aggregate
+from raftlog.errors import ConfigError
 
 __all__ = ["Aggregate", "count", "distinct", "first", "last", "max", "mean", "min", "quantile", "sum"]
 
 
 def count(field: str | None = None, *, optional: bool = False) -> Aggregate:
     """Count the records, without parsing them, or the numbers, strings and booleans in a field."""
+    if field == "*":
+        raise ConfigError("field must be the name of a field, got '*'", hint="agg.count() counts all records")
     return aggregates.Count(field, optional)
 
 

@@ -7,12 +7,13 @@ that has a dot of its own, and two backticks within them stand for one.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import date
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from datetime import UTC, date, datetime
 from enum import Enum
 from functools import reduce
 from itertools import islice, repeat
 from math import isfinite
+from numbers import Number
 from operator import attrgetter, or_
 from types import NoneType
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -26,7 +27,9 @@ Path: TypeAlias = tuple[str, ...]
 
 PARSE_ERRORS: Final = (msgspec.DecodeError, ValueError, TypeError, RecursionError)
 """What msgspec raises for a value that is malformed, is not UTF-8, is None, or is nested too deeply."""
-_PART: Final = r"`(?:[^`]|``)+`|[^.`]+"
+_PLAIN_PART: Final = r"(?!\$(?:\.|$))[^.`*\[]+"
+"""Excludes the syntax of JSONPath, which would otherwise name a field that is always missing."""
+_PART: Final = rf"`(?:[^`]|``)+`|{_PLAIN_PART}"
 _BYTES: Final = (bytes, bytearray, memoryview)
 _TYPE_NAMES: Final = {
     int: "an integer",
@@ -37,6 +40,7 @@ _TYPE_NAMES: Final = {
     list: "an array",
     dict: "an object",
 }
+_WITHOUT_FIELDS: Final = (NoneType, Number, Sequence, Set, date, UUID)
 _LISTED_FIELDS_MAX: Final = 20
 _MISSING: Final = object()
 
@@ -55,7 +59,9 @@ def path_of(name: object, argument: str = "field") -> Path:
 
 def name_of(path: Path) -> str:
     """Return the shortest name for a path. Stored state contains such names, so they must not change."""
-    return ".".join(f"`{part.replace('`', '``')}`" if "." in part or "`" in part else part for part in path)
+    return ".".join(
+        part if re.fullmatch(_PLAIN_PART, part) else f"`{part.replace('`', '``')}`" for part in path
+    )
 
 
 class Field(NamedTuple):
@@ -136,10 +142,12 @@ class FieldReader:
             try:
                 value = msgspec.json.decode(value)
             except PARSE_ERRORS as error:
-                name = name_of(self.fields[0].path)
+                has_nan = re.search(rb"NaN|Infinity", value)
                 raise InvalidField(
-                    f"the value must be a JSON object with the field {name!r}: {error}",
-                    hint="if the topic has another format, pass a value_deserializer",
+                    f"the value must be a JSON object: {error}",
+                    hint="JSON has no NaN or Infinity: write null, or pass value_deserializer=json.loads"
+                    if has_nan
+                    else "if the topic has another format, pass a value_deserializer",
                 ) from None
         return [_checked(each, _find(each, value)) for each in self.fields]
 
@@ -162,13 +170,13 @@ def _find(field: Field, value: Any) -> Any:
             found = value.get(part, _MISSING)
         elif value is None and depth:
             found = _MISSING
-        elif type(value) in _TYPE_NAMES:
+        elif isinstance(value, _WITHOUT_FIELDS) and not hasattr(value, "_fields"):  # a named tuple has fields
             raise InvalidField(
                 f"{_holder(field, depth)} must be an object with the field {name_of(field.path[depth:])!r}, "
-                f"got {_TYPE_NAMES[type(value)]}"
+                f"got {_type_name(value)}"
             )
         else:
-            found = getattr(value, part, _MISSING)
+            found = None if _is_unset(value, part) else getattr(value, part, _MISSING)
         if found is _MISSING:
             if field.is_optional:
                 return None
@@ -182,6 +190,18 @@ def _find(field: Field, value: Any) -> Any:
     return value
 
 
+def _is_unset(value: Any, name: str) -> bool:
+    """Return whether a field of a Protobuf message is unset. Its attribute would be a default, such as 0."""
+    if not hasattr(type(value), "HasField"):
+        return False
+    field = value.DESCRIPTOR.fields_by_name.get(name)
+    return field is not None and field.has_presence and not value.HasField(name)
+
+
+def _type_name(value: Any) -> str:
+    return _TYPE_NAMES.get(type(value), f"a value of type {type(value).__name__}")
+
+
 def _holder(field: Field, depth: int) -> str:
     return repr(name_of(field.path[:depth])) if depth else "the value"
 
@@ -189,7 +209,9 @@ def _holder(field: Field, depth: int) -> str:
 def _contents(value: Any) -> str:
     """Describe an object that lacks a field, so that the user can spot a misspelt name."""
     if not isinstance(value, Mapping):
-        return "is null" if value is None else f"is of type {type(value).__name__}"
+        if not hasattr(value, "__dict__"):
+            return f"is {_type_name(value)}"
+        value = vars(value)
     names = ", ".join(f"{name_of((str(each),))!r:.60}" for each in islice(value, _LISTED_FIELDS_MAX))
     return f"has {names or 'no fields'}{' and more' if len(value) > _LISTED_FIELDS_MAX else ''}"
 
@@ -199,9 +221,8 @@ def _checked(field: Field, value: Any) -> Any:
     if type(plain) not in field.types:
         *others, last = (name for kind, name in _TYPE_NAMES.items() if kind in field.types)
         expected = f"{', '.join(others)} or {last}" if others else last
-        found = _TYPE_NAMES.get(type(value), f"a value of type {type(value).__name__}")
         raise InvalidField(
-            f"the field {name_of(field.path)!r} must be {expected}, got {found}",
+            f"the field {name_of(field.path)!r} must be {expected}, got {_type_name(value)}",
             hint="" if type(value) in _TYPE_NAMES else "convert it in the value_deserializer",
         )
     if type(plain) is float and not isfinite(plain):
@@ -213,6 +234,10 @@ def _as_in_json(value: Any) -> Any:
     """Convert an object from a deserializer to a type of JSON, if that loses nothing."""
     if isinstance(value, Enum):
         return value.value
+    if isinstance(value, datetime) and value.tzinfo is not None:
+        value = value.astimezone(UTC)
+    if getattr(getattr(value, "DESCRIPTOR", None), "full_name", None) == "google.protobuf.Timestamp":
+        value = value.ToDatetime(UTC)
     if isinstance(value, date):
         return value.isoformat()
     if isinstance(value, UUID | str):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta
 from math import floor
 from typing import Any, Final
@@ -50,6 +51,9 @@ class TimeField:
             raise self._error(value, "is neither") from None
         if moment.tzinfo is None:
             raise self._error(value, "has no time zone")
+        # Python would read 12.5 as half a second after noon.
+        if moment.microsecond and not moment.second and not re.search(r"\d\d:?\d\d:?\d\d[.,]", value):
+            raise self._error(value, "has a fraction of an hour or a minute")
         return (moment - _EPOCH) // _MS
 
     def _error(self, value: float | str, problem: str) -> InvalidField:

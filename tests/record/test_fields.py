@@ -35,6 +35,7 @@ def forms(value):
         ("a", {"a": 2**70 + 1, "b": "x"}),
         ("a.a", {"a": {"a": 2**70 + 1}, "a.a": 0}),
         ("`a.b`.c", {"a.b": {"c": 2**70 + 1}}),
+        ("`a[0]`.$b", {"a[0]": {"$b": 2**70 + 1}}),
         ("`a``b`", {"a`b": 2**70 + 1}),
         ("größe in m", {"größe in m": 2**70 + 1}),
         ('a."b\\', {"a": {'"b\\': 2**70 + 1}}),
@@ -46,7 +47,9 @@ def test_a_name_selects_its_field(name, value, is_optional):
         assert reader(name, is_optional=is_optional).read(each) == [2**70 + 1]
 
 
-@pytest.mark.parametrize("name", ["", ".", "a.", "a..b", "`a", "a`b`", "``", None, b"a", len])
+@pytest.mark.parametrize(
+    "name", ["", ".", "a.", "a..b", "`a", "a`b`", "``", "$.a", "a[0]", "a.*", None, b"a", len]
+)
 def test_invalid_names_are_rejected(name):
     with pytest.raises(ConfigError, match="must be the name of a field"):
         path_of(name)
@@ -67,6 +70,7 @@ def test_only_an_optional_field_may_be_missing(value):
         (b"[1]", "got an array"),
         (b'{"a":1}{"a":2}', "must be a JSON object"),
         (b'{"a":"\xff"}', "must be a JSON object"),
+        (b'{"a":1,"b":NaN}', "JSON has no NaN"),
         (b'{"a":1e999}', "out of range"),
         (b'{"a":"12"}', "must be an integer, a float or null, got a string"),
         (b'{"a":true}', "got a boolean"),
@@ -105,6 +109,7 @@ def test_times_may_be_milliseconds_or_have_a_zone():
         (1700000000123456, "in microseconds"),
         ("2023-11-14T22:13:20", "no time zone"),
         (datetime(2023, 11, 14), "no time zone"),
+        ("2023-11-14T12.5Z", "a fraction of"),
         ("yesterday", "is neither"),
         (None, "got null"),
     ],
@@ -112,3 +117,27 @@ def test_times_may_be_milliseconds_or_have_a_zone():
 def test_ambiguous_times_are_rejected(at, message):
     with pytest.raises(InvalidField, match=message):
         time_of(at)
+
+
+@pytest.mark.parametrize("holder", [({}, {}), Decimal(1), datetime(2020, 1, 1), b"{}", "text"])
+def test_a_value_without_fields_does_not_pass_for_a_missing_optional_field(holder):
+    with pytest.raises(InvalidField, match="must be an object"):
+        reader("a.b", is_optional=True).read({"a": holder})
+
+
+def test_the_fields_of_an_object_are_listed_if_one_is_missing():
+    with pytest.raises(InvalidField, match="has 'amount'"):
+        reader("amuont").read(SimpleNamespace(amount=1))
+
+
+def test_equal_times_in_different_zones_are_the_same_value():
+    read = reader("a", frozenset({str})).read
+    assert read({"a": datetime.fromisoformat("2020-01-01T01:00+01:00")}) == ["2020-01-01T00:00:00+00:00"]
+
+
+def test_protobuf_messages():
+    optional = pytest.importorskip("google.protobuf.descriptor_pb2").FieldDescriptorProto
+    timestamp = pytest.importorskip("google.protobuf.timestamp_pb2").Timestamp
+    assert [reader("number").read(each) for each in (optional(), optional(number=0))] == [[None], [0]]
+    assert reader("nanos").read(timestamp()) == [0], "this field cannot tell 0 from being unset"
+    assert time_of(timestamp(seconds=1700000000, nanos=5_000_000)) == 1700000000005

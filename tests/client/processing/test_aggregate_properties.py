@@ -178,7 +178,8 @@ def compare(rng, window, rows, bytes_max=1 << 20, **settings):
     while not fast.part.is_drained:
         count = rng.choice([1, 10, 300])
         batch, left = left[:count], left[count:]
-        assert (written := fast.commit(batch, rng)) == plain.commit(batch, rng)
+        written = fast.commit(batch, rng)
+        assert written == plain.commit(batch, rng)
         outputs += written["outputs"]
     assert not plain.shortcuts
     return [each for each in outputs if each.topic is None], set(fast.shortcuts)

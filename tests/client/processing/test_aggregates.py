@@ -142,6 +142,7 @@ def test_a_tombstone_deletes_its_row_although_it_has_no_time_field():
         (lambda: windows.tumbling("1s", {}), "must be a dict such as"),
         (lambda: windows.tumbling("1s", {"n": agg.count}), "must be a dict such as"),
         (lambda: ProcessDriver(SUM, event_time=EventTime(0, "x.at")), "cannot both"),
+        (lambda: agg.count("*"), r"agg.count\(\)"),
         (lambda: agg.sum(None), "name of a field"),
         (lambda: agg.quantile("x", 99), "from 0 to 1"),
         (lambda: EventTime(0, ""), "timestamp must be"),
@@ -260,7 +261,8 @@ def test_a_window_that_the_sink_rejects_keeps_its_results_for_a_retry(world):
     world.process(window := windows.tumbling("1s", agg.last("x")), event_time=TIME)
     assert [json.loads(each) for each in world.values("in.dead")] == [[[0, 1000, long]]]
     world.ask(lambda log: log.alter_topic("out", {"max_message_bytes": 8192}))
-    world.ask(lambda log: log.retry_dead_letters("in"))
+    (letter,) = world.ask(lambda log: log.dead_letters("in"))
+    world.ask(lambda log: log.retry_dead_letters("in", [letter.id]))
     world.process(window, event_time=TIME)
     assert values_of(world.records()) == ["a", "b", "c", long]
 
@@ -273,3 +275,10 @@ def test_regrouped_records_keep_the_time_from_their_field():
         assert sorted(world.windows()) == [
             (b"%d" % x, at, at + 1000, 20 * x) for x in (1, 2) for at in (0, 1000)
         ]
+
+
+def test_a_timestamp_function_that_returns_seconds_causes_one_warning(caplog):
+    driver = ProcessDriver(SUM, event_time=EventTime(0, lambda _: 1_700_000_000))
+    for _ in range(2):
+        driver.send(encoded(0, 1), b"k")
+    assert caplog.text.count("1700000000 looks like seconds") == 1

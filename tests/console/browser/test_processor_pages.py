@@ -67,3 +67,20 @@ def test_watermarks_and_late_records(pages):
             pages.wait_for("none yet", "table[aria-label='Watermarks']")
             pages.wait_for("were late", "#health")
             pages.driver.get("about:blank")
+
+
+@pytest.mark.slow
+def test_open_windows_are_shown_with_their_results(pages):
+    with LocalCluster(brokers=1) as cluster:
+        log, window = cluster.log, raftlog.windows.tumbling("1m", {"average": raftlog.agg.mean("x")})
+        log.create_topic("orders")
+        with log.producer() as producer:
+            producer.send_batch("orders", [b'{"x":1}', b'{"x":2}'], [b"k", b"k"], timestamp_ms=0)
+        log.process("orders", None, "means", window, until="end", event_time=raftlog.EventTime(0)).wait()
+        with raftlog.console(log) as console:
+            pages.open(console, "/records?topic=means.state", '"average":1.5')
+            assert "agg.mean" not in pages.text(".records")
+            for row in pages.driver.find_elements("css selector", ".record"):
+                row.click()
+            pages.wait_for("Open windows", ".records")
+            pages.driver.get("about:blank")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable
 from operator import index
@@ -25,6 +26,9 @@ from raftlog.errors import InvalidField, InvalidRecord
 from raftlog.record.time_field import TimeField
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER
+from raftlog.util.units import timestamp_unit_warning
+
+log = logging.getLogger("raftlog.client")
 
 AHEAD_MS: Final = 60_000
 """A time further ahead of the worker's clock is invalid, because it would make all other records late."""
@@ -107,6 +111,8 @@ class StateCall:
             raise
         except Exception as error:  # noqa: BLE001  the timestamp function is user code, and may raise anything
             at = self._extract_again(extract, record, error)
+        if self._last_timed is None and (doubt := timestamp_unit_warning(at)):
+            log.warning("group %s: the timestamp function's result %s", self.work.group, doubt)
         self._last_timed = record
         return at
 
