@@ -475,6 +475,16 @@ def start_options_of(name: str) -> StartOptions:
     )
 
 
+def restore_options_of(name: str) -> StartOptions | None:
+    """Return the options of a cluster whose start restores it to a point, or None for any other start.
+
+    Raises:
+        NotRunning: No cluster with this name is running or starting.
+    """
+    spec = spec_of(metadata_actor(name))
+    return msgspec.structs.replace(start_options_of(name), cut=spec.cut) if spec.replaces_disks else None
+
+
 def check_stopped(name: str) -> None:
     """Attach to Ray as :func:`start` does, and raise AlreadyRunning if the cluster serves clients."""
     if not ray.is_initialized():

@@ -171,8 +171,8 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     ``NO_ARCHIVE``.
     """
     era: int = 0
-    """A counter that increases when a topic has been deleted since the previous cut, and at each stop and
-    takeover. The last cut of an era is worth keeping. Releases before 1.3 leave the counter at 0.
+    """The number of the first cut of this cut's *era*. An era ends when a topic is deleted, and at each stop
+    and takeover, so its last cut is worth keeping. Releases before 1.3 leave the value at 0.
     """
     contents_ms: int = 0
     """In a cut that records a takeover, the time of the data that it lists. Otherwise 0."""

@@ -68,7 +68,9 @@ class RestorePlan(GrowingStruct, frozen=True):
     """A sentence for each topic, user, ACL and security setting that returns, is removed or changes."""
     problems: tuple[str, ...]
     """A sentence for everything that the archive has lost of this point."""
+    undo: str
+    """The name under which the restore keeps the archive's newest contents. Restore to it to undo."""
     undo_time_ms: int
-    """The time of the archive's newest contents, which the restore keeps as the point "before-restore"."""
+    """The time of those contents."""
     was_shut_down: bool
     """True if those contents are from a clean shutdown, so that undoing the restore loses nothing."""

@@ -33,12 +33,10 @@ def format_time(ms: int) -> str:
     return f"{_EPOCH + ms * _MS:%Y-%m-%d %H:%M:%S} UTC"
 
 
-def parse_past_time(given: str | datetime, now_ms: int) -> range:
-    """Return the milliseconds since 1970 that a time stands for.
+def parse_past_time(given: str | datetime, now_ms: int) -> int:
+    """Return a time in milliseconds since 1970.
 
-    The range has one element, except that a string with whole seconds stands for that whole second. A time
-    that the user has copied from a listing therefore includes the cut on that line. A string without a zone
-    is read as UTC, like everywhere in raftlog, and a warning says so.
+    A string without a zone is read as UTC, like everywhere in raftlog, and a warning says so.
 
     Raises:
         ConfigError: The time is invalid, ambiguous or in the future.
@@ -46,10 +44,10 @@ def parse_past_time(given: str | datetime, now_ms: int) -> range:
     if isinstance(given, datetime):
         if given.utcoffset() is None:
             raise ConfigError(f"the time {given} has no zone: pass a datetime with tzinfo, such as UTC")
-        ms, length = (given - _EPOCH) // _MS, 1
+        ms = (given - _EPOCH) // _MS
     else:
         try:
-            ms, length = _parse(" ".join(str(given).split()), now_ms)
+            ms = _parse(" ".join(str(given).split()), now_ms)
         except ConfigError:
             raise
         except (ValueError, LookupError, OverflowError, OSError):
@@ -62,17 +60,16 @@ def parse_past_time(given: str | datetime, now_ms: int) -> range:
             f"the time {str(given)!r} is in the future, because it is now {format_time(now_ms)}",
             hint="check its date and its zone",
         )
-    return range(max(ms, 0), max(ms, 0) + length)
+    return max(ms, 0)
 
 
-def _parse(text: str, now_ms: int) -> tuple[int, int]:
-    """Return the first millisecond that the string stands for, and the number of milliseconds."""
+def _parse(text: str, now_ms: int) -> int:
     if text.lower() == "now":
-        return now_ms, 1
+        return now_ms
     if re.fullmatch(r"@[0-9]{1,18}", text):
-        return int(text[1:]), 1
+        return int(text[1:])
     if (ago_ms := parse_span(text.removesuffix(" ago"))) is not None:
-        return now_ms - ago_ms, 1
+        return now_ms - ago_ms
     found = _TIME.fullmatch(text)
     if found is None or not (found["day"] or found["hour"]):
         raise ValueError(text)
@@ -90,7 +87,7 @@ def _parse(text: str, now_ms: int) -> tuple[int, int]:
             "such as +01:00 or Europe/Berlin",
             text,
         )
-    return (moment - _EPOCH) // _MS, 1000 if (found["second"] or "").isdigit() else 1
+    return (moment - _EPOCH) // _MS
 
 
 def _day(text: str, today: date) -> date:

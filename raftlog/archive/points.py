@@ -68,6 +68,8 @@ async def list_points(
         progress(f"{len(summaries)} of {len(catalogue.numbers)} cuts")
         if catalogue.offers(cut) and (point := await catalogue.describe(cut, topic)):
             points.append(point)
+    points += [Point(number, 0, "damaged", catalogue.names_of(number)) for number in catalogue.lost_numbers()]
+    points.sort(key=lambda each: each.cut)
     expiries = catalogue.expiries(summaries)
     return [replace(each, expires_ms=expiries.get(each.cut, 0)) for each in points]
 
@@ -90,7 +92,7 @@ async def resolve_point(bucket: Bucket, point: PointName, now_ms: int) -> tuple[
     elif isinstance(point, str) and is_name(point):
         cut = await catalogue.by_number(await catalogue.number_of(point))
     else:
-        time_ms = parse_past_time(point, now_ms)[-1]
+        time_ms = parse_past_time(point, now_ms)
         cut, understood = await catalogue.by_time(time_ms), format_time(time_ms)
     return replace(await catalogue.describe_one(cut), understood=understood), cut
 
@@ -103,10 +105,13 @@ async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b""
 
     Raises:
         DataNotFound: No cut has the topic.
-        DamagedData: A newer cut than any that has the topic is too damaged to tell.
+        DamagedData: A newer cut may have had more of the topic, but is damaged or gone.
     """
     catalogue, checked = await _Catalogue.read(bucket), None
+    era_ends = {catalogue.numbers[-1]}
     async for _, cut in catalogue.walk(catalogue.numbers[::-1]):
+        if cut is not None:
+            era_ends |= {cut.number - 1, cut.era - 1}
         # No topic is deleted within an era, so the era's last cut has all of its topics.
         if cut is None or not catalogue.offers(cut) or (cut.era and checked == (cut.cluster_id, cut.era)):
             continue
@@ -116,8 +121,18 @@ async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b""
         found = metadata.topics.get(topic)
         if found is None or found.internal or metadata.is_restoring(found.topic_id):
             continue
-        if found.topic_id != other_than:
-            return await catalogue.describe_one(cut, topic), cut
+        if found.topic_id == other_than:
+            continue
+        point = await catalogue.describe_one(cut, topic)
+        if cut.number not in era_ends:
+            raise DamagedData(
+                f"the last cut with topic {topic!r} has expired or is damaged. The newest one that is left "
+                f"is {point}, which lacks any later records",
+                path=bucket.url,
+                position=0,
+                hint=f"to restore that, name the point {cut.number} (--from {cut.number})",
+            )
+        return point, cut
     raise catalogue.not_found(f"no point with a topic {topic!r}{await catalogue.describe_oldest()}")
 
 
@@ -152,7 +167,11 @@ class _Catalogue:
     async def read(cls, bucket: Bucket) -> _Catalogue:
         numbers = [cut_number(each.name) for each in await list_cuts(bucket)]
         if not numbers:
-            raise DataNotFound(f"there is no cluster in the archive {bucket.url}", path=bucket.url, hint="")
+            raise DataNotFound(
+                f"there is no cluster in the archive {bucket.url}",
+                path=bucket.url,
+                hint="the last folder is the cluster's name, which is not part of the archive's URL",
+            )
         found = cls(bucket, numbers, await read_policy_or_default(bucket), await read_marks(bucket))
         found._newest = await found._first_readable(numbers[::-1])
         return found
@@ -189,6 +208,14 @@ class _Catalogue:
     def names_of(self, number: int) -> tuple[str, ...]:
         return tuple(sorted(self._names.get(number, ())))
 
+    def lost_numbers(self) -> set[int]:
+        """Return the numbers of the cuts that are gone, although an unexpired name should have kept them."""
+        now_ms = 0 if self._newest is None else self._newest.wall_ms
+        marked = {
+            each.cut for each in self._marks if each.expires_ms > now_ms and each.cut < self.numbers[-1]
+        }
+        return marked.difference(self.numbers)
+
     def not_found(self, what: str) -> DataNotFound:
         bucket = self._bucket
         return DataNotFound(
@@ -219,6 +246,14 @@ class _Catalogue:
         with suppress(FileNotFoundError):
             if number in self.numbers and self.offers(cut := await read_cut(self._bucket, cut_name(number))):
                 return cut
+        if number in self.lost_numbers():
+            name = cut_name(number)
+            raise DamagedData(
+                f"the point {self.names_of(number)[0]} is lost, because {self._bucket.url}/{name} is gone",
+                path=name,
+                position=0,
+                hint="find out what deletes objects in the archive, such as a lifecycle rule",
+            )
         raise self.not_found(f"no cut {number} to restore from")
 
     async def by_time(self, time_ms: int) -> Cut:

@@ -204,6 +204,9 @@ def restore(
             ) from None
         say(f"Nothing was changed. To proceed, run {shutdown}, and then this command again.")
         return
+    if point is not None and running_id is None and (earlier := session(ctx).restoring(cluster)):
+        _await_earlier_restore(ctx, earlier, point)
+        return
     find_options = None if running_id is None else session(ctx).options
     options = (find_options or session(ctx).last_options)(cluster)
     url = archive or points.archive_of(options if running_id is None else _with_archive(ctx, options))
@@ -228,8 +231,28 @@ def restore(
     say(f"cluster {cluster} is running: {session(ctx).origin(cluster)}")
     if point is not None:
         named = None if cluster == "default" else cluster
-        undo = shell_command("raftlog archive restore", to="before-restore", cluster=named)
+        undo = shell_command("raftlog archive restore", to=plan.undo, cluster=named)
         say(f"to undo the restore, shut the cluster down and run {undo}")
+
+
+def _await_earlier_restore(ctx: typer.Context, earlier: StartOptions, point: str | int) -> None:
+    """Wait for the restore of an interrupted command, which the metadata actor has carried on with."""
+    import asyncio
+
+    from msgspec.structs import replace
+
+    from raftlog.archive.points import resolve_point
+
+    bucket = points.find_archive(ctx, earlier.name, points.archive_of(earlier))
+    wanted, _ = asyncio.run(resolve_point(bucket, point, points.now_ms()))
+    begun = f"an earlier command has begun to restore cluster {earlier.name} to cut {earlier.cut}"
+    if wanted.cut != earlier.cut:
+        raise AlreadyRunning(
+            f"{begun}, and not to {wanted}", hint="wait for the cluster, or shut it down to restore it again"
+        )
+    say(f"{begun}: waiting for that")
+    session(ctx).start(replace(earlier, cut=None, recover_only=True)).close()
+    say(f"cluster {earlier.name} is running")
 
 
 def _with_archive(ctx: typer.Context, options: StartOptions) -> StartOptions:
@@ -257,7 +280,7 @@ def _describe_undo(plan: RestorePlan) -> list[str]:
     from raftlog.archive.point_times import format_time
 
     lines = [
-        f"the state of {format_time(plan.undo_time_ms)} is kept as the point before-restore",
+        f"the state of {format_time(plan.undo_time_ms)} is kept as the point {plan.undo}",
         "each broker's folder is renamed to broker-N-of-ID, and takes disk space until you delete it",
     ]
     if not plan.was_shut_down:

@@ -119,7 +119,7 @@ def expire(
     """Give up all restore points before a time, including those with names. This cannot be undone."""
     from raftlog.archive.point_times import format_time, parse_past_time
 
-    before_ms = parse_past_time(before, now_ms())[0]
+    before_ms = parse_past_time(before, now_ms())
     with connected(ctx, cluster) as log:
         with waiting_for("the archive"):
             points = [each for each in log.points() if 0 < each.created_ms < before_ms]

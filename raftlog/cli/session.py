@@ -73,6 +73,7 @@ class Session:
         options: Takes a cluster name and returns the options that it was started with, or raises NotRunning.
         supervisor: Takes a cluster name and returns a client for its deployment supervisor.
         last_options: Takes the name of a stopped cluster, and returns the options with which to restore it.
+        restoring: Takes a cluster name. Returns the options of its start, if that restores it to a point.
     """
 
     connect: Callable[[str], Log]
@@ -83,6 +84,7 @@ class Session:
     options: Callable[[str], StartOptions] | None = None
     supervisor: Callable[[str], SupervisorClient] = lambda name: _supervisor(name)
     last_options: Callable[[str], StartOptions] = lambda name: _default_options(name)
+    restoring: Callable[[str], StartOptions | None] = lambda _: None
 
 
 _real_stdout: TextIO | None = None
@@ -112,6 +114,7 @@ def session(ctx: typer.Context) -> Session:
         origin=_start_report,
         options=_options,
         last_options=_last_options,
+        restoring=_restoring,
     )
 
 
@@ -277,6 +280,16 @@ def _default_options(name: str) -> StartOptions:
     from raftlog.client.cluster.start_options import StartOptions
 
     return StartOptions(name=name)
+
+
+def _restoring(name: str) -> StartOptions | None:
+    try:
+        _attach()
+        from raftlog.actors.launch import restore_options_of
+
+        return restore_options_of(name)
+    except NotRunning:
+        return None
 
 
 def _last_options(name: str) -> StartOptions:

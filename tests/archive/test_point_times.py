@@ -27,20 +27,17 @@ NOW_MS = NINE_MS + 86_400_000
         "yesterday 11pm Pacific/Honolulu",
         f"@{NINE_MS}",
         NINE,
+        format_time(NINE_MS),
     ],
 )
 def test_the_spellings_of_one_time(given, caplog):
-    assert list(parse_past_time(given, NOW_MS)) == [NINE_MS]
+    assert parse_past_time(given, NOW_MS) == NINE_MS
     assert not caplog.text
 
 
 def test_a_time_without_a_zone_is_utc_and_says_so(caplog):
-    assert parse_past_time("09:00", NOW_MS)[0] == NOW_MS
+    assert parse_past_time("09:00", NOW_MS) == NOW_MS
     assert "has no zone, so it is read as UTC" in caplog.text
-
-
-def test_a_printed_time_includes_the_moment_that_it_was_printed_for():
-    assert NINE_MS + 700 in parse_past_time(format_time(NINE_MS + 700), NOW_MS)
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import shlex
 from unittest.mock import Mock
@@ -72,9 +73,15 @@ def test_a_stopped_clusters_archive_is_found_verified_and_restored(tmp_path):
     session = Session(Mock(side_effect=NotRunning()), Mock(), Mock(), Mock(), last_options=lambda _: options)
     cut = backups.points(url, name="sim")[-1].cut
     assert "Nothing was changed" in invoke(session, f"archive restore -c sim --to {cut}")
-    assert "--to before-restore --cluster sim" in invoke(session, f"archive restore -c sim --to {cut} --yes")
+    assert f"--to before-restore-{cut} --cluster sim" in invoke(
+        session, f"archive restore -c sim --to {cut} --yes"
+    )
     ((started,),) = (each.args for each in session.start.call_args_list)
     assert (started.brokers, started.cut, started.restores) == (5, cut, True)
+
+    busy = dataclasses.replace(session, restoring=lambda _: started)
+    assert "an earlier command has begun" in invoke(busy, f"archive restore -c sim --to {cut} --yes")
+    assert session.start.call_args.args[0].cut is None
 
     (volume,) = tmp_path.rglob("*.vol")
     volume.write_bytes(bytes(volume.stat().st_size))

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+import subprocess
 import tempfile
 from pathlib import Path
 
 import pytest
-from ray_nodes import RayNodes, values_of
-from waiting import PATIENCE_S
+from ray_nodes import BIN, RayNodes, values_of
+from waiting import PATIENCE_S, until
 
 import raftlog
 from raftlog.archive.cuts import newest_cut
@@ -42,10 +43,19 @@ def test_the_commands_restore_a_cluster_with_its_options_and_undo_that(tmp_path:
             assert nodes.values("orders") == [1, 2]
             assert "kept for 7d" in run("archive status")
             assert "abandoned by a restore" in run("archive cuts --topic orders")
-            status = json.loads(nodes.raftlog("status", "--json"))
+            status = json.loads(nodes.raftlog("status", "--json"))["cluster"]
             assert (len(status["brokers"]), status["former_data"]) == (3, [])
             run("shutdown")
-            assert "topic later returns" in run("archive restore --to before-restore --yes")
+            assert "topic later returns" in run("archive restore --to before-restore")
+            undo = ["archive", "restore", "--to", "before-restore", "--yes"]
+            with subprocess.Popen([BIN / "raftlog", *undo], env=nodes.environment) as killed:
+                until("the disks are set aside", lambda: len(list(tmp_path.glob("data/broker-*-of-*"))) == 6)
+                killed.kill()
+            # The metadata actor carries on, and may finish before the second command looks.
+            again = nodes.run("raftlog", *undo).stderr
+            print(again)
+            assert "an earlier command has begun" in again or "while it is running" in again
+            run("start")
             assert nodes.values("orders") == [1, 2, 3]
             run("archive verify --all-data")
         finally:

@@ -193,6 +193,7 @@ class PointRequests:
             policy, newest = await read_policy(bucket), await newest_cut(bucket)
             # Never give up the newest cut, or those that have yet to be taken.
             before_ms = min(request.before_ms, 0 if newest is None else newest.wall_ms)
+            await self._check_no_restore_needs(bucket, before_ms)
             if before_ms > policy.expired_before_ms:
                 await write_policy(bucket, replace(policy, expired_before_ms=before_ms))
             for mark in sorted(await read_marks(bucket), key=lambda each: each.cut):
@@ -201,6 +202,16 @@ class PointRequests:
                         break
                     await remove_marks(bucket, [mark])
         return Empty()
+
+    async def _check_no_restore_needs(self, bucket: Bucket, before_ms: int) -> None:
+        """Reject giving up the point of an unfinished restore, which may be the only copy of a state."""
+        for restore in [each for each in self._broker.image.restores.values() if not each.is_complete]:
+            with suppress(FileNotFoundError, DamagedData):
+                if (await read_cut(bucket, cut_name(restore.cut))).wall_ms < before_ms:
+                    raise ConfigError(
+                        f"no point was given up, because an unfinished restore needs cut {restore.cut}",
+                        hint=f"finish it with {restore.command}, or delete its topics",
+                    )
 
 
 def _check_duration(keep_ms: int, min_ms: int) -> None:

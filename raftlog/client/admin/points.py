@@ -157,7 +157,7 @@ class PointMethods(ClusterMethods):
             before: A time, such as "2026-12-28 09:00Z", "3d ago" or "now".
             timeout: The timeout in seconds.
         """
-        before_ms = parse_past_time(before, self._cluster.runtime.wall_ms())[0]
+        before_ms = parse_past_time(before, self._cluster.runtime.wall_ms())
         await _take_cut(self._cluster, timeout)  # The newest cut always stays, so it must not be an old one.
         await _call(self._cluster, rpc.ExpirePointsRequest(before_ms), timeout)
 

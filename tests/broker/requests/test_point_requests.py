@@ -11,7 +11,7 @@ from raftlog.archive.point_settings import POLICY
 from raftlog.archive.points import last_point_with
 from raftlog.broker.archiving.cuts import cut_maker
 from raftlog.broker.requests import point_requests
-from raftlog.errors import Busy, ConfigError, DataNotFound, NeedsUpgrade
+from raftlog.errors import Busy, ConfigError, DamagedData, DataNotFound, NeedsUpgrade
 from simulator.environment.short_intervals import KEPT_S, UPKEEP, hurried
 from tests.broker.archiving.archive_kit import Site, close_clusters
 
@@ -119,3 +119,36 @@ def test_a_cut_that_lacks_a_partition_is_not_marked(close_clusters: None, monkey
         site.ask(lambda log: log.mark_point("v8"))
     (left_out,) = site.ask(lambda log: log.points())[-1].left_out
     assert left_out.startswith("thin[")
+
+
+@pytest.mark.slow
+def test_a_lost_cut_is_never_passed_over_in_silence(site: Site) -> None:
+    marked = site.ask(lambda log: log.mark_point("v8"))
+    site.write("orders", [5])
+    site.ask(lambda log: log.delete_topic("orders"))
+    site.save()
+    last = cut_name(site.run(last_point_with(site.bucket, "orders"))[0].cut)
+    for lose in (lambda: site.flip(last, -1), lambda: site.remove(last)):
+        lose()
+        with pytest.raises(DamagedData, match="lacks any later records"):
+            site.run(last_point_with(site.bucket, "orders"))
+    site.remove(cut_name(marked.cut))
+    assert [each.state for each in site.ask(lambda log: log.points()) if each.names] == ["damaged"]
+    with pytest.raises(DamagedData, match="the point v8 is lost"):
+        site.ask(lambda log: log.find_point("v8"))
+
+
+@pytest.mark.slow
+def test_the_point_of_an_unfinished_restore_is_not_given_up(site: Site) -> None:
+    def interrupt(copied: int, total: int) -> None:
+        if copied:
+            raise InterruptedError
+
+    site.ask(lambda log: log.delete_topic("orders"))
+    with pytest.raises(InterruptedError):
+        site.ask(lambda log: log.restore_topic("orders", on_progress=interrupt))
+    with pytest.raises(ConfigError, match="an unfinished restore needs cut"):
+        site.ask(lambda log: log.expire_points("now"))
+    site.ask(lambda log: log.restore_topic("orders"))
+    site.ask(lambda log: log.expire_points("now"))
+    assert site.read("orders") == (list(range(5)), [])

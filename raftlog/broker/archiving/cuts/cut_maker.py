@@ -393,7 +393,7 @@ class CutMaker:
             pieces.tails,
             int(IDLE_CUT_INTERVAL_S + host.config.archive_interval_ms / 1000),
             left_out,
-            era=1 if before is None else max(before.era + bool(had.topics - pieces.topics), 1),
+            era=number if before is None or had.topics - pieces.topics else before.era or number,
             abandoned=() if before is None else before.abandoned,
         )
         term, self._term = self._term, 0

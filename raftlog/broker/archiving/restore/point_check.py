@@ -19,7 +19,7 @@ from raftlog.archive.cuts import (
     newest_readable_cut,
 )
 from raftlog.archive.point import PointName, RestorePlan, Verification
-from raftlog.archive.point_settings import read_marks, read_policy
+from raftlog.archive.point_settings import BEFORE_RESTORE, read_marks, read_policy
 from raftlog.archive.points import last_saved_cut, resolve_point
 from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
 from raftlog.archive.volumes import is_volume_intact
@@ -123,7 +123,14 @@ async def plan_restore(bucket: Bucket, name: PointName, now_ms: int) -> RestoreP
     # After an interrupted restore, the newest cut belongs to a cluster that has never run.
     newest = await newest_readable_cut(bucket, "", last.number) or last
     has_restarted = newest.number > last.number and newest.cluster_id == last.cluster_id
-    return RestorePlan(point, changes, losses, last.wall_ms, last.kind == CLEAN_STOP and not has_restarted)
+    return RestorePlan(
+        point,
+        changes,
+        losses,
+        f"{BEFORE_RESTORE}-{last.number}",
+        last.wall_ms,
+        last.kind == CLEAN_STOP and not has_restarted,
+    )
 
 
 async def _read_metadata(bucket: Bucket, cut: Cut) -> MetadataState:
@@ -136,7 +143,7 @@ def _changes(now: MetadataState, then: MetadataState) -> Iterator[str]:
     """Yield a sentence for each topic, user, ACL and security setting that a restore would change."""
     for has, lacks, verb in ((then, now, "returns"), (now, then, "is removed")):
         for name, topic in sorted(has.topics.items()):
-            if not topic.internal and lacks.topic_by_id(topic.topic_id) is None:
+            if not topic.internal and name not in lacks.topics:
                 yield f"topic {name} {verb}"
         for name in sorted(has.users.keys() - lacks.users.keys()):
             yield f"user {name} {verb}"
