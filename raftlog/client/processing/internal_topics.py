@@ -88,7 +88,8 @@ async def committed_in(cluster: ClusterClient, group: str, topic: str) -> Offset
     """Return a group's offsets in a topic, once no open transaction can change them."""
     views = (await cluster.topic(topic, timeout=CALL_TIMEOUT_S)).partitions
     places = [TopicPartition(topic, view.index) for view in views]
-    return await GroupAdmin(cluster).committed(group, places, CALL_TIMEOUT_S)
+    found = await GroupAdmin(cluster).committed(group, places, CALL_TIMEOUT_S)
+    return {place: found[place] for place in places if place in found}
 
 
 async def _read(
