@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from simulator.year.workloads.aggregates import Aggregates
 from simulator.year.workloads.consumers import Consumers
 from simulator.year.workloads.deployments import Deployments
 from simulator.year.workloads.failures import Failures
@@ -24,6 +25,7 @@ _ALL: Final = (
     Processors,
     Failures,
     Windows,
+    Aggregates,
     Regrouping,
     Tables,
     Queues,
