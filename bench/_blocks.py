@@ -335,17 +335,18 @@ def models(figures: Figures) -> str:
     )
 
 
-def _beside_flink(figures: Figures) -> str:
-    ours, theirs = figures["flink"]["raftlog"], figures["flink"]["flink"]
-    titles = {"per_s": "records/s", "per_cpu_s": "records per second of the worker's processor time"}
-    heading = f"the same window, over {figures['flink_records']:,} records"
-    return table(
-        [heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"],
-        [
-            [title, mid(ours[key]), mid(theirs[key]), f"{ratio(ours[key], theirs[key]):.2f}"]
-            for key, title in titles.items()
-        ],
-    )
+def windows(figures: Figures) -> str:
+    """Show the speed of a window with a named aggregate, beside Flink."""
+    titles = {"per_s": "records/s", "per_cpu_s": "records per second of processor time"}
+    rows = []
+    for keys, rounds in figures["flink"].items():
+        for metric, title in titles.items():
+            ours, theirs = rounds["raftlog"][metric], rounds["flink"][metric]
+            rows.append(
+                [f"{int(keys):,} keys, {title}", mid(ours), mid(theirs), f"{ratio(ours, theirs):.2f}"]
+            )
+    heading = f"`agg.sum` over {figures['records']:,} records"
+    return table([heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"], rows)
 
 
 def state(figures: Figures) -> str:
@@ -390,8 +391,7 @@ def state(figures: Figures) -> str:
         ],
     )
     note = paragraph("A worker loads a partition's state when it is assigned that partition:")
-    flink = [_beside_flink(figures)] if "flink" in figures else []
-    return "\n\n".join([speed, *flink, releases, note, loading])
+    return "\n\n".join([speed, releases, note, loading])
 
 
 def queues(figures: Figures) -> str:
@@ -519,6 +519,7 @@ BLOCKS: Final = {
     "network": section("network", network),
     "process": section("process", process),
     "models": section("models", models),
+    "windows": section("windows", windows),
     "state": section("state", state),
     "queues": section("queues", queues),
     "ray-data": section("ray-data", ray_data),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 import time
@@ -17,6 +18,7 @@ from typing import Any, Final, Self
 import uvloop
 from contenders.base import LOOPBACK, Host
 
+from raftlog.actors.options import BROKER_VARIABLES
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.broker.broker import BrokerPlace
 from raftlog.broker.start import start_broker
@@ -68,7 +70,13 @@ class Fleet:
         for host, folder in zip(self._hosts, self._folders, strict=True):
             command = [*host.prefix, sys.executable, __file__, str(folder), host.address]
             self._processes.append(
-                subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+                subprocess.Popen(
+                    command,
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    text=True,
+                    env=os.environ | BROKER_VARIABLES,
+                )
             )
         addresses = self._request("address")
         self._request(addresses)

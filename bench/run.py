@@ -75,10 +75,14 @@ PARTS: Final = {
     "process": Part("process.py", "--rounds 1 --records 10000 --warm-up 0", ("ray", *_KAFKA), _WARM_LIMIT_S),
     "network": Part("network.py", "--rounds 1 --calls 20 --seconds 0.02 --warm-up 0", _KAFKA, _WARM_LIMIT_S),
     "models": Part("models.py", "--scale 0.125", ("ray", "onnxruntime")),
+    # With fewer records, Flink would finish before its first checkpoint.
+    "windows": Part(
+        "windows.py flink --records 1000000", "--rounds 1 --records 20000 --warm-ups 0", ("Java",), 900
+    ),
     "state": Part(
         "state.py --rounds 3 --records 100000",
-        "--rounds 1 --records 8000 --load-keys 40000 --warm-ups 0",
-        ("quixstreams", "Java"),
+        "--rounds 1 --records 8000 --load-keys 40000",
+        ("quixstreams",),
         900,
         libraries=(QUIX,),
     ),

@@ -1,11 +1,10 @@
-"""Measures keyed state in ``log.process``: ``python bench/state.py windows|flink|release|load [KEYS]``.
+"""Measures keyed state in ``log.process``: ``python bench/state.py windows|release|load [KEYS]``.
 
 ``windows`` runs the same tumbling window in raftlog and in Quix Streams (``pip install quixstreams``), both
-exactly once and on the same broker. ``flink`` runs that window in raftlog and in Apache Flink, on ten times
-as many records, and checks the outputs. ``release`` compares the cost of windows with that in release 1.1.
+exactly once and on the same broker. ``release`` compares the cost of windows with that in release 1.1.
 ``load`` measures how fast a worker loads keys with timers, and its memory, for a tenth of the keys and for
 all of them. Each contender runs in a process of its own, whose processor time is reported.
-Without an argument, all four are measured.
+Without an argument, all three are measured.
 """
 
 from __future__ import annotations
@@ -20,15 +19,15 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 from uuid import uuid4
 
 from _report import arguments, write
 from _rounds import Metrics, Rounds, alternate, in_new_process
-from contenders import on_flink
 from contenders.base import resident_bytes
 
 import raftlog
@@ -41,20 +40,15 @@ PARTITIONS = 4
 WINDOW_MS = 60_000
 COMMIT_S = 0.2
 """How often Quix Streams commits. This is the longest time for which raftlog defers a commit."""
-CHECKPOINT_S = 1.0
-"""How often Flink commits. Flink has no default, and is not usually run with shorter intervals."""
-FLINK_RECORDS_FACTOR = 10
-"""Flink gets this many times ``--records``, because it would otherwise finish before its first checkpoint."""
 ROOT = Path(__file__).parents[1]
 RELEASE_1_1 = "96d80f66"
 RECORDS_PER_OPEN_WINDOW = 100
 """Scales the workloads with open windows to ``--records``."""
 IN_RELEASE = """
-import json, pickle, sys
+import json, pickle, pkgutil, sys
 sys.path.append(sys.argv[1])
-import state
 contender, log, arguments = pickle.load(sys.stdin.buffer)
-print(json.dumps(getattr(state, contender)(log, *arguments)))
+print(json.dumps(pkgutil.resolve_name(contender)(log, *arguments)))
 """
 
 
@@ -91,9 +85,7 @@ def raftlog_copy(log: Log, records: int) -> Metrics | None:
     return watch.result
 
 
-def raftlog_window(
-    log: Log, records: int, sink: str = "out", until: Literal["end", "drain"] = "end"
-) -> Metrics | None:
+def raftlog_window(log: Log, records: int) -> Metrics | None:
     """Sum a field for each key and minute."""
     watch = Stopwatch(records)
 
@@ -102,7 +94,7 @@ def raftlog_window(
         return total + raftlog.serde.json.deserialize(record.value)["n"]
 
     window, event_time = raftlog.windows.tumbling("1m", add, 0), raftlog.EventTime("200ms")
-    log.process("in", sink, uuid4().hex, window, until=until, event_time=event_time).wait()
+    log.process("in", "out", uuid4().hex, window, until="end", event_time=event_time).wait()
     return watch.result
 
 
@@ -169,16 +161,22 @@ def load_state(log: Log, group: str, keys: int) -> Metrics:
     return measured | {"bytes_per_key": (peak_resident_bytes() - before) / keys}
 
 
-def fill(log: Log, keys: int, records: int) -> Counter[tuple[bytes, int]]:
-    """Fill the source with JSON records of about 100 bytes. Return the sum for each key and window start."""
+def fill(
+    log: Log, keys: int, records: int, topic: str = "in", bad_every: int = 0
+) -> Counter[tuple[bytes, int]]:
+    """Fill a topic with JSON records of about 100 bytes. Return the sum for each key and window start.
+
+    With ``bad_every``, one in that many records has a string in place of its number.
+    """
     sums: Counter[tuple[bytes, int]] = Counter()
     rng, start_ms = random.Random(1), int(time.time() * 1000) - records * 10
     with log.producer() as producer:
         for number in range(records):
-            value = json.dumps({"n": number, "text": rng.randbytes(40).hex()}).encode()
+            is_bad = bad_every and number % bad_every == bad_every // 2
+            value = json.dumps({"n": "bad" if is_bad else number, "text": rng.randbytes(40).hex()}).encode()
             key, at = b"k%d" % rng.randrange(keys), start_ms + number
-            producer.send("in", value, key=key, timestamp_ms=at)
-            sums[key, at - at % WINDOW_MS] += number
+            producer.send(topic, value, key=key, timestamp_ms=at)
+            sums[key, at - at % WINDOW_MS] += 0 if is_bad else number
     return sums
 
 
@@ -190,31 +188,13 @@ def compare_windows(log: Log, keys: int, records: int, rounds: int) -> Rounds:
     return alternate("windows", runs, rounds)
 
 
-def checked(log: Log, sums: Counter[tuple[bytes, int]], contender: Callable[[str], Metrics]) -> Metrics:
-    """Run a contender with a new sink, and raise ValueError unless it commits each of these sums once."""
-    log.create_topic(sink := uuid4().hex, PARTITIONS)
-    measured = contender(sink)
-    with log.consumer(sink) as consumer:
-        results = [(each.key, json.loads(each.value)) for each in consumer.records(until="end")]
-    if sorted(((key, each["start"]), each["value"]) for key, each in results) != sorted(sums.items()):
-        raise ValueError(f"the {len(results):,} outputs are not the sums of the {len(sums):,} windows")
-    log.delete_topic(sink)
-    return measured
-
-
-def compare_with_flink(log: Log, keys: int, records: int, rounds: int, warm_ups: int) -> Rounds:
-    """Run the window in raftlog and in a warm Flink. Both close all windows at the end of the source."""
-    check = partial(checked, log, fill(log, keys, records))
-    with on_flink.window_job(str(log.kafka_servers), "in", records, CHECKPOINT_S) as job:
-        runs = {
-            "raftlog": partial(
-                check, lambda sink: in_new_process(raftlog_window, log, records, sink, "drain")
-            ),
-            "flink": partial(check, job),
-        }
-        for _ in range(warm_ups):
-            alternate("warm-up", {"flink": runs["flink"]}, 1)
-        return alternate("flink", runs, rounds)
+@contextmanager
+def unpacked(commit: str) -> Iterator[Path]:
+    """Yield a temporary folder with the package as of this commit."""
+    with tempfile.TemporaryDirectory() as folder:
+        packed = subprocess.check_output(["git", "-C", ROOT, "archive", commit, "raftlog"])
+        subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
+        yield Path(folder)
 
 
 def in_release(code: Path, contender: str, log: Log, *given: Any) -> Metrics:
@@ -244,15 +224,13 @@ def compare_with_release(log: Log, keys: int, records: int, rounds: int) -> Roun
             log.create_topic(topic)
             for number in range(count + 1):
                 producer.send(topic, b"", key=b"k", timestamp_ms=10**12 + number * apart_ms)
-    with tempfile.TemporaryDirectory() as folder:
-        packed = subprocess.check_output(["git", "-C", ROOT, "archive", RELEASE_1_1, "raftlog"])
-        subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
+    with unpacked(RELEASE_1_1) as folder:
         runs = {}
         # Release 1.1 would need minutes for as many hopping records as this code gets.
-        for release, code, day in (("now", ROOT, "day"), ("1.1", Path(folder), "short-day")):
-            count_in = partial(in_release, code, "count_in_window", log)
+        for release, code, day in (("now", ROOT, "day"), ("1.1", folder, "short-day")):
+            count_in = partial(in_release, code, "state.count_in_window", log)
             runs |= {
-                f"tumbling, {release}": partial(in_release, code, "raftlog_window", log, records),
+                f"tumbling, {release}": partial(in_release, code, "state.raftlog_window", log, records),
                 f"hopping, {release}": partial(count_in, day, sources[day][0], "24h", "0s"),
                 f"few open, {release}": partial(count_in, "few", sources["few"][0], "1m", "30d"),
                 f"many open, {release}": partial(count_in, "many", sources["many"][0], "1m", "30d"),
@@ -281,25 +259,18 @@ def time_loading(log: Log, keys: int) -> Rounds:
 def main() -> None:
     """Measure and report."""
     parser = arguments(__doc__)
-    parser.add_argument("name", nargs="?", choices=["windows", "flink", "release", "load"])
+    parser.add_argument("name", nargs="?", choices=["windows", "release", "load"])
     parser.add_argument("keys", nargs="?", type=int, help="default: 1,000, but ten million for load")
     parser.add_argument("--records", type=int, default=200_000, help="for all but load")
     parser.add_argument("--rounds", type=int, default=1, help="for all but load")
-    parser.add_argument("--warm-ups", type=int, default=10, help="the runs of Flink that are not measured")
     parser.add_argument("--load-keys", type=int, default=10_000_000, help="for load, if KEYS is not given")
     options = parser.parse_args()
-    flink_records = FLINK_RECORDS_FACTOR * options.records
-    flink = partial(
-        compare_with_flink, records=flink_records, rounds=options.rounds, warm_ups=options.warm_ups
-    )
     measurements = {
         "windows": (partial(compare_windows, records=options.records, rounds=options.rounds), 1000),
-        "flink": (flink, 1000),
         "release": (partial(compare_with_release, records=options.records, rounds=options.rounds), 1000),
         "load": (time_loading, options.load_keys),
     }
     results: dict[str, Any] = {"open_windows": options.records // RECORDS_PER_OPEN_WINDOW}
-    results |= {"flink_version": on_flink.VERSION, "flink_records": flink_records}
     for name in [options.name] if options.name else measurements:
         run, default_keys = measurements[name]
         keys = options.keys or default_keys

@@ -1,7 +1,7 @@
-// java WindowJob SERVERS SOURCE RECORDS CHECKPOINT_MS
+// java WindowJob SERVERS RECORDS CHECKPOINT_MS
 //
 // Sums the field "n" of JSON records for each key and minute, exactly once, in a Flink cluster inside this process.
-// For each line of the standard input, the program runs the job with that line as the sink topic, and prints its rates
+// Each line of the standard input names a source and a sink topic. The program runs the job for it, and prints its rates
 // as JSON. All jobs share the JVM, so the later ones run compiled code.
 
 import com.fasterxml.jackson.databind.ObjectMapper;
@@ -35,10 +35,11 @@ public class WindowJob {
   static volatile Map<String, Double> rates;
 
   public static void main(String[] arguments) throws Exception {
-    var sinks = new Scanner(System.in);
-    while (sinks.hasNextLine()) {
+    var lines = new Scanner(System.in);
+    while (lines.hasNextLine()) {
       rates = null;
-      run(arguments[0], arguments[1], sinks.nextLine(), Long.parseLong(arguments[2]), Long.parseLong(arguments[3]));
+      var topics = lines.nextLine().split(" ");
+      run(arguments[0], topics[0], topics[1], Long.parseLong(arguments[1]), Long.parseLong(arguments[2]));
       System.out.println(JSON.writeValueAsString(rates));
     }
   }

@@ -36,20 +36,20 @@ def jars() -> Path:
 
 @contextmanager
 def window_job(
-    servers: str, source: str, records: int, checkpoint_s: float
-) -> Iterator[Callable[[str], dict[str, float]]]:
-    """Start a JVM, and yield a function that runs the job with a given sink topic and returns its rates."""
+    servers: str, records: int, checkpoint_s: float
+) -> Iterator[Callable[[str, str], dict[str, float]]]:
+    """Start a JVM, and yield a function that runs the job from a source to a sink, and returns its rates."""
     with tempfile.TemporaryDirectory() as folder:
         class_path = f"{jars()}/*:{folder}"
         subprocess.run(["javac", "-cp", class_path, "-d", folder, JOB], check=True)
         command = ["java", *JAVA_OPTIONS, f"-Djava.io.tmpdir={folder}", "-cp", class_path, JOB.stem]
-        command += [servers, source, str(records), str(round(checkpoint_s * 1000))]
+        command += [servers, str(records), str(round(checkpoint_s * 1000))]
         pipe = subprocess.PIPE
         with subprocess.Popen(command, cwd=folder, stdin=pipe, stdout=pipe, text=True) as process:
 
-            def run(sink: str) -> dict[str, float]:
+            def run(source: str, sink: str) -> dict[str, float]:
                 assert process.stdout is not None, "the output is a pipe"
-                print(sink, file=process.stdin, flush=True)
+                print(source, sink, file=process.stdin, flush=True)
                 if not (line := process.stdout.readline()):
                     raise RuntimeError(f"Flink exited with status {process.wait()}")
                 rates: dict[str, float] = json.loads(line)
