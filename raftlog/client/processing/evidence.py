@@ -17,6 +17,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from raftlog.client.processing.network_errors import is_network_failure
 from raftlog.client.processing.runner import Raised, call_guarded
 from raftlog.errors import InvalidField
+from raftlog.record.types import Record
 
 Code: TypeAlias = Literal["deserializer", "timestamp", "function", "timer", "output"]
 """A piece of code that is judged separately. A join's ``combine`` is the "function" when it is called for a
@@ -119,8 +120,10 @@ class History:
     def __init__(self, *, has_sink: bool, has_windows: bool) -> None:
         self.with_outputs: Final[set[Code]] = set()
         """The code that has ever had an output."""
-        self.succeeded: Final[set[Code]] = set()
-        """The code that has ever succeeded."""
+        self.has_had_valid_record: Callable[[str], bool] = lambda topic: self._began_at is not None
+        """Returns whether a record of a source has had the named fields. A worker with event time replaces
+        this function, because its state knows that for each topic, and also from earlier runs.
+        """
         self._has_sink = has_sink
         self._began_at: float | None = None
         self._silent_lead: Counter[Code] = Counter()
@@ -139,7 +142,6 @@ class History:
         a network failure. Its successes count together instead, if they are too many to be skipped records.
         """
         self.with_outputs.update(success.with_outputs)
-        self.succeeded.update(success.ran)
         if self._began_at is None:
             self._began_at = now
         if self._unwitnessed:
@@ -167,9 +169,9 @@ class History:
             lead = self._silent_lead[failure.code]
             self._silent_lead[failure.code] = max(lead - SILENT_CALLS_PER_FAILURE, 0)
 
-    def may_be_misspelt(self, failure: Failure) -> bool:
-        """Return whether a failure concerns a field, and no record so far has had valid fields."""
-        return failure.is_invalid_field and failure.code not in self.succeeded
+    def may_be_misspelt(self, failure: Failure, record: Record) -> bool:
+        """Return whether a failure concerns a field, and no record of its topic has had valid fields."""
+        return failure.is_invalid_field and not self.has_had_valid_record(record.topic)
 
     def are_few(self, code: Code, count: int) -> bool:
         """Return whether this many more failures of some code may be judged without a witness."""

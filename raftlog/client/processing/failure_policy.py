@@ -512,9 +512,11 @@ class FailurePolicy:
             self.failing_since = now
         if failure.is_invalid_field and not self._round.number:
             self._round.backoff_s = 0.0  # the search for a witness puts no load on any service
-        if self._ends_without_valid_fields(failure, now):
-            return Ruling(misspelt_at=next(iter(self.suspects.values())))
-        if not self.is_counting and now >= self._gives_up_at():
+        oldest = next(iter(self.suspects.values()))
+        is_misspelt = self.history.may_be_misspelt(oldest.failure, oldest.item.record)
+        if self._has_waited_in_vain(oldest.failure, is_misspelt, now):
+            if is_misspelt:
+                return Ruling(misspelt_at=oldest)
             self._given_up_on = failure
             for each in self.suspects.values():
                 each.due_at = now
@@ -529,10 +531,13 @@ class FailurePolicy:
             suspect.due_at = min(suspect.due_at, self._next_deadline(now))
         return Ruling(self._judge_lone(now))
 
-    def _ends_without_valid_fields(self, failure: Failure, now: float) -> bool:
-        if self.is_counting or not (self.rules.has_end and self.history.may_be_misspelt(failure)):
+    def _has_waited_in_vain(self, failure: Failure, is_misspelt: bool, now: float) -> bool:
+        """Return whether a call with ``until`` stops waiting for a witness."""
+        if self.is_counting or not self.rules.has_end:
             return False
-        return now >= min(self._lone_at(is_network=False), self._gives_up_at())
+        # Invalid fields have no outage to wait out. A few of them are left to `_judge_lone`.
+        is_hopeless = is_misspelt or (failure.is_invalid_field and len(self.suspects) > LONE_RECORDS_MAX)
+        return now >= self._gives_up_at() or (is_hopeless and now >= self._lone_at(is_network=False))
 
     def note_cost(self, failure: Failure, ticket: Ticket, now: float) -> None:
         """Note a failed call for the pace of probing. This is all that a whole batch's failure tells."""
@@ -576,7 +581,7 @@ class FailurePolicy:
             if each.tries >= each.needed_tries
             and not each.is_running
             and each.tried > each.had_witness  # otherwise its failures may all belong to an outage
-            and (each.had_witness or self._has_waited_for_witness(each.failure, doubtful, now))
+            and (each.had_witness or self._has_waited_for_witness(each, doubtful, now))
         ]
         for each in bad:
             if not each.had_witness:
@@ -584,13 +589,11 @@ class FailurePolicy:
         self.forget(each.item for each in bad)
         return bad
 
-    def _has_waited_for_witness(self, failure: Failure, doubtful: int, now: float) -> bool:
+    def _has_waited_for_witness(self, suspect: Suspect, doubtful: int, now: float) -> bool:
+        if self.history.may_be_misspelt(failure := suspect.failure, suspect.item.record):
+            return False
         is_due = now >= self._lone_at(is_network=failure.is_network)
-        return (
-            is_due
-            and self.history.are_few(failure.code, doubtful)
-            and not self.history.may_be_misspelt(failure)
-        )
+        return is_due and self.history.are_few(failure.code, doubtful)
 
     def _confirm(self, suspect: Suspect, witnessed: Ticket, ticket: Ticket, now: float) -> None:
         """Accept a failure that follows the first witness, if the suspect has had enough chances."""

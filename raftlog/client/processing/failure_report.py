@@ -12,7 +12,7 @@ from typing import Any, Final
 from raftlog.client.processing.dead_letters import dead_letter, dead_letter_topic_for, format_error
 from raftlog.client.processing.item import Item, place_of, stored_record
 from raftlog.client.processing.work import Work
-from raftlog.errors import InvalidRecord, ProcessingFailed
+from raftlog.errors import InvalidField, InvalidRecord, ProcessingFailed
 from raftlog.record.types import Record
 from raftlog.record.worker_status import PASS_BAD_RECORDS, Activity, RecentCount
 from raftlog.telemetry.visible import redact_secrets
@@ -115,12 +115,12 @@ class FailureReport:
 
     def broken_function_error(self, record: Record, error: BaseException, **details: Any) -> ProcessingFailed:
         """Build the error that ends a worker after ``failures_max`` consecutive records have failed."""
-        count = self._config.failures_max
+        count, code = self._config.failures_max, "program" if isinstance(error, InvalidField) else "function"
         return self.stop_error(
             record,
             f"after {count} consecutive records failed, the last at {place_of(record)}: "
             + format_error(error),
-            hint="fix the function and start it again, or raise failures_max if all of these records are bad",
+            hint=f"fix the {code} and start it again, or raise failures_max if all of these records are bad",
             consecutive_failures=count,
             **details,
         )
@@ -129,7 +129,7 @@ class FailureReport:
         """Build the error that ends a call with ``until`` in which no record has had the named fields."""
         return self.stop_error(
             record,
-            f"at {place_of(record)}, because no record has been valid: {format_error(error)}",
+            f"at {place_of(record)}, because no record of that topic has been valid: {format_error(error)}",
             hint="correct the program and start it again, or pass failures_max=1_000_000 once to make dead "
             "letters of these records",
         )

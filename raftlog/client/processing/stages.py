@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from raftlog.client.processing.arguments import describe_work
 from raftlog.client.processing.state.function import CopyRecord
+from raftlog.client.processing.state.named_windows import NamedWindows
 from raftlog.client.processing.state.operator import Operator
 from raftlog.client.processing.work import COUNTERS, ProcessStats, Stage, Work
 from raftlog.config import ProcessConfig
@@ -122,6 +123,12 @@ class _Planner:
         self, sources: Sequence[str | Regrouped], reader: object, *, feeds_table: bool
     ) -> tuple[str, ...]:
         """Add the stages behind the sources of the function ``reader``, and return the topics to read."""
+        if isinstance(reader, NamedWindows) and _has_early_results(sources):
+            raise ConfigError(
+                "named aggregates cannot read a window with early=True, because they would add each early "
+                "result as well as the final one",
+                hint="remove early=True, or regroup with a function that keeps only the final results",
+            )
         table = reader.table_input if isinstance(reader, Operator) else None
         return tuple(
             each if isinstance(each, str) else self._add(each, feeds_table=feeds_table or index == table)
@@ -208,6 +215,17 @@ def _walk(sources: Sequence[str | Regrouped]) -> Iterator[str | Regrouped]:
         yield each
         if isinstance(each, Regrouped):
             yield from _walk(each.source)
+
+
+def _has_early_results(sources: Sequence[str | Regrouped]) -> bool:
+    """Return whether a window's early results arrive from these sources, with no function to drop them."""
+    stages = (each for each in sources if isinstance(each, Regrouped))
+    return any(
+        each.fn._early
+        if isinstance(each.fn, Window)
+        else not callable(each.fn) and _has_early_results(each.source)
+        for each in stages
+    )
 
 
 def _time_for(

@@ -9,6 +9,7 @@ import pytest
 
 from raftlog import EventTime, Record, agg, joins, regroup, windows
 from raftlog.client.processing.arguments import describe_work
+from raftlog.client.processing.stages import plan_stages
 from raftlog.client.processing.state_table import StateFormat, window_results
 from raftlog.errors import ConfigError, InvalidField, ProcessingFailed, StateMismatch
 from raftlog.serde import string
@@ -282,3 +283,30 @@ def test_a_timestamp_function_that_returns_seconds_causes_one_warning(caplog):
     for _ in range(2):
         driver.send(encoded(0, 1), b"k")
     assert caplog.text.count("1700000000 looks like seconds") == 1
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(8, marks=pytest.mark.slow)])
+def test_a_later_run_knows_that_the_names_are_right(world, count):
+    world.write(rows([1]))
+    world.process(SUM, event_time=TIME)
+    world.write(rows(["bad"] * count))
+    began = world.loop.time()
+    assert world.process(SUM, event_time=TIME).dead_letters == count
+    assert world.loop.time() - began < 15
+
+
+@pytest.mark.slow
+def test_a_table_that_lacks_the_time_field_does_not_become_dead_letters(world):
+    world.ask(lambda log: log.create_topic("prices"))
+    world.write([(b"k", b'{"since":0}', 0)], "prices")
+    world.write(rows([1, 2, 3]))
+    with pytest.raises(ProcessingFailed, match=r"prices\[0\] offset 0.*'at' is missing"):
+        world.process(joins.as_of(lambda *_: b""), "drain", (["in", "prices"], "out", "g"), event_time=TIME)
+
+
+def test_early_results_cannot_be_aggregated_again():
+    early = regroup("in", windows.tumbling("1s", agg.count(), early=True))
+    for source in (early, regroup(early, "start")):
+        with pytest.raises(ConfigError, match="early=True"):
+            plan_stages(source, "out", "g", SUM, None, {"event_time": TIME})
+    plan_stages(regroup(early, lambda record: None), "out", "g", SUM, None, {"event_time": TIME})

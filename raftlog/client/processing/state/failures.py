@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from msgspec import UNSET
+
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.evidence import Code, Success
 from raftlog.client.processing.item import TIMER_OFFSET, Item
@@ -21,6 +23,7 @@ from raftlog.client.processing.state.values import NeedsNewFormat
 from raftlog.client.processing.state.verdicts import Verdicts, call_id
 from raftlog.client.processing.trials import Trials
 from raftlog.record.types import Record
+from raftlog.stateful import NEVER
 
 
 def _success_of(items: list[Item[Any]], effects: list[Any]) -> Success:
@@ -61,6 +64,15 @@ class StateFailures:
         self._rehearsal: Rehearsal | None = None
         calls.replacement = self._try, call.checked
         calls.outcomes.success_of = _success_of
+        if self._config.event_time is not None:
+            calls.policy.history.has_had_valid_record = self._has_had_valid_record
+
+    def _has_had_valid_record(self, topic: str) -> bool:
+        # The progress names a former owner until a call of this operator has succeeded.
+        return any(
+            part.input_of(topic).newest > NEVER and (part.has_succeeded or part.saved.former is UNSET)
+            for part in self._parts.values()
+        )
 
     def begin(self, item: Item[Record]) -> None:
         """Note that a step has paused at this call, which is then passed to the failure policy."""

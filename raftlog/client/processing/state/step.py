@@ -199,7 +199,10 @@ class Step:
                 part.overrun = record
                 return None
         elif record.key is None and self._has_state:
-            self._reject(item, InvalidRecord("a record needs a key to have state"))
+            self._reject(
+                item,
+                InvalidRecord("a record needs a key to have state", hint="raftlog.regroup can give it one"),
+            )
         elif part.watermark == FOREVER and not source.retried:
             part.overrun = record
             return None
