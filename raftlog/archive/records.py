@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import aclosing
 from typing import Final, NamedTuple
 
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.topics import PART_BYTES, ArchivedPartition, read_range
+from raftlog.archive.topics import DAMAGE_HINT, PART_BYTES, ArchivedPartition, read_range
 from raftlog.archive.volumes import ArchivedVolume
 from raftlog.errors import DamagedData
 from raftlog.record.batch import BatchHeader
@@ -44,7 +45,7 @@ class Batch(NamedTuple):
 
 async def read_batches(
     bucket: Bucket, partition: ArchivedPartition, start: int = 0, end: int | None = None
-) -> AsyncIterator[Batch]:
+) -> AsyncGenerator[Batch, None]:
     """Yield the batches of committed records from offset ``start``. The last may reach beyond ``end``.
 
     Raises:
@@ -90,7 +91,10 @@ async def _read_frames(
                 yield frames, start
     except FileNotFoundError as error:
         raise DamagedData(
-            f"cannot read {partition}: the archive's object {error} is missing", path=str(error), position=0
+            f"cannot read {partition}: the archive's object {error} is missing",
+            path=str(error),
+            position=0,
+            hint=DAMAGE_HINT,
         ) from error
 
 
@@ -137,3 +141,15 @@ async def count_below(bucket: Bucket, partition: ArchivedPartition, offsets: Ite
                 found[offset] = total + batch.count_below(offset)
             total += batch.header.record_count
     return found | dict.fromkeys(waiting, total)
+
+
+async def offset_after(bucket: Bucket, partition: ArchivedPartition, count: int) -> int:
+    """Return the offset that follows this many committed records. This inverts :func:`count_below`."""
+    ends = await count_below(bucket, partition, (each.end_offset for each in partition.volumes))
+    start, passed = max((each for each in ends.items() if each[1] <= count), default=(0, 0))
+    async with aclosing(read_batches(bucket, partition, start)) as batches:
+        async for header, data in batches:
+            if passed + header.record_count > count:
+                return decode_batch(data, partition.topic, partition.index)[count - passed].offset
+            passed += header.record_count
+    return partition.end

@@ -30,6 +30,7 @@ from raftlog.storage.snapshot_file import parse_snapshot
 
 PART_BYTES: Final = 2 << 20
 """How much of a partition is read from the archive at once."""
+DAMAGE_HINT: Final = "choose another point; `raftlog archive verify POINT` says whether one is intact"
 _SORTED_PAGE_MIN: Final = 20
 _LISTED_NAMES_MAX: Final = 20
 
@@ -125,7 +126,10 @@ class ArchivedTopics:
                 f"{bucket.url} was written at feature level {cut.level}, but this release supports only "
                 f"up to {FEATURE_LEVEL_MAX}"
             )
-        pieces = await CutIndex.read(bucket, cut)
+        try:
+            pieces = await CutIndex.read(bucket, cut)
+        except DamagedData as error:
+            raise DamagedData(error.message, **error.details | {"hint": DAMAGE_HINT}) from error
         metadata = restored_state(MetadataState, *await pieces.contents(METADATA_TOPIC_ID, 0))
         return cls(bucket, pieces, metadata, cut, is_final=is_final)
 
@@ -183,7 +187,10 @@ class ArchivedTopics:
             state = await self._state_of(topic_id, index)
         except FileNotFoundError as error:
             raise DamagedData(
-                f"the archive is damaged: its object {error} is missing", path=str(error), position=0
+                f"the archive is damaged: its object {error} is missing",
+                path=str(error),
+                position=0,
+                hint=DAMAGE_HINT,
             ) from error
         start, end = state.log_start, state.volumes[-1].end_offset if state.volumes else state.log_start
         newest = None

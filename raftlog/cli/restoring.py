@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 _PROGRESS_S: Final = 3.0
 _LOOKUP_S: Final = 5.0
+_NO_ARCHIVE: Final = "The records cannot be restored, because the cluster has no archive."
 _PLANNING: Final = "the archive's point to be read"
 
 
@@ -107,8 +108,8 @@ def _group_plan(plan: RewoundGroup) -> Iterator[str]:
     yield f"point: {plan.point}"
     if plan.is_resumed:
         yield "continuing an interrupted rewind"
-    for name, records in plan.topics.items():
-        yield f"topic {name} is replaced by the {records:,} record(s) that it had at this point"
+    for name in plan.topics:
+        yield f"topic {name} is replaced by what it had at this point"
     for name in plan.deleted:
         yield f"topic {name} is deleted, because it did not exist at this point"
     yield f"group {plan.name} continues at:"
@@ -118,10 +119,18 @@ def _group_plan(plan: RewoundGroup) -> Iterator[str]:
 
 def _outputs(plan: RewoundGroup) -> Iterator[str]:
     if plan.outputs:
-        yield "the outputs since this point stay, and the new results will follow them:"
+        yield "the outputs since this point stay, and the new results will follow these offsets:"
         for place, (first, last) in plan.outputs.items():
             yield f"  {place.topic}[{place.partition}]  offsets {first} to {last}"
         yield "later pipelines that read these outputs must be rewound to the same point, and must skip them"
+
+
+def confirm_deletion(question: str, note: str, *, yes: bool) -> None:
+    """Print the note of :func:`restorable_until`, and ask. Scripts stay quiet if there is no archive."""
+    if not yes or note != _NO_ARCHIVE:
+        say(note)
+    if not yes:
+        typer.confirm(question, abort=True)
 
 
 def restorable_until(log: Log, topic: str, *, is_whole: bool) -> str:
@@ -132,7 +141,7 @@ def restorable_until(log: Log, topic: str, *, is_whole: bool) -> str:
     except RaftlogError as error:
         return f"It is unknown whether the records can be restored: {error.message}"
     if not points.archive:
-        return "The records cannot be restored, because the cluster has no archive."
+        return _NO_ARCHIVE
     until = f"until {say_time(time.time_ns() // 10**9 * 1000 + points.keep_ms)}"
     longer = " Named points may keep the records longer." if points.marks else ""
     if not is_whole:

@@ -50,14 +50,10 @@ class Rewind:
                 f"group {group!r} has no state to rewind, because the topic {name!r} does not exist",
                 hint=f"to move only its offsets, use {shell_command('raftlog groups reset')}",
             )
-        for name in (
-            name_with_suffix(group, STATE_SUFFIX),
-            *(each + REGROUPED_SUFFIX for each in self._stages),
-        ):
-            if name in existing and (command := log.describe_topic(name).restoring):
-                raise ConfigError(
-                    f"the rewind of group {group!r} to a point is unfinished", hint=f"first run {command}"
-                )
+        own = {name_with_suffix(each, STATE_SUFFIX) for each in (group, *self._stages)}
+        own.update(each + REGROUPED_SUFFIX for each in self._stages)
+        self._is_incomplete = any(log.describe_topic(name).restoring for name in own & existing)
+        """Whether a rewind to a point was interrupted, so that the pipeline's topics cannot be read."""
         self._running: dict[str, list[str]] = {}
         """The members of each stage that has any."""
         self._offsets: dict[str, dict[TopicPartition, int]] = {}
@@ -80,7 +76,7 @@ class Rewind:
 
     def _progress_of(self, group: str) -> Iterator[tuple[int, Progress]]:
         """Yield the progress records in a stage's state, from old to new, each with its partition."""
-        if (name := name_with_suffix(group, STATE_SUFFIX)) not in self._existing:
+        if (name := name_with_suffix(group, STATE_SUFFIX)) not in self._existing or self._is_incomplete:
             return
         with self._log.consumer(name) as consumer:
             for record in consumer.records(until="end"):
@@ -107,6 +103,11 @@ class Rewind:
         The offsets move first, which fails if a worker is running. If the command is interrupted after that,
         workers stop with StateMismatch, and the command can be repeated.
         """
+        if self._is_incomplete and to == "current":
+            raise ConfigError(
+                f"group {self._group!r} has no current position, because its rewind to a point is unfinished",
+                hint="rewind it to any point, to a time, or to earliest",
+            )
         if self._stages and self._running:  # check all stages before the first one is changed
             group, members = next(iter(self._running.items()))
             raise GroupNotEmpty(f"group {group!r} has members: stop all workers first", members=members)

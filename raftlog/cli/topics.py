@@ -13,7 +13,7 @@ from raftlog.cli.completion import complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.health import DESCRIBE_TIMEOUT_S, WAITING_FOR_BROKERS
 from raftlog.cli.names import QuietOption, print_names
-from raftlog.cli.restoring import restorable_until, restore_topic
+from raftlog.cli.restoring import confirm_deletion, restorable_until, restore_topic
 from raftlog.cli.session import (
     ClusterOption,
     JsonOption,
@@ -326,9 +326,8 @@ def delete_records(
         what = f"the records from before {say_time(target)}"
     with connected(ctx, cluster) as log:
         log.describe_topic(topic)  # Raise UnknownTopic before prompting the user.
-        if not yes:
-            say(restorable_until(log, topic, is_whole=False))
-            typer.confirm(f"Delete {what} in topic {topic}?", abort=True)
+        note = restorable_until(log, topic, is_whole=False)
+        confirm_deletion(f"Delete {what} in topic {topic}?", note, yes=yes)
         found = log.delete_records(topic, target)
     rows = Table("partition", "begins at", right=frozenset({"partition", "begins at"}))
     for place, offset in sorted(found.items()):
@@ -364,9 +363,8 @@ def delete(
     """Delete a topic and every record in it."""
     with connected(ctx, cluster) as log:
         log.describe_topic(topic)  # Raise UnknownTopic before prompting the user.
-        if not yes:
-            say(restorable_until(log, topic, is_whole=True))
-            typer.confirm(f"Delete topic {topic} and every record in it?", abort=True)
+        note = restorable_until(log, topic, is_whole=True)
+        confirm_deletion(f"Delete topic {topic} and every record in it?", note, yes=yes)
         log.delete_topic(topic)
     console().print(f"topic {topic} is deleted")
 

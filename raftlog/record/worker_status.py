@@ -105,6 +105,7 @@ class ProcessorSetup(msgspec.Struct, frozen=True, array_like=True):
     """The dead-letter topic, or None if each source has its default one."""
     starts_at_earliest: bool = True
     """Whether the workers read a partition from its first record if the group has no offset in it."""
+    sink: str | None = None
 
 
 class RecentCount(NamedTuple):

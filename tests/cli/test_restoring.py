@@ -102,6 +102,19 @@ def test_the_current_offsets_of_a_deleted_source_skip_nothing_in_its_successor(r
     assert log.describe_group("sum").lag == 3
 
 
+@pytest.mark.parametrize("source", ["in", raftlog.regroup("in")], ids=["plain", "regrouped"])
+def test_an_interrupted_rewind_can_be_given_up(run, cluster, source):
+    log = cluster.log
+    log.create_topic("out")
+    log.process(source, "out", "sum", add, state=raftlog.State(), until="end").wait()
+    with pytest.raises(ZeroDivisionError):
+        log.rewind_group("sum", log.mark_point("p").name, on_progress=lambda *_: 1 / 0)
+    assert "unfinished" in run("groups", "rewind", "sum", "--to", "current", "--yes").stderr
+    assert run("groups", "rewind", "sum", "--to", "earliest", "--yes").exit_code == 0
+    log.process(source, "out", "sum", add, state=raftlog.State(), until="end").wait()
+    assert run("consume", "out").stdout.split() == ["1", "3"] * 2
+
+
 def test_without_an_archive_the_prompt_says_that_a_deletion_is_final():
     with LocalCluster() as cluster:
         assert "cannot be restored" in restorable_until(cluster.log, "in", is_whole=True)

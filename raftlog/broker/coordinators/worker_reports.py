@@ -247,5 +247,5 @@ def _check(request: ReportWorkerRequest) -> None:
         check_time_status(request.time)
     if len(setup.sources) > SOURCES_MAX:
         raise ConfigError(f"a report can name at most {SOURCES_MAX} topics, got {len(setup.sources)}")
-    for name in (*setup.sources, *filter(None, [setup.dead_letters])):
+    for name in (*setup.sources, *filter(None, [setup.dead_letters, setup.sink])):
         validate_topic_name(name)

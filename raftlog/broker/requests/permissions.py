@@ -511,6 +511,7 @@ def _filter_processor(user: UserAccess, row: processors.ProcessorRow) -> process
     setup = replace(
         row.setup,
         sources=tuple(filter(user.sees_topic, sources)),
+        sink=row.setup.sink if row.setup.sink is not None and user.sees_topic(row.setup.sink) else None,
         dead_letters=letters if letters is not None and user.sees_topic(letters) else None,
     )
     workers = [replace(each, report=shown(each.report)) for each in row.workers]

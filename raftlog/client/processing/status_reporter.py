@@ -92,6 +92,7 @@ class _Reporter:
             is_queue,
             work.config.dead_letters,
             is_queue or work.consumer_config().auto_offset_reset == "earliest",
+            work.sink,
         )
         self._sending: dict[int, asyncio.Task[None]] = {}
         """The latest report to each broker, which may still be in flight."""

@@ -19,10 +19,11 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.processing.retries import RETRY_TOPIC_PREFIX, retry_topic_for
 from raftlog.client.restoring.copies import TopicCopy, copy_records, in_parallel
-from raftlog.client.restoring.positions import Lineage, progress_at, state_topic_of
+from raftlog.client.restoring.positions import Lineage, state_topic_of
 from raftlog.client.restoring.results import OnProgress, RewoundGroup
 from raftlog.client.restoring.stage import StageRewind
 from raftlog.client.restoring.target import Target
+from raftlog.client.restoring.writers import sinks_of
 from raftlog.errors import (
     ConfigError,
     DamagedData,
@@ -82,15 +83,10 @@ class PipelineRewind:
                 f"group {group!r} is a stage of the pipeline {pipeline!r}, which is only rewound as a whole",
                 hint=f"use {target.command('raftlog groups rewind', pipeline, to_point=point.cut)}",
             )
-        if point.is_abandoned:
-            raise ConfigError(
-                f"cannot rewind to {point}: a restore of the cluster has abandoned that point, so its state "
-                "includes records that the sources no longer have",
-                hint="choose another point from `raftlog archive cuts`",
-            )
         self = cls(target, point, await ArchivedTopics.read(target.bucket, cut), group)
         await self._check_stages()
         await self._load()
+        self._check_not_abandoned()
         await self._find_lasting_effects()
         await self._find_earlier_rewind()
         return self
@@ -126,6 +122,17 @@ class PipelineRewind:
                 hint="move the group's offsets with `raftlog groups reset`",
             )
 
+    def _check_not_abandoned(self) -> None:
+        """Reject a point that a restore of the cluster has abandoned, unless the sources come from it too."""
+        sources = {place.topic for stage in self._stages for place in stage.offsets} - self._copies.keys()
+        restored = {name for name, each in self._target.restores.items() if each.cut == self._point.cut}
+        if self._point.is_abandoned and (others := sources - restored):
+            raise ConfigError(
+                f"cannot rewind to {self._point}: a restore of the cluster has abandoned that point, so its "
+                f"state may include records that {min(others)!r} no longer has",
+                hint="choose another point, or first restore that topic from the same point",
+            )
+
     async def _find_earlier_rewind(self) -> None:
         """Name the mark of a rewind that was killed when it had no closed topic to record that mark."""
         if self._undo is None and await self._target.holds(f"group {self._group}"):
@@ -136,15 +143,14 @@ class PipelineRewind:
 
     async def _find_lasting_effects(self) -> None:
         """Find what the pipeline has done since the point, and the rewind does not take back."""
-        bucket, progress = self._target.bucket, list(self._stages[0].progress.values())
-        with suppress(StateMismatch, DataNotFound, DamagedData):  # a later version may have another sink
-            progress += (await progress_at(bucket, await ArchivedTopics.read(bucket), self._group)).values()
-        sinks = sorted({each.sink for each in progress if each.sink is not None})
-        for sink in sinks:
+        sinks = {each.sink for each in self._stages[0].progress.values() if each.sink}
+        with suppress(DamagedData):  # a later version may have another sink
+            sinks |= await sinks_of(self._target, await ArchivedTopics.read(self._target.bucket), self._group)
+        for sink in sorted(sinks):
             self._outputs |= await self._written_since(sink)
         if not sinks:
             self._warnings.append(
-                "the group has recorded no sink, so no outputs are listed; `raftlog archive cuts --topic "
+                "no sink of the group is known, so no outputs are listed; `raftlog archive cuts --topic "
                 "TOPIC` shows where a topic ended at this point"
             )
         for stage in self._stages:

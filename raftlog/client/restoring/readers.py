@@ -10,11 +10,14 @@ a pipeline with state      continues only if it has not moved since the point. O
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import msgspec
 
 from raftlog.archive.coordinators import ArchivedGroup
+from raftlog.archive.points import last_point_with, resolve_point
+from raftlog.archive.records import offset_after
 from raftlog.archive.topics import ArchivedTopics
 from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.processing.state.layout import PROGRESS_KEY, Progress
@@ -32,7 +35,7 @@ from raftlog.client.restoring.positions import (
 )
 from raftlog.client.restoring.target import Target
 from raftlog.config import ProducerConfig
-from raftlog.errors import DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
+from raftlog.errors import DamagedData, DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
 from raftlog.net.rpc import GroupOffset
 from raftlog.record.state_records import pipeline_of_stage
 from raftlog.record.table_findings import TABLES_PREFIX
@@ -62,17 +65,28 @@ class Readers:
         self._copy = copy
         self._lineage = Lineage(target)
         self._readers: dict[str, _Reader] = {}
+        self._is_abandoned = False
         self._translations: dict[int, dict[int, int]] = {}
         self.offsets: dict[str, dict[int, int]] = {}
         self.to_rewind: set[str] = set()
         self.warnings: list[str] = []
 
-    async def find(self) -> None:
+    async def find(self, *, is_abandoned: bool) -> None:
         """Decide for each group, without changing anything.
+
+        Args:
+            is_abandoned: Whether the cluster has since been restored to an earlier point. The groups'
+                present offsets then count other records than the point has.
 
         Raises:
             GroupNotEmpty: A pipeline with state is still running.
         """
+        self._is_abandoned = is_abandoned
+        if is_abandoned:
+            self.warnings.append(
+                "a restore of the cluster has abandoned this point, so all groups get their offsets of the "
+                "point, newer groups get none, and their outputs may lack or repeat records"
+            )
         groups = await self._archived.coordinators.groups()
         for name in sorted({*groups, *await self._target.admin.groups()}):
             await self._consider(name, groups.get(name))
@@ -90,8 +104,10 @@ class Readers:
         is_processor = group is not None and group.is_processor
         reader = _Reader(dict(then), not stored or any(each.order for each in stored.values()), is_processor)
         has_tables = any(each.metadata.startswith(TABLES_PREFIX) for each in then.values())
-        if group is None or is_processor or has_state or has_tables:
+        if not self._is_abandoned and (group is None or is_processor or has_state or has_tables):
             reader.offsets |= {key[1]: each for key, each in (await self._target.offsets(name, keys)).items()}
+            if not has_state:
+                await self._follow_deleted_copy(name, group, reader)
         if not reader.offsets:
             return
         pipeline = pipeline_of_stage(name) or name
@@ -117,6 +133,40 @@ class Readers:
             self.warnings.append(
                 f"group {name!r} has committed since this point, and continues after the records that it has "
                 f"processed; to take it back to the point, run {rewind}"
+            )
+
+    async def _follow_deleted_copy(self, name: str, group: ArchivedGroup | None, reader: _Reader) -> None:
+        """Adopt the position that a group has reached in an earlier copy, which was deleted again."""
+        target, topic_id = self._target, self._copy.source.topic_id
+        known = {each.topic_id for each in target.topics.values()}
+        known.update(each.topic_id for each in self._archived.topics.values())
+        known.update(key[0] for key in (() if group is None else group.offsets))
+        if known.issuperset(key[0] for key in await target.recent_offsets(name)):
+            return
+        with suppress(DataNotFound, DamagedData):  # the warning below covers a copy whose points are gone
+            last = await ArchivedTopics.read(
+                target.bucket, (await last_point_with(target.bucket, self._copy.name))[1]
+            )
+            copy = last.topic(self._copy.name)
+            origin = last.origin_of(copy.topic_id)
+            rows = await target.offsets(
+                name, [(copy.topic_id, index) for index in range(len(self._copy.partitions))]
+            )
+            has_tables = any(each.metadata.startswith(TABLES_PREFIX) for each in rows.values())
+            if rows and origin is not None and origin.source_id == topic_id and not has_tables:
+                _, cut = await resolve_point(target.bucket, origin.cut, target.cluster.runtime.wall_ms())
+                first = await ArchivedTopics.read(target.bucket, cut)
+                for (_, index), row in rows.items():
+                    source = await first.partition(self._copy.source, index, "read_committed")
+                    offset = await offset_after(target.bucket, source, row.offset)
+                    if offset == source.end and index in reader.offsets:  # it may have been beyond that copy
+                        offset = max(offset, reader.offsets[index].offset)
+                    reader.offsets[index] = GroupOffset(topic_id, index, offset, metadata=row.metadata)
+                return
+        if reader.offsets:
+            self.warnings.append(
+                f"group {name!r} has read a later topic that was deleted too; if that was a copy of this "
+                "one, the group processes some records again"
             )
 
     async def _load_unmoved_progress(self, name: str, reader: _Reader) -> bool:

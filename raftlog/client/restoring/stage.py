@@ -28,7 +28,6 @@ from raftlog.client.restoring.target import Target
 from raftlog.errors import OffsetOutOfRange, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, GroupOffset
 from raftlog.record.codec import encode_batch
-from raftlog.record.state_records import pipeline_of
 from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 
@@ -84,7 +83,8 @@ class StageRewind:
                 if known is None or known.topic_id != topic_id or known.offset < stored.offset:
                     self._then[place] = GroupOffset(topic_id, index, stored.offset)
         await in_parallel(self._locate, self._then)
-        sources = {row.topic_id: name for name, row in target.topics.items() if pipeline_of(name) is None}
+        read = {place.topic for place in self.offsets if place.topic not in self._copies}
+        sources = {target.topics[name].topic_id: name for name in read}
         for topic_id, index in self._now:
             if topic_id in sources and (sources[topic_id], index) not in self.offsets:
                 self.warnings.add(
@@ -103,12 +103,25 @@ class StageRewind:
             offset = (await self._translate(place, [old.offset]))[old.offset]
             if place.topic not in self._copies:
                 await self._check_source(place, offset)
+                await self._check_way_back(place)
             self.offsets[place] = offset
         except (UnknownTopic, OffsetOutOfRange):
             if not self._is_left_over(place):
                 raise
             if place.topic in self._target.topics:
                 self.offsets[place] = old.offset
+
+    async def _check_way_back(self, place: TopicPartition) -> None:
+        """Warn if the present state is ahead of a restored source, so that no rewind can return to it."""
+        now = self._now.get((self._then[place].topic_id, place.partition))
+        if now is not None and (self._target.topics[place.topic].topic_id, place.partition) not in self._now:
+            try:
+                await self._translate(place, [now.offset])
+            except OffsetOutOfRange:
+                self.warnings.add(
+                    f"the present state includes records that the restored topic {place.topic!r} lacks, so "
+                    "this rewind can be undone only after restoring that topic from a later point"
+                )
 
     def _is_left_over(self, place: TopicPartition) -> bool:
         """Return whether an offset is irrelevant, as in a topic that the group no longer reads."""

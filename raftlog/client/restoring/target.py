@@ -160,6 +160,11 @@ class Target:
         response = await self._call_group(group, rpc.OffsetFetchRequest, group, keys)
         return {(each.topic_id, each.partition): each for each in response.offsets}
 
+    async def recent_offsets(self, group: str) -> dict[tuple[bytes, int], int]:
+        """Return the offsets of a group that may be running, without waiting for its transactions."""
+        rows = (await self._call_group(group, rpc.DescribeGroupsRequest, [group])).groups
+        return {(each.topic_id, each.partition): each.offset for row in rows for each in row.offsets}
+
     async def restore_offsets(self, group: str, offsets: list[rpc.GroupOffset], *, is_native: bool) -> None:
         """Commit offsets in an incomplete topic."""
         await self._call_group(group, RestoreOffsetsRequest, group, offsets, is_native)

@@ -14,7 +14,8 @@ from raftlog.client.restoring.positions import state_topic_of
 from raftlog.client.restoring.readers import Readers
 from raftlog.client.restoring.results import OnProgress, RestoredTopic
 from raftlog.client.restoring.target import Target
-from raftlog.errors import ConfigError, DataNotFound, InvalidTopic, TopicExists
+from raftlog.client.restoring.writers import missing_outputs
+from raftlog.errors import ConfigError, DamagedData, DataNotFound, InvalidTopic, TopicExists
 from raftlog.record.restores import Restore
 from raftlog.record.state_records import pipeline_of, pipeline_of_stage
 from raftlog.util.names import validate_topic_name
@@ -31,6 +32,7 @@ class TopicRestore:
         self._archived = archived
         self._copy = TopicCopy(target.bucket, archived, source, name)
         self._readers = Readers(target, archived, self._copy)
+        self._warnings: list[str] = []
         self._is_resumed = name in target.restores
         self._is_complete = self._is_resumed and target.unfinished(name) is None
 
@@ -48,10 +50,13 @@ class TopicRestore:
         point, cut = await _choose_point(target, source, begun.cut if at is None and begun else at)
         self = cls(target, point, await ArchivedTopics.read(target.bucket, cut), source, name)
         self._check_name(begun)
+        if at is None and begun is None:
+            await self._check_default_point()
         await self._copy.load()
         if name == source and not self._is_complete:
             await self._check_stands_alone()
-            await self._readers.find()
+            await self._readers.find(is_abandoned=point.is_abandoned)
+            self._warnings += await missing_outputs(target, self._archived, name)
         return self
 
     def _check_name(self, begun: Restore | None) -> None:
@@ -73,12 +78,34 @@ class TopicRestore:
         if name in target.topics:
             origin = target.restores.get(name)
             again = self._command()
+            if target.topics[name].topic_id == source.topic_id:  # the default point would be the present
+                again = target.command("raftlog topics restore", name, from_="POINT")
             raise TopicExists(
                 f"topic {name!r} already exists"
                 + (f": its restore from cut {origin.cut} is complete" if origin else ""),
                 topic=name,
                 hint=f"choose another name with --as (new_name=), or delete the topic and run {again}",
             )
+
+    async def _check_default_point(self) -> None:
+        """Reject or report a default point that may not be the one which the user means."""
+        target, source = self._target, self._copy.source
+        listing = target.command("raftlog archive cuts", topic=source.name)
+        if source.name in target.topics:
+            is_deleted = target.topics[source.name].topic_id != source.topic_id
+            raise ConfigError(
+                f"topic {source.name!r} exists, so choose the point to copy with --from (point=)",
+                hint=f"see {listing}"
+                + f"; cut {self._point.cut} has a deleted topic of that name" * is_deleted,
+            )
+        origin = self._archived.origin_of(source.topic_id)
+        with suppress(DataNotFound, DamagedData):
+            earlier, _ = await last_point_with(target.bucket, source.name, other_than=source.topic_id)
+            if origin is None or origin.cut != earlier.cut:
+                self._warnings.append(
+                    f"this is the topic that was deleted last; for the earlier topic named {source.name!r}, "
+                    f"use --from {earlier.cut}, and see {listing}"
+                )
 
     def _command(self) -> str:
         source, name = self._copy.source.name, self._copy.name
@@ -109,7 +136,7 @@ class TopicRestore:
     def describe(self) -> RestoredTopic:
         """Return what :meth:`run` does."""
         copy, readers, brokers = self._copy, self._readers, self._target.brokers
-        warnings = [*copy.defects, *readers.warnings]
+        warnings = [*copy.defects, *self._warnings, *readers.warnings]
         if copy.source.replication > brokers:
             warnings.append(
                 f"the topic had {copy.source.replication} replicas, but there are only {brokers} brokers"

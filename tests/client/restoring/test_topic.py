@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 from itertools import count
 
 import pytest
@@ -21,6 +22,7 @@ from raftlog.errors import (
     StateMismatch,
     TopicExists,
 )
+from tests.broker.archiving.archive_kit import Site
 from tests.client.restoring.restore_kit import (
     create_topics,
     is_killed_before,
@@ -30,6 +32,10 @@ from tests.client.restoring.restore_kit import (
     total,
     write,
 )
+
+
+async def copy(log):
+    await log.process("in", "out", "copy", lambda record: record.value, until="end").wait()
 
 
 def contents(found):
@@ -74,10 +80,10 @@ def test_records_settings_and_positions_return(config, monkeypatch):
         archived = await ArchivedTopics.read(site.bucket, (await last_point_with(site.bucket, "in"))[1])
         assert (await archived.partition(archived.topic("in"), 0, "read_committed")).volumes
         assert await is_killed_before(10, log.restore_topic("in"))
+        assert 0 < sum(each.records for each in (await log.describe_topic("in")).partitions) < len(before)
         progress = []
         result = await log.restore_topic("in", on_progress=lambda *each: progress.append(each))
         assert result.is_resumed
-        assert 0 < progress[0][0] < len(before)
         assert progress[-1] == (len(before), len(before))
         after = await records(log, "in")
         assert contents(after) == contents(before)
@@ -225,7 +231,7 @@ def test_a_pipeline_that_has_moved_since_the_point_must_be_rewound():
         assert f"groups rewind sum --to-point {point.cut}" in result.warnings[0]
         with pytest.raises(StateMismatch, match="--to-point"):
             await total(log)
-        await log.rewind_group("sum", "p")
+        assert "undone only after" in (await log.rewind_group("sum", "p")).warnings[0]
         assert await total(log) == [7]
 
     simulate(scenario)
@@ -234,20 +240,17 @@ def test_a_pipeline_that_has_moved_since_the_point_must_be_rewound():
 @pytest.mark.slow
 def test_a_processor_without_state_writes_no_output_twice():
     async def scenario(log, site):
-        async def copy():
-            await log.process("in", "out", "copy", lambda record: record.value, until="end").wait()
-
         await create_topics(log)
         await write(log, "in", [1])
-        await copy()
+        await copy(log)
         await write(log, "in", [2])
         await log.mark_point("p")
         await write(log, "in", [3])
-        await copy()
+        await copy(log)
         await log.delete_topic("in")
         assert "--to-point" in (await log.restore_topic("in", "p")).warnings[0]
         await write(log, "in", [4])
-        await copy()
+        await copy(log)
         assert await numbers(log, "out") == [1, 2, 3, 4]
 
     simulate(scenario)
@@ -290,8 +293,12 @@ def test_the_default_point_is_the_last_complete_one_before_the_deletion():
         await log.mark_point("recreated")
         with pytest.raises(TopicExists, match="--as"):
             await log.restore_topic("in")
-        await log.restore_topic("in", new_name="old")
-        assert await numbers(log, "old") == [1]
+        with pytest.raises(ConfigError, match=r"cut \d+ has a deleted topic"):
+            await log.restore_topic("in", new_name="old")
+        await log.delete_topic("in")
+        (warning,) = (await log.restore_topic("in", dry_run=True)).warnings
+        await log.restore_topic("in", re.search(r"--from (\d+)", warning)[1])
+        assert await numbers(log, "in") == [1]
 
     simulate(scenario)
 
@@ -313,3 +320,75 @@ def test_topics_that_cannot_be_restored_alone_are_rejected():
         assert await log.topics() == ["in"]
 
     simulate(scenario)
+
+
+@pytest.mark.slow
+def test_a_processor_keeps_what_it_has_read_in_a_copy_that_was_deleted_again():
+    async def scenario(log, site):
+        await create_topics(log)
+        await write(log, "in", [1])
+        await copy(log)
+        for number in (2, 3):
+            await write(log, "in", [number])
+            await log.mark_point(f"p{number}")
+        for point, is_read in (("p2", False), ("p2", True), ("p2", True), ("p3", True)):
+            await log.delete_topic("in")
+            await log.restore_topic("in", point)
+            if is_read:
+                await copy(log)
+        assert await numbers(log, "out") == [1, 2, 3]
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_the_restore_of_a_sink_names_the_writer_whose_outputs_are_missing():
+    async def scenario(log, site):
+        await create_topics(log)
+        for number in (1, 2):
+            await write(log, "in", [number])
+            await copy(log)
+            await log.mark_point(f"p{number}")
+        assert (await log.rewind_group("copy", "p1", dry_run=True)).outputs
+        await log.delete_topic("out")
+        assert not (await log.restore_topic("out", dry_run=True)).warnings
+        assert "groups rewind copy --to-point" in (await log.restore_topic("out", "p1")).warnings[0]
+        assert not (await log.rewind_group("copy", "p1")).outputs
+        await copy(log)
+        assert await numbers(log, "out") == [1, 2]
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_present_offsets_do_not_apply_to_an_abandoned_point():
+    async def before(log):
+        await create_topics(log)
+        for number in (1, 2):
+            await write(log, "in", [number])
+            await total(log)
+            await log.mark_point(f"p{number}")
+        return (await log.find_point("p1")).cut
+
+    async def after(log):
+        await write(log, "in", [100])
+        await copy(log)
+        with pytest.raises(ConfigError, match="abandoned"):
+            await log.rewind_group("sum", "p2")
+        await log.delete_topic("in")
+        result = await log.restore_topic("in", "p2")
+        assert (result.groups, result.to_rewind) == ({}, ["sum"])
+        assert "abandoned" in result.warnings[0]
+        await log.rewind_group("sum", "p2")
+        await write(log, "in", [4])
+        assert await total(log) == [7]
+
+    site = Site(1)
+    try:
+        site.save()
+        cut = site.ask(before)
+        site = site.next()
+        site.restore(cut)
+        site.ask(after)
+    finally:
+        site.cluster.close()
