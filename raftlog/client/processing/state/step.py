@@ -409,6 +409,8 @@ class Step:
         store, items, accepts = part.store, self.items[part], self._state_call.sink_accepts
         topic, key_at, room = part.inputs[0].place.topic, len(SLOT_PREFIX), self._room
         call = self._watch.call
+        item: Item[Record]
+        closed: Any  # a guarded call may also return None or a Raised
 
         def close(timer: Record) -> Closed:
             return closer.close(key, entry)
