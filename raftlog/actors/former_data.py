@@ -3,6 +3,8 @@
 A restore from the archive lacks whatever was written after the archive's newest cut (cluster snapshot), and a
 cluster that was created with ``new`` lacks everything. If the earlier cluster's disks are still there or come
 back, those records can be saved, so the health check reports them until the folders are moved away.
+
+The same holds for the disks that ``raftlog recover`` has given up. They have the running cluster's own id.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import asyncio
 import logging
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -25,6 +27,7 @@ from raftlog.archive.cuts import Group
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.successor_offsets import read_successor_offsets, was_taken_back
 from raftlog.broker.bootstrap.loss_assessment import describe_replica
+from raftlog.broker.bootstrap.recovery_notes import NOTES_PATH, RecoveryNote, parse_notes
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import FormerDataRow
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
@@ -51,14 +54,25 @@ class FormerFolder(NamedTuple):
     """The topic's name and the end offset, for each partition."""
     error: str = ""
     """Why some or all of the folder could not be read, or empty."""
+    broker_id: int = -1
+
+
+class Findings(NamedTuple):
+    """The folders that a node has of earlier clusters, and its notes of this cluster's forced recoveries."""
+
+    folders: list[FormerFolder]
+    notes: list[RecoveryNote]
 
 
 def find_folders(
-    data_dir: str, name: str, cluster_id: str, known: Iterable[FormerFolder]
-) -> list[FormerFolder]:
-    """Return this node's folders of earlier clusters. Those that have been read are not read again."""
+    data_dir: str, name: str, cluster_id: str, known: Iterable[FormerFolder], given_up: Collection[int]
+) -> Findings:
+    """Find this node's folders of earlier clusters, and of the brokers that a recovery has given up.
+
+    The folders in ``known`` are not read again.
+    """
     complete = {(each.path, each.cluster_id): each for each in known if each.ends or not each.error}
-    found = []
+    found = Findings([], [])
     for path in sorted(resolve_data_dir(data_dir).glob("broker-*")):
         if not _FOLDER_NAME.fullmatch(path.name):
             continue
@@ -68,9 +82,14 @@ def find_folders(
             continue  # Nothing shows that this folder belongs to an earlier cluster.
         if identity.recovering and not identity.incarnation:
             continue  # An interrupted restore has left this folder, which has only data from the archive.
-        if identity.cluster_name == name and identity.cluster_id != cluster_id:
+        if identity.cluster_name == name and (
+            identity.cluster_id != cluster_id or identity.broker_id in given_up
+        ):
             cached = complete.get((str(path), identity.cluster_id))
-            found.append(cached or asyncio.run(_read_folder(path, identity.cluster_id)))
+            folder = cached or asyncio.run(_read_folder(path, identity.cluster_id))
+            found.folders.append(folder._replace(broker_id=identity.broker_id))
+        if identity.cluster_id == cluster_id and (path / NOTES_PATH).exists():
+            found.notes.extend(parse_notes((path / NOTES_PATH).read_bytes()))
     return found
 
 
@@ -121,6 +140,21 @@ def compare(
     return FormerDataRow(cluster_id, sorted(places), len(ranges), ranges[:RANGES_MAX], doubt)
 
 
+def compare_with_recoveries(
+    folders: Iterable[tuple[str, FormerFolder]], notes: Mapping[int, RecoveryNote]
+) -> FormerDataRow | None:
+    """Return what returned disks hold beyond what the recovery has kept. ``notes`` is keyed by broker id."""
+    starts: dict[Group, int] = {}
+    reduced = []
+    for host, folder in folders:
+        kept, ends = notes[folder.broker_id].kept_offsets(), {}
+        for group, (topic, end) in folder.ends.items():
+            if (start := kept.get(group, 0)) is not None and end > start:
+                ends[group], starts[group] = (topic, end), min(start, starts.get(group, start))
+        reduced.append((host, folder._replace(ends=ends)))
+    return compare(reduced, starts)
+
+
 class FormerData:
     """Keeps ``processes.former_data`` up to date.
 
@@ -143,6 +177,8 @@ class FormerData:
         """The offsets with which each earlier cluster was restored, by that cluster's id."""
         self._taken_back: set[str] = set()
         """The earlier clusters whose newer records the user has left behind by going back to a point."""
+        self._notes: dict[int, RecoveryNote] = {}
+        """The forced recovery that has given up each broker, by broker id."""
         self._slots = asyncio.Semaphore(_CONCURRENT_NODES_MAX)
 
     async def run(self) -> None:
@@ -160,12 +196,16 @@ class FormerData:
             return
         self._due = {node_id: self._due.get(node_id, 0.0) for node_id in hosts}
         self._folders = {node_id: self._folders.get(node_id, []) for node_id in hosts}
+        given_up = len(self._notes)
         succeeded = await asyncio.gather(*map(self._check_node, due))
         by_cluster: dict[str, list[tuple[str, FormerFolder]]] = {}
         for node_id, folders in self._folders.items():
             for folder in folders:
                 by_cluster.setdefault(folder.cluster_id, []).append((hosts[node_id], folder))
+        assert self._processes.plan is not None, "the cluster must have started"
+        own = by_cluster.pop(self._processes.plan.cluster_id, [])
         rows = [compare(some, *await self._restored_offsets(url, each)) for each, some in by_cluster.items()]
+        rows.append(compare_with_recoveries(own, self._notes))
         self._processes.former_data = [row for row in rows if row and row.cluster_id not in self._taken_back]
         reported = {row.cluster_id for row in self._processes.former_data}
         failed = {node_id for node_id, has_succeeded in zip(due, succeeded, strict=True) if not has_succeeded}
@@ -173,6 +213,8 @@ class FormerData:
             is_watched = node_id in failed or any(each.cluster_id in reported for each in folders)
             if node_id in due or (is_watched and self._due[node_id] == math.inf):
                 self._due[node_id] = clock() + RECHECK_S if is_watched else math.inf
+        if len(self._notes) > given_up:  # Any node may have the disks that a new note names.
+            self._due.clear()
 
     async def _check_node(self, node_id: str) -> bool:
         """Update the list of a node's folders, and return whether that has succeeded."""
@@ -180,12 +222,18 @@ class FormerData:
         assert plan is not None, "the cluster must have started"
         try:
             async with self._slots:
-                self._folders[node_id] = await _find_on_node(
-                    node_id, spec.data_dir, spec.name, plan.cluster_id, self._folders[node_id]
+                self._folders[node_id], notes = await _find_on_node(
+                    node_id,
+                    spec.data_dir,
+                    spec.name,
+                    plan.cluster_id,
+                    self._folders[node_id],
+                    set(self._notes),
                 )
         except (RayError, OSError) as error:  # A timeout is an OSError too.
             logger.warning("cannot look for data of earlier clusters on node %s: %r", node_id, error)
             return False
+        self._notes |= {broker_id: note for note in notes for broker_id in note.lost}
         return True
 
     async def _restored_offsets(self, url: str, cluster_id: str) -> tuple[dict[Group, int], str]:
@@ -202,12 +250,14 @@ class FormerData:
 
 
 async def _find_on_node(
-    node_id: str, data_dir: str, name: str, cluster_id: str, known: list[FormerFolder]
-) -> list[FormerFolder]:
+    node_id: str, data_dir: str, name: str, cluster_id: str, known: list[FormerFolder], given_up: set[int]
+) -> Findings:
     if node_id == ray.get_runtime_context().get_node_id():  # A task would need a new process.
-        return await asyncio.to_thread(find_folders, data_dir, name, cluster_id, known)
-    task = _find_folders_task.options(**probe_options(node_id)).remote(data_dir, name, cluster_id, known)
-    found: list[FormerFolder] = await asyncio.wait_for(task, FIRST_CALL_TIMEOUT_S)
+        return await asyncio.to_thread(find_folders, data_dir, name, cluster_id, known, given_up)
+    task = _find_folders_task.options(**probe_options(node_id)).remote(
+        data_dir, name, cluster_id, known, given_up
+    )
+    found: Findings = await asyncio.wait_for(task, FIRST_CALL_TIMEOUT_S)
     return found
 
 

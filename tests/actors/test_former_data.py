@@ -9,12 +9,14 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from typer.testing import CliRunner
 
 from raftlog.actors import former_data
 from raftlog.actors.former_data import FormerData, FormerFolder, compare
 from raftlog.archive.cuts import newest_cut
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.broker.archiving.restore.takeover import Takeover
+from raftlog.cli.main import app
 from raftlog.client.admin.health import check, judge
 from raftlog.testing import LocalCluster, local_cluster
 from tests.actors.old_disks import leave_old_disks
@@ -36,11 +38,11 @@ def checked_nodes(monkeypatch):
     return checked
 
 
-def watch(data_dir, url):
-    """Return a function that checks the nodes of the cluster "new", and returns what is reported."""
+def watch(data_dir, url, cluster_id="new"):
+    """Return a function that checks the nodes of a cluster, and returns what is reported."""
     processes = SimpleNamespace(
         spec=SimpleNamespace(name="local", data_dir=str(data_dir)),
-        plan=SimpleNamespace(cluster_id="new"),
+        plan=SimpleNamespace(cluster_id=cluster_id),
         probed_hosts=lambda: {"n": "192.0.2.1"},
     )
     watcher = FormerData(processes, lambda: url)
@@ -84,6 +86,47 @@ def test_without_a_restore_all_old_records_are_reported_and_so_is_what_cannot_be
     assert "cannot tell which records" in watch(tmp_path, (tmp_path / "empty").as_uri())()[0].doubt
     (tmp_path / "broker-0" / "MANIFEST").write_bytes(b"damaged")
     assert "broker-0 cannot be read" in watch(tmp_path, "")()[0].doubt
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("missed", [0, 2])
+def test_disks_that_return_after_a_forced_recovery_are_reported_if_they_have_more(
+    tmp_path, checked_nodes, missed
+):
+    old, data = tmp_path / "old", tmp_path / "data"
+
+    def write(cluster, count):
+        with cluster.log.producer() as producer:
+            for _ in range(count):
+                producer.send("numbers", b"")
+
+    with LocalCluster(3, data_dir=old) as cluster:
+        cluster.log.create_topic("numbers", partitions=1)
+        write(cluster, 3)
+        until(
+            "all replicas have the records",
+            lambda: (
+                [
+                    each.lag_entries
+                    for each in cluster.log.describe_topic("numbers").partitions[0].replica_states
+                ]
+                == [0] * 3
+            ),
+        )
+        cluster.kill_broker(0)
+        write(cluster, missed)
+        cluster_id = cluster.bootstrap.cluster_id
+    shutil.copytree(old / "broker-0", data / "broker-0")
+    for command in (["recover", "--yes", "--data-dir"], ["verify"]):
+        result = CliRunner().invoke(app, [*command, str(data)])
+        assert result.exit_code == 0, result.output
+    folder = (old / "broker-1").rename(data / "broker-1")
+    update = watch(data, "", cluster_id)
+    update()  # The first check finds the recovery's note.
+    expected = [([f"192.0.2.1:{folder}"], [("numbers", 0, 3, 5)])] if missed else []
+    assert [(each.folders, each.ranges) for each in update()] == expected
+    shutil.rmtree(folder)
+    assert update() == []
 
 
 def test_the_longest_replica_counts_and_the_list_is_limited():

@@ -3,7 +3,8 @@ brokers.
 
 The brokers are stopped and their directories are locked. Each step is synced before the next one starts:
 
-1. Mark the brokers' identities as ``recovering``. No broker can start until the recovery has finished.
+1. Mark the brokers' identities as ``recovering``. No broker can start until the recovery has finished. Record
+   what is given up, in case a lost disk returns.
 2. For each affected partition, write the term and vote of a new timeline to all surviving replicas, and
    append the new configuration to the most recent log.
 3. Do the same for the metadata group, and append commands that remove the lost brokers and their replicas.
@@ -32,6 +33,7 @@ from raftlog.broker.bootstrap.loss_assessment import (
 )
 from raftlog.broker.bootstrap.metadata_logs import read_image
 from raftlog.broker.bootstrap.new_timeline import LogEnd, gap_entries, timeline_first_entries
+from raftlog.broker.bootstrap.recovery_notes import add_note
 from raftlog.broker.partitions.replica_spec import replica_spec
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
@@ -175,6 +177,7 @@ async def force_recovery(
     """
     for broker_id in loss.survivors:
         await _mark_identity(disks[broker_id], stores[broker_id].identity, loss.survivors, recovering=True)
+        await add_note(disks[broker_id], loss)
     report(
         f"brokers {_join_ids(loss.survivors)} are marked as recovering, and cannot start until the recovery "
         "has finished"

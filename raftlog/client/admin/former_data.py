@@ -16,7 +16,7 @@ class FormerDataDescription(Description, frozen=True):
     """Describes the records that only the disks of an earlier cluster with the same name have."""
 
     cluster_id: str
-    """The id of the earlier cluster."""
+    """The id of the earlier cluster, or this cluster's id if ``raftlog recover`` gave the disks up."""
     folders: list[str]
     """The folders of its brokers, each as "HOST:PATH"."""
     partitions: int
