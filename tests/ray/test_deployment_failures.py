@@ -51,8 +51,11 @@ def nodes(tmp_path_factory):
             "RAFTLOG_STATE_DIR": f"{sessions}/state",
             "RUNTIME_ENV_RETRY_TIMES": "1",  # each attempt to install packages copies the virtual environment
         }
-        nodes = RayNodes(disks, sessions, 3, cpus=2, dashboard=True, PIP_NO_INDEX="1", **variables)
+        nodes = RayNodes(disks, sessions, 1, cpus=2, dashboard=True, PIP_NO_INDEX="1", **variables)
         try:
+            # In a shared folder, each node would delete the others' copy of a program to unpack its own.
+            for number in (1, 2):
+                nodes.start(number, f"--temp-dir={sessions}/{number}")
             nodes.raftlog("start", "--data-dir", "$RAFTLOG_DISK/data", "--kafka-port", "0")
             with attached_to(nodes):
                 yield nodes
