@@ -244,6 +244,7 @@ def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_dies_and_report
         actor.start = Call(1.0, broker.BrokerInfo(broker_id, (1, "", 9000 + broker_id), node.node_id, 1))
         actor.found, actor.ready, actor.watch = Call(0.1), Call(0.1), Call(1e6)
         actor.learn = SimpleNamespace(remote=told.append)
+        actor.launch = Call(0.1, SimpleNamespace(config={"metrics_interval_ms": 0}))
         return actor
 
     for module in (broker_processes, cluster_host):
