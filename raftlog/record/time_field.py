@@ -14,16 +14,16 @@ from raftlog.record.types import Record
 _SECONDS_MIN: Final = 10**8
 _MILLISECONDS_MIN: Final = 10**11
 _MICROSECONDS_MIN: Final = 10**14
-"""These are the same day of 1973 in three units, so the size of any later time reveals its unit. Numbers
-below the first count as milliseconds, because tests and examples begin at 0.
-"""
+"""These are the same day of 1973 in three units, so the size of any later time reveals its unit."""
+_DATES_MIN: Final = 19700101
+"""Numbers from here on may be dates. Lower ones count as milliseconds, because examples begin at 0."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)
 
 
 def are_milliseconds(lowest: float, highest: float) -> bool:
     """Return whether all numbers in this range are plausible as milliseconds since the epoch."""
-    return highest < _SECONDS_MIN or (lowest >= _MILLISECONDS_MIN and highest < _MICROSECONDS_MIN)
+    return highest < _DATES_MIN or (lowest >= _MILLISECONDS_MIN and highest < _MICROSECONDS_MIN)
 
 
 class TimeField:
@@ -43,6 +43,8 @@ class TimeField:
         if not isinstance(value, str):
             if are_milliseconds(value, value):
                 return floor(value)
+            if value < _SECONDS_MIN:
+                raise self._error(value, "seems to be a date")
             unit = "seconds" if value < _MILLISECONDS_MIN else "microseconds or nanoseconds"
             raise self._error(value, f"seems to be in {unit}")
         try:

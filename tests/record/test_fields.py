@@ -104,6 +104,7 @@ def test_times_may_be_milliseconds_or_have_a_zone():
 @pytest.mark.parametrize(
     ("at", "message"),
     [
+        (20260301, "a date"),
         (1700000000, "in seconds"),
         (1700000000.5, "in seconds"),
         (1700000000123456, "in microseconds"),
