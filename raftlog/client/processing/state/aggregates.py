@@ -20,8 +20,8 @@ from raftlog.record.fields import Field, name_of, path_of
 ByKey: TypeAlias = dict[bytes, Any]
 """The stored form that each key has in one window."""
 
-_NUMBERS: Final = frozenset({int, float, NoneType})
-_SCALARS: Final = _NUMBERS | {str, bool}
+_NUMBERS: Final[frozenset[type]] = frozenset({int, float, NoneType})
+_SCALARS: Final[frozenset[type]] = _NUMBERS | {str, bool}
 _ACCURACY: Final = 0.0099
 """The relative error of a quantile's bucket. The rest of the promised 1% is left for rounding."""
 _GROWTH: Final = (1 + _ACCURACY) / (1 - _ACCURACY)
