@@ -117,6 +117,7 @@ def await_cluster():
     awaited_clusters.add(ClusterSpec("sim", None, "/elsewhere", asked_by="autostart"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_minority", [False, True], ids=["empty disks", "a minority"])
 def test_only_the_restore_command_restores_an_awaited_cluster(site, has_minority):
     """The waiting actor is absent here, as it is for a moment while another program's start replaces it."""
@@ -142,6 +143,7 @@ def test_an_actor_that_ray_has_restarted_awaits_its_cluster(site, monkeypatch):
     assert (automatic.is_automatic, automatic.restores, automatic.take_over) == (True, False, False)
 
 
+@pytest.mark.quick_cases("empty disks-joined late-prepare", "a minority-joined late-found")
 @pytest.mark.parametrize("step", ["prepare", "found"])
 @pytest.mark.parametrize("node", ["first", "second"], ids=["mounted late", "joined late"])
 @pytest.mark.parametrize("has_minority", [False, True], ids=["empty disks", "a minority"])

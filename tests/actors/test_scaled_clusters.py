@@ -189,7 +189,7 @@ def scaled() -> Iterator[Callable[[int, int], ScaledCluster]]:
         each.cluster.close()
 
 
-@pytest.mark.slow_cases("stop-4-2")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after"),
     [(3, 1), (4, 2), pytest.param(5, 3, marks=pytest.mark.slow), pytest.param(6, 3, marks=pytest.mark.slow)],
@@ -243,6 +243,7 @@ def test_removed_brokers_do_not_affect_the_majority_at_start(
     assert world.start() == [0, 1, 2]
 
 
+@pytest.mark.quick_cases("leave1")
 @pytest.mark.parametrize("leave", [[1, 2], [2, 0]])
 def test_a_power_failure_while_voters_are_removed_is_survived(
     scaled: Callable[[int, int], ScaledCluster], leave: list[int]
@@ -264,6 +265,7 @@ def test_a_power_failure_while_voters_are_removed_is_survived(
     assert world.start() == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_voter_is_listed_until_it_has_left_the_joint_configuration(
     scaled: Callable[[int, int], ScaledCluster],
 ) -> None:

@@ -291,7 +291,7 @@ and other stores have used 304.
 STATUSES = (200, 204, 301, 304, 307, 400, 401, 403, 404, 405, 409, 410, 411, 412, 416, 429, 500, 501, 503)
 
 
-@pytest.mark.slow_cases("Azure", "S3")
+@pytest.mark.slow
 def test_no_response_raises_an_unexpected_exception_type(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -373,6 +373,7 @@ def test_a_store_check_finds_a_listing_that_starts_at_the_wrong_name(
     assert "after a name" in check(s3_bucket)["list the folder"].problem
 
 
+@pytest.mark.slow
 def test_a_store_check_mentions_googles_soft_delete(store: Store, bucket: ObjectStoreBucket) -> None:
     steps = check(bucket)
     assert ("soft delete" in steps["remove it"].advice) == isinstance(store, Google)

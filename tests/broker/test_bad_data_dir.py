@@ -85,6 +85,7 @@ def test_data_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     starts(ours, 2)
 
 
+@pytest.mark.slow
 def test_data_directory_of_another_broker_is_rejected(tmp_path: Path) -> None:
     data = tmp_path / "data"
     begin(data, 2)
@@ -101,6 +102,7 @@ def test_data_directory_of_another_broker_is_rejected(tmp_path: Path) -> None:
     starts(data, 2)
 
 
+@pytest.mark.slow
 def test_data_directory_whose_identity_was_lost_is_rejected(folder: Path) -> None:
     """The broker must not start with a new identity, because the journal (WAL) records the id of the original
     disk.
@@ -117,6 +119,7 @@ def test_data_directory_whose_identity_was_lost_is_rejected(folder: Path) -> Non
 # -- locked --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_locked_data_directory_is_rejected(folder: Path) -> None:
     with local(folder) as cluster:
         said = refuses(folder, DataDirLocked)
@@ -142,6 +145,7 @@ def test_unwritable_data_directory_is_rejected(folder: Path, monkeypatch: pytest
     starts(folder)
 
 
+@pytest.mark.slow
 def test_data_directory_that_is_a_file_is_rejected(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
@@ -177,7 +181,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], Path], int]] = {
 }
 
 
-@pytest.mark.quick_cases("identity", "manifest")
+@pytest.mark.quick_cases("manifest")
 @pytest.mark.parametrize("case", DAMAGE)
 def test_damaged_data_directory_is_rejected(folder: Path, case: str) -> None:
     find, position = DAMAGE[case]

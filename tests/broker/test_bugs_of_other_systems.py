@@ -48,6 +48,7 @@ def serving(world: World) -> list[int]:
     return [each for each, replica in found.items() if replica is not None and replica.staged is not None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [CrashMode.NONE, CrashMode.RANDOM])
 def test_1_nothing_is_acknowledged_before_it_is_synced(world: World, kept: CrashMode) -> None:
     """nats-io/nats-server#7564: acknowledged messages were lost when all servers lost power.
@@ -119,6 +120,7 @@ def value_at(world: World, connection: RpcConnection, offset: int) -> bytes:
         world.loop.run_for(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", [".seg", ".snap"])
 def test_3_damage_on_a_minority_loses_nothing(what: str) -> None:
     """nats-io/nats-server#7549 and #7556: one damaged file on one of three servers caused acknowledged
@@ -196,7 +198,7 @@ def written_at_last(world: World, encoded: bytes) -> int:
             world.loop.run_for(0.02)
 
 
-@pytest.mark.quick_cases(0, 3)
+@pytest.mark.quick_cases("3")
 @pytest.mark.parametrize("seed", range(6))
 def test_5_membership_changes_during_a_network_partition(seed: int) -> None:
     """nats-io/nats-server#7545: acknowledged messages were lost when the membership changed during a network
@@ -237,6 +239,7 @@ def test_5_membership_changes_during_a_network_partition(seed: int) -> None:
         assert acknowledged.items() <= found.items()
 
 
+@pytest.mark.slow
 def test_7_the_last_stable_offset_is_never_ahead_of_applied_state() -> None:
     """redpanda-data/redpanda#10671: readers got a last stable offset beyond the replica's applied state, and
     saw the records of an aborted transaction.
@@ -262,6 +265,7 @@ def test_7_the_last_stable_offset_is_never_ahead_of_applied_state() -> None:
         assert visible(payload, response.partitions[0].aborted)[0] == [b"before"]
 
 
+@pytest.mark.slow
 def test_9_deduplication_does_not_advance_before_the_batch_is_persisted(world: World) -> None:
     """apache/pulsar#5218: a sequence number was recorded although its write had failed, so the retry was
     acknowledged and dropped as a duplicate.
@@ -300,6 +304,7 @@ def test_9_deduplication_does_not_advance_before_the_batch_is_persisted(world: W
     assert world.fetched(connection) == [b"of another", b"0"]
 
 
+@pytest.mark.slow
 def test_10_state_changed_before_an_append_does_not_corrupt_a_snapshot() -> None:
     """apache/kafka PR 4755: a producer's sequence was added to the state before its append, which then
     failed. A snapshot that was taken in between kept the sequence for ever.

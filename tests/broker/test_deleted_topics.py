@@ -51,6 +51,7 @@ def acknowledged(world: World, connection: RpcConnection, topic_id: bytes, parti
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("brokers", [1, 3])
 def test_no_partition_of_a_deleted_topic_accepts_records(brokers: int) -> None:
     """Removing the replicas from disk takes time, because they are removed one after another."""
@@ -73,6 +74,7 @@ def with_lone_replica() -> tuple[World, int]:
     return world, holder
 
 
+@pytest.mark.quick_cases("created anew")
 @pytest.mark.parametrize("again", [False, True], ids=["deleted", "created anew"])
 def test_a_deletion_waits_until_all_brokers_have_been_notified(again: bool) -> None:
     world, holder = with_lone_replica()
@@ -93,6 +95,7 @@ def test_a_deletion_waits_until_all_brokers_have_been_notified(again: bool) -> N
         assert acknowledged(world, connection, topic_id) == []
 
 
+@pytest.mark.slow
 def test_a_deletion_reports_when_a_broker_cannot_be_notified() -> None:
     world, holder = with_lone_replica()
     with world:
@@ -103,6 +106,7 @@ def test_a_deletion_reports_when_a_broker_cannot_be_notified() -> None:
         finish(world, start(world, "create_topic", TOPIC, seconds=5.0))
 
 
+@pytest.mark.slow
 def test_a_stopped_broker_does_not_block_a_deletion() -> None:
     world, holder = with_lone_replica()
     with world:
@@ -127,6 +131,7 @@ def test_a_stopped_broker_does_not_block_a_deletion() -> None:
         assert acknowledged(world, connection, topic_id) == []
 
 
+@pytest.mark.slow
 def test_an_isolated_minority_does_not_block_a_deletion() -> None:
     with World(3) as world:
         topic_id, leader = world.topic_id, world.leader()

@@ -46,6 +46,7 @@ def open_transaction(world: CoordinatedWorld) -> ProducerIdentity:
     return me
 
 
+@pytest.mark.slow
 def test_a_deposed_leaders_marker_response_loses_no_committed_transaction() -> None:
     """The deposed leader still has the producer's first transaction open, so it would reject the marker of
     the second.
@@ -91,6 +92,7 @@ def test_a_deposed_leaders_marker_response_loses_no_committed_transaction() -> N
         assert world.read() == [b"a", b"b"]
 
 
+@pytest.mark.slow
 def test_a_deposed_group_coordinator_does_not_reject_a_marker_based_on_stale_state() -> None:
     with CoordinatedWorld() as world:
         me = world.init()
@@ -108,6 +110,7 @@ def test_a_deposed_group_coordinator_does_not_reject_a_marker_based_on_stale_sta
         check_not_final(world.call(peer, WriteMarkersRequest([row]))[0].errors[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flush", ["commit", "interval"])
 def test_an_offset_beyond_a_deposed_leaders_end_is_not_reported_as_out_of_range_or_lost(flush: str) -> None:
     """Otherwise the consumer would reset its position, and either reprocess or skip records."""
@@ -125,6 +128,7 @@ def test_an_offset_beyond_a_deposed_leaders_end_is_not_reported_as_out_of_range_
         check_not_final(world.call(connection, FetchRequest(0, 1 << 20, [wanted]))[0].partitions[0].error)
 
 
+@pytest.mark.slow
 def test_a_batch_is_not_refused_for_a_transaction_that_has_ended() -> None:
     with CoordinatedWorld(partitions=1, brokers=5) as world:
         old = world.leader()
@@ -146,6 +150,7 @@ def test_a_batch_is_not_refused_for_a_transaction_that_has_ended() -> None:
         assert found.retriable or found.indeterminate, found
 
 
+@pytest.mark.quick_cases("request_1")
 @pytest.mark.parametrize("request_", [DeleteTopicRequest("new"), AlterTopicRequest("new", 5, -1, True)])
 def test_a_topic_created_by_the_new_leader_is_not_reported_as_unknown(request_: Request[Any]) -> None:
     with CoordinatedWorld() as world:
@@ -164,6 +169,7 @@ def test_a_topic_created_by_the_new_leader_is_not_reported_as_unknown(request_: 
         assert not isinstance(outcome(task), UnknownTopic)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_", [DrainRequest([0], True), AlterTopicRequest(TOPIC, 5, -1, True)])
 def test_an_uncommitted_change_is_not_reported_as_done(request_: Request[Any]) -> None:
     with CoordinatedWorld(partitions=1) as world:
@@ -174,6 +180,7 @@ def test_an_uncommitted_change_is_not_reported_as_done(request_: Request[Any]) -
         assert [type(outcome(task)) for task in tasks] == [LeadershipLost] * 2
 
 
+@pytest.mark.slow
 def test_a_group_whose_deletion_is_uncommitted_is_not_reported_as_unknown() -> None:
     """A client that retries after a lost response treats "unknown" as the success of its first attempt,
     although the next leader may still have the group.

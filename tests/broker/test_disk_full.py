@@ -94,6 +94,7 @@ def test_disk_full(world: World) -> None:
     assert world.call(world.dial(world.metadata_leader()), create_request("new"))[0].created
 
 
+@pytest.mark.slow
 def test_disk_full_for_longer_than_the_delivery_timeout(world: World) -> None:
     """The producer gets an error at its delivery timeout, and can continue once there is space."""
     leader = world.leader()
@@ -135,6 +136,7 @@ def test_disk_full_for_longer_than_the_delivery_timeout(world: World) -> None:
     assert world.fetched(reader, written[1]) == [b"room"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["leader", "follower"])
 def test_one_full_disk_of_three_does_not_block_the_other_brokers(world: World, which: str) -> None:
     leader = world.leader()
@@ -189,6 +191,7 @@ def test_a_leader_with_a_full_disk_transfers_leadership_to_a_broker_with_free_sp
         world.until(lambda: leaders(world, TOPIC) == leaders(world, "quiet") == {0, 1, 2})
 
 
+@pytest.mark.slow
 def test_leaders_stay_if_no_majority_has_free_space(world: World) -> None:
     """An election needs votes to be written, so stepping down could leave no leader to read from."""
     leader = world.leader()
@@ -203,7 +206,7 @@ def test_leaders_stay_if_no_majority_has_free_space(world: World) -> None:
         assert world.fetched(connection)[0] == b"0" + BIG
 
 
-@pytest.mark.quick_cases("0-through the journal", "1048576-straight to the segment")
+@pytest.mark.quick_cases("0-through the journal")
 @SIZES
 @pytest.mark.parametrize("room", [0, 1 << 20])
 def test_a_broker_that_starts_on_a_full_disk_can_delete_a_topic_to_free_space(room: int, size: int) -> None:
@@ -231,6 +234,7 @@ def test_a_broker_that_starts_on_a_full_disk_can_delete_a_topic_to_free_space(ro
         assert world.call(connection, create_request("new"))[0].created
 
 
+@pytest.mark.slow
 @SIZES
 def test_retention_makes_room_on_a_full_disk(size: int) -> None:
     """Retention removes old records from a full disk without an operator, and writes then resume."""
@@ -247,6 +251,7 @@ def test_retention_makes_room_on_a_full_disk(size: int) -> None:
         assert world.replica(0).machine.log_start > 0
 
 
+@pytest.mark.slow
 @SIZES
 def test_a_topic_can_be_deleted_to_make_room_on_a_full_disk(size: int) -> None:
     with World(brokers=1) as world:
@@ -267,6 +272,7 @@ def test_a_topic_can_be_deleted_to_make_room_on_a_full_disk(size: int) -> None:
 # -- a disk that fails --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_failed_sync_stops_the_broker_and_the_others_continue(world: World) -> None:
     """The broker stops trusting its files, reports the failure to its host, and later restarts from its
     synced data.

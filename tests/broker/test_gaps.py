@@ -81,6 +81,7 @@ def after_loss() -> Archived:
     return Archived(2, 2, first.cluster.store)
 
 
+@pytest.mark.slow
 def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records(after_loss: Archived) -> None:
     async def check() -> None:
         log = after_loss.log()
@@ -112,6 +113,7 @@ def test_a_gap_is_excluded_from_record_counts(after_loss: Archived) -> None:
     after_loss.cluster.close()
 
 
+@pytest.mark.slow
 def test_a_queue_skips_a_gap(after_loss: Archived) -> None:
     async def check() -> None:
         log = after_loss.log()
@@ -175,6 +177,7 @@ def test_volumes_may_have_a_gap(topic: dict[str, Any]) -> None:
     second.cluster.close()
 
 
+@pytest.mark.slow
 def test_each_loss_leaves_a_gap_of_its_own(after_loss: Archived) -> None:
     """The second cluster is lost before it has archived any record. The third cluster cannot know which
     offsets the second assigned, so it must skip another range.

@@ -94,6 +94,7 @@ def test_open_producer_is_active_until_it_is_closed_or_silent_for_a_minute(world
     assert not world.blocks_after(REPORT_S)
 
 
+@pytest.mark.slow
 def test_stream_is_active_during_a_long_batch(world: World) -> None:
     class Stream:
         pass

@@ -109,6 +109,7 @@ def test_a_new_partner_is_alive_while_it_is_being_connected():
         assert fewest == [12]
 
 
+@pytest.mark.slow
 def test_many_peers_of_quiesced_partitions_heartbeat_slowly_and_detect_a_silent_leader(monkeypatch):
     with World(8, partitions=16) as world:
         world.loop.run_for(5.0)
@@ -121,6 +122,7 @@ def test_many_peers_of_quiesced_partitions_heartbeat_slowly_and_detect_a_silent_
         assert world.loop.time() - began < 2.6
 
 
+@pytest.mark.slow
 def test_unconnected_brokers_learn_liveness_addresses_and_leaders_from_the_hub(monkeypatch):
     with World(12, partitions=4, config=KAFKA) as world:
         cluster, topic_id = world.cluster, world.topic_id
@@ -171,6 +173,7 @@ def test_other_voters_relay_updates_from_brokers_that_the_hub_cannot_reach():
         assert far.alive_brokers() == cluster.brokers.keys()
 
 
+@pytest.mark.slow
 def test_the_name_of_a_deleted_topic_is_free_when_its_lost_broker_is_removed(monkeypatch):
     monkeypatch.setattr("raftlog.broker.hosting.deleted_topics._ASSUME_DEAD_AFTER_S", 5.0)
     with World(5, replication=1, partitions=5) as world:
@@ -193,6 +196,7 @@ def test_slow_heartbeats_keep_their_interval_with_an_odd_number_of_rounds(monkey
         assert {sent[pair] for pair in sent if frozenset(pair) in sharing(world) and max(pair) > 4} == {4}
 
 
+@pytest.mark.slow
 def test_brokers_stay_fully_connected_while_one_runs_an_earlier_release(monkeypatch):
     with closing(SimCluster(1, 8)) as cluster:
         cluster.level = 6
@@ -208,6 +212,7 @@ def test_brokers_stay_fully_connected_while_one_runs_an_earlier_release(monkeypa
         assert cluster.brokers[7].contacts.heartbeat_rates.keys() == voters(cluster)
 
 
+@pytest.mark.slow
 def test_metadata_votes_move_to_stable_nodes_in_all_zones_and_off_absent_brokers():
     with closing(SimCluster(1, 12)) as cluster:
         cluster.transient = {0, 1, 2, 7}
@@ -243,6 +248,7 @@ def test_a_broker_that_moved_and_knows_no_current_voter_is_found(monkeypatch):
         cluster.run(cluster.brokers[11].ready(), node=broker_name(11), seconds=10.0)
 
 
+@pytest.mark.slow
 def test_a_new_metadata_leader_does_not_assume_an_unconnected_broker_is_long_gone():
     """A topic's deletion does not wait for brokers that have long been silent. If a broker counted as silent
     only because it was never connected, it could still acknowledge records after the deletion was confirmed.
@@ -255,6 +261,7 @@ def test_a_new_metadata_leader_does_not_assume_an_unconnected_broker_is_long_gon
         assert learner.last_heard_ms(6) == learner.now_ms()
 
 
+@pytest.mark.slow
 def test_brokers_do_not_keep_polling_while_the_metadata_group_has_no_leader(caplog):
     """With a hundred brokers, such polling used to keep the voters too busy to hold an election."""
     with closing(SimCluster(1, 7)) as cluster, caplog.at_level(logging.DEBUG, "raftlog.broker"):
@@ -272,6 +279,7 @@ def test_brokers_do_not_keep_polling_while_the_metadata_group_has_no_leader(capl
         assert cluster.loop.time() - began < 2.5
 
 
+@pytest.mark.slow
 def test_without_a_majority_of_voters_the_remaining_brokers_report_the_remedy():
     with World(9, partitions=9) as world:
         cluster = world.cluster

@@ -27,6 +27,7 @@ from simulator.environment.sim_cluster import PORT, SimCluster, broker_name
 from tests.broker.broker_kit import RAW, World, batch
 
 
+@pytest.mark.slow
 def test_requests_during_broker_startup_get_a_retriable_error() -> None:
     """Clients start reconnecting to a broker's port as soon as it is killed. No request may fail permanently
     during the restart, and all must succeed in the end.
@@ -82,6 +83,7 @@ def test_requests_during_broker_startup_get_a_retriable_error() -> None:
         assert world.fetched(world.dial(0), 30)[-1] == b"x"
 
 
+@pytest.mark.quick_cases("killed")
 @pytest.mark.parametrize(
     ("snapshot_bytes", "stop", "most"),
     [(32 << 20, SimCluster.stop_broker, 1_000), (1 << 20, SimCluster.kill_broker, 1_200_000)],

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+import pytest
+
 from raftlog.config import BrokerConfig
 from raftlog.errors import Busy, ConnectionLost, PermissionDenied, RaftlogError
 from raftlog.net.connection import RpcConnection
@@ -65,6 +67,7 @@ def test_acls_are_enforced_before_any_client_is_served() -> None:
         connection.close()
 
 
+@pytest.mark.slow
 def test_an_up_to_date_broker_stays_up_to_date_when_the_others_are_down() -> None:
     with World(3) as world:
         set_acls(world.cluster, acl(Operation.ALL, Resource.TOPIC, TOPIC))

@@ -152,6 +152,7 @@ def host() -> Iterator[Rolling]:
     made.close()
 
 
+@pytest.mark.slow
 def test_a_rolling_upgrade_succeeds_while_a_producer_writes(host: Rolling) -> None:
     writer = Writer(host)
     host.wait(lambda: writer.sent > 20)
@@ -197,6 +198,7 @@ def test_after_the_upgrade_an_old_release_is_refused(host: Rolling) -> None:
     assert host.salute(2) == 2
 
 
+@pytest.mark.slow
 def test_an_old_broker_that_meets_the_new_command_halts_its_replica_and_no_other(host: Rolling) -> None:
     """The broker is down while the feature level is raised, and then restarts with the old release."""
     host.roll(host.two)
@@ -287,6 +289,7 @@ def test_leaders_propose_no_partition_command_above_the_level(
     host.wait(lambda: not any(host.replica(each).machine.producers for each in range(3)))
 
 
+@pytest.mark.slow
 def test_a_cluster_bootstrapped_by_the_new_release_runs_at_its_feature_level() -> None:
     made = Rolling(2)
     assert made.metadata(0).machine.feature_level == FEATURE_LEVEL_MAX
@@ -312,6 +315,7 @@ def test_a_topic_with_settings_of_a_newer_release_does_not_block_other_topics(ho
     check_end(host)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("versions", [(2, 2), (3, 5)])
 def test_brokers_without_a_common_rpc_version_do_not_talk(host: Rolling, versions: tuple[int, int]) -> None:
     class Far(host.one):  # type: ignore[name-defined, misc]

@@ -91,6 +91,7 @@ def leader_terms(world: World) -> dict[tuple[int, int], int]:
     }
 
 
+@pytest.mark.slow
 def test_a_cluster_still_requires_tls_while_it_restarts() -> None:
     with World(3) as world:
         set_tls(world, "required")

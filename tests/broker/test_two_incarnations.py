@@ -29,7 +29,7 @@ def start_second(host: Host, broker_id: int) -> Broker:
     return cluster.run(start, node=SECOND)
 
 
-@pytest.mark.quick_cases(*range(2))
+@pytest.mark.quick_cases("1")
 @pytest.mark.parametrize("seed", range(4))
 def test_a_leader_with_writes_in_flight_is_fenced_by_its_new_incarnation(seed: int) -> None:
     host = Host(30 + seed)
@@ -60,6 +60,7 @@ def test_a_leader_with_writes_in_flight_is_fenced_by_its_new_incarnation(seed: i
     host.close()
 
 
+@pytest.mark.slow
 def test_the_older_incarnation_is_fenced_even_without_a_network_partition() -> None:
     host = Host(40)
     writer = Writer(host)

@@ -34,6 +34,7 @@ def check(*arguments: str) -> Any:
     return CliRunner().invoke(app, ["archive", "check", *arguments])
 
 
+@pytest.mark.slow
 def test_a_folder_can_keep_an_archive(tmp_path: Path) -> None:
     result = check((tmp_path / "archive").as_uri())
     assert result.exit_code == 0, result.stderr

@@ -40,6 +40,7 @@ def commands_of(cluster: LocalCluster, user: str, password: str) -> Run:
     return run
 
 
+@pytest.mark.slow
 def test_change_that_locks_out_its_author_needs_confirmation(cluster: LocalCluster) -> None:
     ann, bob = commands_of(cluster, "ann", "one"), commands_of(cluster, "bob", "two")
     assert "locks you out" not in ann("acls", "allow", "bob", "describe", "cluster", "--yes").stderr
@@ -56,6 +57,7 @@ def test_change_that_locks_out_its_author_needs_confirmation(cluster: LocalClust
     assert "User:ann may not" in ann("security").stderr
 
 
+@pytest.mark.slow
 def test_users_can_change_only_their_own_passwords(cluster: LocalCluster) -> None:
     cluster.log.allow("bob", "read", "topics")
     bob = commands_of(cluster, "bob", "two")
@@ -91,6 +93,7 @@ def test_interrupted_change_warns_that_it_may_have_been_applied(
     assert "interrupted: the cluster may still carry out" in result.stderr + capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_connecting_to_the_kafka_port_explains_where_to_find_the_right_address() -> None:
     said = "native ports, which `raftlog status` shows"
     with (

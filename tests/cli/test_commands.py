@@ -148,6 +148,7 @@ def test_producing_empty_input_still_requires_the_topic_to_exist(run: Run, topic
     assert (result.exit_code, "no-such-topic" in result.stderr) == (1, True)
 
 
+@pytest.mark.slow
 def test_produced_lines_are_consumed_unchanged(run: Run, topic: str) -> None:
     result = run("produce", topic, "-p", "1", input="one\n\nthr\xe9e")
     assert result.exit_code == 0
@@ -163,6 +164,7 @@ def test_produced_lines_are_consumed_unchanged(run: Run, topic: str) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_binary_values_round_trip(run: Run, topic: str) -> None:
     value = bytes(byte for byte in range(256) if byte != 10)
     ok(run("produce", topic, "--quiet", input=value + b"\n"))
@@ -170,6 +172,7 @@ def test_binary_values_round_trip(run: Run, topic: str) -> None:
     assert "base64" in json.loads(ok(run("consume", topic, "--json")))["value"]
 
 
+@pytest.mark.slow
 def test_keys_and_headers(run: Run, topic: str) -> None:
     ok(run("produce", topic, "-K", "\\t", "-H", "a=1", "-H", "b=2", input="k\tv\tw\nk\tx\n"))
     assert ok(run("consume", topic, "--format", "%k|%v|%h")) == "k|v\tw|a=1,b=2\nk|x|a=1,b=2\n"
@@ -197,6 +200,7 @@ def test_a_topic_that_is_deleted_meanwhile_is_left_out(
         assert topic in ok(run(*command))
 
 
+@pytest.mark.slow
 def test_line_without_a_key_stops_produce_after_writing_the_earlier_lines(run: Run, topic: str) -> None:
     result = run("produce", topic, "-K", ":", input="a:1\nb:2\nthree\nd:4\n")
     assert result.exit_code == 1
@@ -227,6 +231,7 @@ def test_consume_from_selects_the_starting_position(run: Run, topic: str) -> Non
     assert len(read("--from", f"@{stamps[-1]}", "-p", "1")) == stamps.count(stamps[-1])
 
 
+@pytest.mark.slow
 def test_consume_errors_name_what_does_not_exist(run: Run, topic: str) -> None:
     for arguments, said in (
         (("consume", "no-such-topic"), "no-such-topic"),
@@ -242,6 +247,7 @@ def test_consume_errors_name_what_does_not_exist(run: Run, topic: str) -> None:
         assert result.stderr.count("\n") == 1, result.stderr
 
 
+@pytest.mark.slow
 def test_status(run: Run, topic: str) -> None:
     ok(run("produce", topic, "-p", "1", input="x\ny\n"))
 

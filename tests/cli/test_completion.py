@@ -48,6 +48,7 @@ def session_of(connect: Any) -> Session:
     return Session(connect=connect, start=unused, shutdown=unused, plan=unused)
 
 
+@pytest.mark.slow
 def test_topic_and_group_names_are_completed(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(completion, "PATIENCE_S", PATIENCE_S)
     asked = []
@@ -147,6 +148,7 @@ def test_a_cluster_that_does_not_answer_does_not_hold_up_the_shell(monkeypatch: 
     assert completed("raftlog consume or", session_of(connect)) == []
 
 
+@pytest.mark.slow
 def test_other_output_does_not_end_up_in_the_completions() -> None:
     code = (
         "import os, sys, raftlog\n"

@@ -57,6 +57,7 @@ def topic(cluster: LocalCluster) -> str:
     return "unreadable"
 
 
+@pytest.mark.quick_cases("options2")
 @pytest.mark.parametrize("options", [(), ("--follow",), ("--from", "-8")])
 def test_records_before_a_bad_batch_are_printed_with_a_command_to_continue(
     run: Run, topic: str, options: tuple[str, ...]

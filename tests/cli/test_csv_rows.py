@@ -200,6 +200,7 @@ def random_file(rng: random.Random, separator: str) -> str:
     return text.getvalue()
 
 
+@pytest.mark.slow
 def test_random_valid_files_are_read_as_the_csv_module_reads_them_or_name_an_option() -> None:
     undecided = 0
     for seed in range(600):
@@ -223,6 +224,7 @@ def test_random_valid_files_are_read_as_the_csv_module_reads_them_or_name_an_opt
     assert undecided < 20
 
 
+@pytest.mark.slow
 def test_the_command_reports_skipped_lines_even_if_quiet(run) -> None:
     run("topics", "create", "titled", "--partitions", "1")
     result = run("produce", "titled", "--csv", "-q", input="Prices\n" + TABLE + ",,\n")

@@ -22,6 +22,7 @@ from raftlog.testing.local_cluster import LocalCluster
 Run = Callable[..., Any]
 
 
+@pytest.mark.slow
 def test_health_prints_a_summary_line_and_sets_the_exit_code(run: Run, cluster: LocalCluster) -> None:
     assert run("topics", "create", "orders").exit_code == 0
 

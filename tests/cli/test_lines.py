@@ -86,6 +86,7 @@ def test_invalid_record_is_identified_in_the_error(line: bytes, said: str) -> No
         list(json_records([line]))
 
 
+@pytest.mark.slow
 def test_an_error_says_what_was_written_before_it(run: Run, cluster: LocalCluster) -> None:
     ok(run("topics", "create", "stopped", "--config", "max.message.bytes=2048"))
     result = run("produce", "stopped", "-K", ":", input="a:1\nb:2\nthree\nd:4\n")
@@ -98,6 +99,7 @@ def test_an_error_says_what_was_written_before_it(run: Run, cluster: LocalCluste
     assert sorted(ok(run("consume", "stopped")).split()) == ["1", "2", "x"]
 
 
+@pytest.mark.slow
 def test_json_backup_is_restored_completely(run: Run, cluster: LocalCluster) -> None:
     """The backup includes keys, binary values, headers, timestamps, tombstones and partition numbers."""
     for name in ("original", "restored"):

@@ -109,6 +109,7 @@ def test_single_value_is_rejected_as_a_batch(cluster):
             producer.send_batch("batched", {1, 2}, ["one", "two"])
 
 
+@pytest.mark.slow
 def test_group_that_never_commits_gets_a_warning(cluster, caplog):
     log = cluster.log
     log.create_topic("mail")
@@ -189,6 +190,7 @@ def test_mistakes_with_runs_and_tables_are_pointed_out(cluster, caplog):
         prices.catch_up(producer.send("prices", b"", b"tea"))
 
 
+@pytest.mark.slow
 def test_very_short_retention_warns_and_a_mistyped_topic_gets_a_suggestion(cluster, caplog):
     with raftlog.Log(cluster.bootstrap) as log:
         log.create_topic("weekly", config={"retention_ms": 604_800})

@@ -100,6 +100,7 @@ def test_follow_prints_a_record_as_soon_as_it_is_there(
         assert end(process) == (130, b"")
 
 
+@pytest.mark.slow
 def test_a_member_of_a_group_commits_what_it_has_printed(
     cluster: LocalCluster, run: Callable[..., Any]
 ) -> None:
@@ -208,7 +209,7 @@ def test_consume_exits_quietly_when_the_pipe_is_closed(
         assert end(process) == (0, b"")
 
 
-@pytest.mark.quick_cases("arguments0")
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [("status",), ("topics", "list"), ("groups", "list")])
 def test_table_output_exits_quietly_when_the_pipe_is_closed(
     cluster: LocalCluster, arguments: tuple[str, ...]
@@ -229,6 +230,7 @@ def test_idle_follow_notices_that_the_pipe_is_closed(cluster: LocalCluster, run:
         assert end(process) == (0, b"")
 
 
+@pytest.mark.slow
 def test_ctrl_c_while_producing_keeps_what_was_read(cluster: LocalCluster, run: Callable[..., Any]) -> None:
     topic = topic_with(run, "interrupted", 0)
     with command(cluster, "produce", topic) as process, cluster.log.consumer(topic) as consumer:
@@ -243,7 +245,7 @@ def test_ctrl_c_while_producing_keeps_what_was_read(cluster: LocalCluster, run: 
         )
 
 
-@pytest.mark.slow_cases("2-130")
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 def test_watch_exits_cleanly_on_a_signal(cluster: LocalCluster, number: signal.Signals, code: int) -> None:
     with command(cluster, "status", "--watch", "0.1", script=ON_RAY) as process:
@@ -269,6 +271,7 @@ def test_the_console_serves_until_ctrl_c(cluster: LocalCluster) -> None:
         assert end(process) == (130, b"press Ctrl-C to stop the console\n")
 
 
+@pytest.mark.slow
 def test_a_producer_writes_a_line_as_soon_as_it_comes(cluster: LocalCluster, run: Callable[..., Any]) -> None:
     topic = topic_with(run, "typed", 0)
     with command(cluster, "produce", topic) as process, cluster.log.consumer(topic) as consumer:

@@ -31,6 +31,7 @@ def test_status_and_drain_name_the_pod(run) -> None:
     assert "broker 2 belongs to pod [b]pod-b of worker group group-b\n" in run("drain", "2").stdout
 
 
+@pytest.mark.slow
 def test_a_lost_broker_keeps_the_name_of_its_last_pod(run, cluster) -> None:
     cluster.log.create_topic("orders", partitions=3)
     cluster.kill_broker(1)

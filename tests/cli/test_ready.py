@@ -114,6 +114,7 @@ def assert_ready_without_ray() -> None:
     assert probe(AssertionError("the probe asks Ray")) == (0, "ready")
 
 
+@pytest.mark.slow
 def test_only_the_pod_of_a_stopped_broker_is_not_ready(volume) -> None:
     with LocalCluster(brokers=3) as cluster:
         cluster.kill_broker(1)

@@ -46,6 +46,7 @@ def test_a_topic_is_altered_while_it_is_written_to(run: Run, cluster: LocalClust
         assert {record.partition for record in consumer.records(until="end")} == {0, 1, 2, 3}
 
 
+@pytest.mark.slow
 def test_drain_can_be_started_and_undone(run: Run, cluster: LocalCluster) -> None:
     def states() -> list[str]:
         return [each.state for each in cluster.log.describe_cluster().brokers]
@@ -90,6 +91,7 @@ def test_the_plan_is_printed_as_a_table(run: Run) -> None:
     assert "nothing to move" in ok(run("rebalance"))
 
 
+@pytest.mark.slow
 def test_more_partitions_for_a_compacted_topic_must_be_forced(run: Run) -> None:
     ok(run("topics", "create", "keyed", "--config", "cleanup_policy=compact"))
     ok(run("produce", "keyed", "--json", input='{"key": "k", "value": "v"}\n'))

@@ -126,6 +126,7 @@ def test_listed_acl_lines_can_recreate_and_remove_the_same_acls(run: Run, cluste
     assert ok(run("acls", "list")) == ""
 
 
+@pytest.mark.slow
 def test_mistyped_arguments_are_reported(run: Run, cluster: LocalCluster) -> None:
     ok(run("topics", "create", "flights"))
     ok(run("users", "add", "annabel", input="secret\n"))

@@ -26,6 +26,7 @@ def topic(cluster: LocalCluster) -> str:
     return "selected"
 
 
+@pytest.mark.slow_cases("-p 0:3-5 -p 1:2-a3 a4 a5 B2", "-p 0:3-5 -p 1:2 --follow-a3 a4 a5 B2")
 @pytest.mark.parametrize(
     ("options", "printed"),
     [
@@ -46,6 +47,7 @@ def test_only_what_is_selected_is_printed(run: Run, topic: str, options: str, pr
     assert (result.exit_code, sorted(result.stdout.split())) == (0, sorted(printed.split()))
 
 
+@pytest.mark.slow
 def test_range_can_end_at_a_transaction_marker(run: Run, cluster: LocalCluster) -> None:
     cluster.log.create_topic("marked")
     with cluster.log.producer(transactional_id="marked") as producer, producer.transaction() as txn:

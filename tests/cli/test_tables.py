@@ -96,6 +96,7 @@ def test_pipes_get_every_column_in_one_line() -> None:
     assert all("search-indexer-2 42,379" in row for row in rows)
 
 
+@pytest.mark.slow
 def test_numbers_are_never_truncated_in_any_table() -> None:
     draw = random.Random(1)
     for _ in range(200):
@@ -131,6 +132,7 @@ def test_names_are_shortened_in_the_middle() -> None:
         assert width_of(shortened("日本語 and letters", width)) <= width
 
 
+@pytest.mark.slow
 def test_names_cannot_inject_terminal_escapes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Names are printed in a table, a sentence, a plain list and an error message."""
 

@@ -54,6 +54,7 @@ def test_times_are_printed_with_their_utc_offset() -> None:
     assert say_time(10**18) == f"@{10**18}"
 
 
+@pytest.mark.slow
 def test_group_reset_and_consume_resolve_a_time_to_the_same_offset(
     far_east: None, run: Run, cluster: LocalCluster
 ) -> None:

@@ -93,6 +93,7 @@ def test_every_argument_that_sets_a_time_or_a_size_says_that_it_takes_units():
     assert without == []
 
 
+@pytest.mark.slow
 def test_text_output_has_units_and_json_has_plain_numbers(run, cluster):
     given = ("retention_ms=7d", "retention.bytes=1GB", "segment_bytes=1GiB", "local.retention.ms=2h")
     assert run("topics", "create", "weekly", *(f"--config={each}" for each in given)).exit_code == 0
@@ -111,6 +112,7 @@ def test_text_output_has_units_and_json_has_plain_numbers(run, cluster):
     assert "(64KiB)" in run("topics", "create", "tiny", "--config", "segment_bytes=1kB").stderr
 
 
+@pytest.mark.slow
 def test_arguments_take_units(run, cluster):
     log = cluster.log
     log.create_topic("hourly")
@@ -130,6 +132,7 @@ def test_arguments_take_units(run, cluster):
     assert (refused.exit_code, "not a valid duration" in refused.stderr) == (2, True)
 
 
+@pytest.mark.slow
 def test_help_shows_no_value_for_a_flag(run):
     lines = (run("consume", "--help").stdout + run("topics", "list", "--help").stdout).lower().splitlines()
     # Typer adds --help itself, and has no public way to hide the type of that flag.

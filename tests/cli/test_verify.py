@@ -56,6 +56,7 @@ def data_dir(original: Path, tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
+@pytest.mark.slow
 def test_intact_data_passes_and_is_not_modified(data_dir: Path) -> None:
     before = contents(data_dir)
     result = verify(data_dir)
@@ -70,6 +71,7 @@ def test_intact_data_passes_and_is_not_modified(data_dir: Path) -> None:
     assert (report["broker_id"], report["problems"]) == (1, [])
 
 
+@pytest.mark.slow
 def test_replicas_of_different_length_are_compared_through_an_index(tmp_path: Path) -> None:
     def row(through: int | None) -> ReplicaRow:
         bound = {} if through is None else {("orders", 0): through}

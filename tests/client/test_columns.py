@@ -82,6 +82,7 @@ def test_small_batches_between_large_ones_keep_their_place(world: SimWorld) -> N
     run(world, work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("per_batch", [7, 100])
 def test_alternating_records_and_columns_skips_and_repeats_nothing(world: SimWorld, per_batch: int) -> None:
     (partition,) = world.cluster.create(TOPIC)
@@ -151,6 +152,7 @@ def test_columns_do_not_go_through_a_deserializer(world: SimWorld) -> None:
     run(world, work, value_deserializer=bytes.decode)
 
 
+@pytest.mark.slow
 def test_at_most_once_rows_are_committed_before_they_are_seen(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -38,6 +38,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_a_user_writes_and_reads(cluster: LocalCluster) -> None:
     with raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD) as log:
         assert log.cluster_id == cluster.log.cluster_id
@@ -59,6 +60,7 @@ async def write_and_read(servers: str) -> list[bytes | None]:
             return [record.value async for record in consumer.records(until="end")]
 
 
+@pytest.mark.slow
 def test_user_writes_and_reads_with_asyncio(cluster: LocalCluster) -> None:
     cluster.log.create_topic("awaited")
     assert asyncio.run(write_and_read(cluster.servers)) == [b"13"]
@@ -107,6 +109,7 @@ def test_ca_file_without_certificates_is_rejected(cluster: LocalCluster, tmp_pat
         assert "orders" in log.topics()
 
 
+@pytest.mark.slow
 def test_unreferenced_log_is_garbage_collected(cluster: LocalCluster) -> None:
     """Caching these Logs would leak memory in a program that logs in with a new token each time."""
     log = raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD)
@@ -178,6 +181,7 @@ def run(cluster: LocalCluster, *command: str, **variables: str) -> subprocess.Co
     )
 
 
+@pytest.mark.slow
 def test_client_works_without_ray(cluster: LocalCluster) -> None:
     program = "import raftlog; log = raftlog.connect(); print(log.topics()); log.close()"
     found = run(cluster, program, RAFTLOG_SERVERS=cluster.servers, RAFTLOG_USER="ann")

@@ -28,6 +28,7 @@ async def read(consumer: aio.Consumer, seconds: int = 5) -> list[bytes | None]:
     return found
 
 
+@pytest.mark.quick_cases("all members are restarted")
 @pytest.mark.parametrize("meanwhile", ["all members are restarted", "a member dies before it commits"])
 def test_added_partitions_are_read_from_their_beginning(meanwhile: str) -> None:
     with TransactionWorld() as world:

@@ -467,6 +467,7 @@ def in_child(log: raftlog.Log, producer: Producer, consumer: Consumer, under_way
     return told
 
 
+@pytest.mark.slow
 def test_a_producer_dropped_with_records_in_it_warns(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC)
     world.cluster.every_fault = ignore
@@ -494,6 +495,7 @@ for number in range(10):
 """
 
 
+@pytest.mark.slow
 def test_what_is_buffered_at_exit_is_flushed(world: RealWorld) -> None:
     (partition,) = world.do(world.cluster.create, TOPIC)
     ended = run_python(EXITS, msgspec.json.encode(world.bootstrap).decode())
@@ -501,6 +503,7 @@ def test_what_is_buffered_at_exit_is_flushed(world: RealWorld) -> None:
     assert partition.values() == [b"%d" % n for n in range(10)]
 
 
+@pytest.mark.slow
 def test_what_cannot_be_flushed_at_exit_is_logged(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC)
     world.cluster.every_fault = ignore

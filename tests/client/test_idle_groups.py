@@ -19,6 +19,7 @@ def run_job(world):
     return world.run(job())
 
 
+@pytest.mark.slow
 def test_monthly_job_continues_and_an_abandoned_group_expires():
     with IdleWorld() as world:
         world.topics("in")
@@ -59,6 +60,7 @@ def test_explicit_retention_counts_as_a_changed_option_that_lasts():
     assert default.differing_settings(explicit, "/data") == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reset", [False, True])
 def test_group_of_kafka_clients_expires_after_a_week(is_reset):
     with ClassicWorld(partitions=2, config=BrokerConfig(internal_partitions=1)) as world:
@@ -78,6 +80,7 @@ def test_group_of_kafka_clients_expires_after_a_week(is_reset):
         assert world.offsets() == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_suspended", [False, True])
 def test_consumer_and_producer_continue_after_a_long_pause(is_suspended):
     with IdleWorld() as world:
@@ -107,6 +110,7 @@ def test_consumer_and_producer_continue_after_a_long_pause(is_suspended):
         assert world.committed("g") == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["partition", "key"])
 def test_stopped_processor_keeps_its_position_for_any_time(order):
     async def copy(record):

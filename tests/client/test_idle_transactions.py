@@ -52,6 +52,7 @@ def listed(world):
     return [each.transactional_id for each in world.run(world.log.transactions())]
 
 
+@pytest.mark.slow
 def test_producer_continues_without_an_error(world, away):
     producer = open_producer(world)
     write(world, producer, b"1")
@@ -61,6 +62,7 @@ def test_producer_continues_without_an_error(world, away):
     assert world.values("out") == [b"1", b"2"]
 
 
+@pytest.mark.quick_cases("idle-0-closed")
 @pytest.mark.parametrize("successor", ["alive", "closed"])
 @pytest.mark.parametrize("days_before", [0, 9])
 def test_fenced_producer_stays_out(world, away, successor, days_before):
@@ -162,6 +164,7 @@ def feed(world):
     world.wait(45)
 
 
+@pytest.mark.quick_cases("idle-join")
 @pytest.mark.parametrize("kind", PROCESSORS)
 def test_processor_continues(world, away, kind):
     source, function, settings = PROCESSORS[kind]
@@ -174,6 +177,7 @@ def test_processor_continues(world, away, kind):
     assert len(world.values("out")) == 2
 
 
+@pytest.mark.quick_cases("suspended")
 def test_fenced_processor_stays_out_after_its_successor_has_expired(world, away):
     def start(node):
         log = world.log_of(node)
@@ -192,6 +196,7 @@ def test_fenced_processor_stays_out_after_its_successor_has_expired(world, away)
     assert world.values("out") == [b"1"]
 
 
+@pytest.mark.slow
 def test_timer_fires_after_more_than_a_week(world, away):
     def remind(record, state):
         state.value, state.timer_ms = 1, state.watermark_ms + 8 * DAY * 1000
@@ -206,6 +211,7 @@ def test_timer_fires_after_more_than_a_week(world, away):
     assert world.values("out") == [b"due"]
 
 
+@pytest.mark.quick_cases("suspended")
 def test_queue_worker_continues(world, away):
     async def run(task):
         return task.value
@@ -224,6 +230,7 @@ def test_queue_worker_continues(world, away):
     assert world.run(ask(b"2")) == b"2"
 
 
+@pytest.mark.quick_cases("suspended")
 def test_run_continues(world, away):
     resume = asyncio.Event()
 
@@ -242,6 +249,7 @@ def test_run_continues(world, away):
     assert task.result() == (1, 2)
 
 
+@pytest.mark.slow
 def test_blocking_producer_renews_its_id_and_learns_that_it_was_fenced(monkeypatch):
     monkeypatch.setattr("raftlog.client.producer.transaction_manager.RENEWAL_S", 0.05)
     with LocalCluster() as cluster:

@@ -151,6 +151,7 @@ def test_dead_addresses_of_a_name_do_not_use_up_the_timeout(dns, port, run) -> N
     assert isinstance(caught.value.__cause__, ConnectionRefusedError)
 
 
+@pytest.mark.slow
 def test_connect_gets_past_dead_brokers_behind_a_virtual_address(pods, port, monkeypatch) -> None:
     backends = iter([B, B, B, A])
 
@@ -175,6 +176,7 @@ def test_a_custom_certificate_needs_only_the_name_given_in_servers(pods, dns, po
             login(host=A)
 
 
+@pytest.mark.slow
 def test_brokers_on_one_node_get_other_ports_and_keep_them(pods, port, caplog) -> None:
     with pods(A, A) as cluster:
         before = cluster.bootstrap.addresses

@@ -74,7 +74,7 @@ def test_offsets_of_a_deleted_topic_do_not_apply_to_the_recreated_one(how: str, 
         world.run(work())
 
 
-@pytest.mark.quick_cases("runs-commit")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["commit", "transaction"])
 @pytest.mark.parametrize("successor", ["runs", "has left"])
 def test_member_of_a_deleted_group_cannot_commit_to_the_recreated_one(how: str, successor: str) -> None:

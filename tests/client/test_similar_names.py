@@ -29,6 +29,7 @@ def test_only_close_matches_get_a_suggestion():
     assert {did_you_mean(each, known) for each in ("orders", "users", "invoices", "")} == {""}
 
 
+@pytest.mark.slow
 def test_mistyped_topic_gets_a_suggestion(cluster):
     async def consume():
         async with raftlog.aio.Log(cluster.bootstrap) as log:

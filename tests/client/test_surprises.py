@@ -74,7 +74,7 @@ def test_huge_timestamp_seeks_to_the_end(world: SimWorld) -> None:
     consume(world, work)
 
 
-@pytest.mark.quick_cases("-1", "-3")
+@pytest.mark.quick_cases("-3")
 @pytest.mark.parametrize("to", BEFORE_1970)
 def test_a_group_is_reset_to_a_time_before_1970(to: int | datetime) -> None:
     with TransactionWorld() as world:
@@ -267,6 +267,7 @@ def test_a_timeout_around_anext_does_not_end_an_iteration(world: SimWorld) -> No
 # -- markers -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_committing_after_each_transactional_record_leaves_no_lag() -> None:
     with TransactionWorld() as world:
 

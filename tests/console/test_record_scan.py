@@ -96,6 +96,7 @@ def test_pages_contain_each_record_once_in_time_order(
     assert places == sorted(expected, reverse=newest)
 
 
+@pytest.mark.quick_cases("True")
 @pytest.mark.parametrize("newest", [False, True])
 def test_a_search_finds_all_matching_records(cluster: LocalCluster, newest: bool) -> None:
     with cluster.log.consumer("mixed") as consumer:
@@ -107,6 +108,7 @@ def test_a_search_finds_all_matching_records(cluster: LocalCluster, newest: bool
     assert {(row.partition, row.offset) for page in found for row in page} == expected
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("newest", [False, True])
 def test_aborted_records_and_markers_are_shown_if_wanted(cluster: LocalCluster, newest: bool) -> None:
     topic = cluster.log.describe_topic("mixed")

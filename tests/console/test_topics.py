@@ -36,6 +36,7 @@ def names(answer: dict[str, list[dict[str, str]]]) -> list[str]:
     return [row["name"] for row in answer["rows"]]
 
 
+@pytest.mark.slow
 def test_topics_are_searched_sorted_and_paginated(browser: Browser) -> None:
     assert names(browser.get("topics")) == ["a", "b", "c", "d", "e"]
     second = browser.get("topics?rows=2&page=2")

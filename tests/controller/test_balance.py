@@ -125,6 +125,7 @@ def test_a_plan_is_valid_and_needs_no_second_plan(
             )
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(200), deadline=None)
 @given(
     st.integers(3, 9),

@@ -89,6 +89,7 @@ def controlled_cluster() -> Iterator[Callable[..., ControlledCluster]]:
         each.cluster.close()
 
 
+@pytest.mark.slow
 def test_a_broker_that_joins_gets_its_share(controlled_cluster: Callable[..., ControlledCluster]) -> None:
     world = controlled_cluster(3, 8)
     world.settle()
@@ -102,6 +103,7 @@ def test_a_broker_that_joins_gets_its_share(controlled_cluster: Callable[..., Co
     assert world.led[added] == 2
 
 
+@pytest.mark.slow
 def test_a_cluster_in_which_nothing_changes_needs_no_plan(
     controlled_cluster: Callable[..., ControlledCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,6 +120,7 @@ def test_a_cluster_in_which_nothing_changes_needs_no_plan(
     assert sorted(world.held.values()) == [6, 6, 6, 6]
 
 
+@pytest.mark.slow
 def test_a_drain_moves_leaders_first_and_can_be_undone(
     controlled_cluster: Callable[..., ControlledCluster],
 ) -> None:
@@ -144,6 +147,7 @@ def test_a_drain_moves_leaders_first_and_can_be_undone(
         world.ask(lambda admin: admin.drain([9]))
 
 
+@pytest.mark.slow
 def test_a_broker_that_has_just_lost_its_data_gets_no_replicas(
     controlled_cluster: Callable[..., ControlledCluster],
 ) -> None:
@@ -201,6 +205,7 @@ def test_a_drained_broker_is_forgotten_when_it_is_gone(
     assert sorted(world.held) == [0, 1, 3]
 
 
+@pytest.mark.slow
 def test_a_broker_is_replaced_only_if_it_stays_away(
     controlled_cluster: Callable[..., ControlledCluster],
 ) -> None:
@@ -217,6 +222,7 @@ def test_a_broker_is_replaced_only_if_it_stays_away(
     assert all(len(set(holders)) == 3 for holders in world.holders)
 
 
+@pytest.mark.slow
 def test_a_new_broker_that_is_slow_to_start_is_not_replaced(
     controlled_cluster: Callable[..., ControlledCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -282,7 +288,7 @@ def test_a_broker_that_returns_just_after_the_timeout_is_not_replaced(
     assert world.holders == before
 
 
-@pytest.mark.quick_cases("0.0", "0.2", "0.8")
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [0.0, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.3])
 def test_a_controller_may_die_at_any_step(
     controlled_cluster: Callable[..., ControlledCluster], after: float
@@ -330,6 +336,7 @@ def test_a_topic_gets_more_partitions_and_another_replication_factor(
     assert sorted(world.held.values()) == [2, 2, 2, 2]
 
 
+@pytest.mark.slow
 def test_topics_made_with_few_brokers_are_raised_to_three_replicas(
     controlled_cluster: Callable[..., ControlledCluster],
 ) -> None:

@@ -58,6 +58,7 @@ def test_brokers_and_the_first_voters_are_spread_over_zones():
     assert sorted(Counter(node.zone for node in chosen[:5]).values()) == [1, 2, 2]
 
 
+@pytest.mark.slow
 def test_an_explicit_broker_count_is_respected():
     assert len(set(founded(ray_nodes(1000, 200), 300))) == 300
     assert sorted(Counter(founded(ray_nodes(4, 2), 7)).values()) == [1, 2, 2, 2]
@@ -87,6 +88,7 @@ def test_lightly_loaded_brokers_get_no_additions_however_many_nodes_there_are():
     assert joins(Load(50 * GB, None, 0.0)) == [], "an unknown amount of disk space should not add brokers"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", [Load(GB, 99 * GB, 0.7), Load(70 * GB, 30 * GB, 0.0)])
 def test_load_and_data_add_brokers_on_stable_nodes(load):
     new = joins(load)

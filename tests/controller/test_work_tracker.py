@@ -107,6 +107,7 @@ def test_only_changed_partitions_are_examined(monkeypatch):
     ]
 
 
+@pytest.mark.slow
 def test_a_lost_broker_triggers_a_plan_immediately_and_it_is_carried_out():
     state, agenda = large(), WorkTracker()
     state.next_replica_id = 100_000

@@ -72,6 +72,7 @@ def numbers(table: pa.Table) -> list[int]:
     return [int(value.partition(b":")[0]) for value in table["value"].to_pylist()]
 
 
+@pytest.mark.slow
 def test_all_records_of_a_stopped_cluster(archive: str) -> None:
     spans = spans_in(archive, "orders")
     assert [(span.start, span.end) for span in spans] == [(0, COUNT)] * 2
@@ -162,6 +163,7 @@ def test_records_removed_after_dataset_creation_raise_an_error(tmp_path: Path) -
         read_archive([replace(old, start=0)])
 
 
+@pytest.mark.slow
 def test_each_task_reads_its_part(archive: str) -> None:
     tasks = split_spans(spans_in(archive, "orders"), 1)
     assert len(tasks) == 1
@@ -185,7 +187,7 @@ class Counting:
         return await self._bucket.read(name, start, size)
 
 
-@pytest.mark.quick_cases("8388608-1048576")
+@pytest.mark.slow
 @pytest.mark.parametrize(("first_bytes", "margin_bytes"), [(8 << 20, 1 << 20), (30_000, 9000), (3000, 0)])
 def test_first_records_are_fetched_together_with_the_index(
     archive: str, first_bytes: int, margin_bytes: int, monkeypatch: pytest.MonkeyPatch
@@ -345,6 +347,7 @@ def test_brokers_are_asked_only_for_records_that_are_not_archived(
     assert min(asked) == span.archived_end
 
 
+@pytest.mark.slow
 def test_stream_also_prefers_the_archive_to_brokers(running: LocalCluster, asked: list[int]) -> None:
     log = running.log
     stream = raftlog.stream("orders", group="streams", until="end", log=log)

@@ -56,7 +56,7 @@ def test_large_values_are_sent_one_by_one(log: raftlog.Log) -> None:
     assert arrow_values_of(log, name, 4) == [*LARGE, b"small"]
 
 
-@pytest.mark.quick_cases("arrow")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["list", "arrow", "numpy"])
 def test_large_values_are_sent_as_a_batch(log: raftlog.Log, kind: str) -> None:
     name = topic(log, f"large-batch-{kind}")

@@ -33,6 +33,7 @@ def test_plan_without_its_source_is_reported(monkeypatch: pytest.MonkeyPatch) ->
         source.dataset_of(source.TopicDatasource(None, [], ["value"], "read_committed"), {"parallelism": 1})
 
 
+@pytest.mark.slow
 def test_read_task_of_wide_events_is_small_and_has_a_name() -> None:
     values = [
         json.dumps({f"kind{kind}": {f"field{n}": "x" for n in range(100)}}).encode() for kind in range(40)

@@ -80,6 +80,7 @@ def test_a_range_of_many_fetches(log: raftlog.Log, monkeypatch: pytest.MonkeyPat
     assert values(pa.concat_tables(tables)) == [*range(200)]
 
 
+@pytest.mark.slow
 def test_table_boundaries_do_not_depend_on_fetch_sizes(
     log: raftlog.Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,6 +122,7 @@ def test_tables_of_a_compacted_topic_end_at_the_same_offsets_though_records_are_
     assert [] in after
 
 
+@pytest.mark.slow
 def test_aborted_records_and_markers_are_left_out(log: raftlog.Log) -> None:
     fill(log, "aborts", range(10))
     abort(log, "aborts", range(100, 110))

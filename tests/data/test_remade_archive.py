@@ -29,6 +29,7 @@ async def write_twice(log: aio.Log) -> None:
     await log.close()
 
 
+@pytest.mark.quick_cases("lost")
 @pytest.mark.parametrize("end", ["shut down", "lost"])
 def test_readers_and_restores_see_only_the_recreated_topic(tmp_path: Path, end: str) -> None:
     first = Archived(1, 1)

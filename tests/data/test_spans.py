@@ -109,6 +109,7 @@ def test_group_starts_at_its_committed_offsets(log: raftlog.Log) -> None:
         spans_of(log, "ours", group="readers")
 
 
+@pytest.mark.slow
 def test_read_committed_ends_at_the_first_open_transaction(log: raftlog.Log) -> None:
     fill(log, "open", range(10))
     with log.producer(transactional_id="open") as producer:

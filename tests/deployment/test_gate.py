@@ -81,6 +81,7 @@ def only_loop(gate):
     return loop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_loop_does_nothing_until_the_gate_opens_and_stops_on_request(gate, raftlog_log, topic, kind):
     seen = []
@@ -111,6 +112,7 @@ def test_a_misspelled_topic_fails_before_the_gate(gate, raftlog_log, kind):
     assert set(states(gate)) <= {"failed"}
 
 
+@pytest.mark.quick_cases("process")
 @pytest.mark.parametrize("kind", KINDS)
 def test_failed_calls_and_dead_letters_do_not_count_as_successes(gate, raftlog_log, topic, kind):
     gate.obey(RUN)

@@ -156,6 +156,7 @@ def test_packages_are_stored_encrypted_and_deleted(call, package, raftlog_log):
     assert [value for key, value in newest.items() if key.startswith(first.id.encode())] == [None] * 4
 
 
+@pytest.mark.quick_cases("bit flipped")
 @pytest.mark.parametrize("change", ["topic deleted", "records deleted", "bit flipped", "swapped", "other"])
 def test_a_changed_package_is_unreadable(call, package, raftlog_log, change):
     ref, _ = call(store_package, package), call(store_package, package)

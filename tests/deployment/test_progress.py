@@ -86,6 +86,7 @@ def test_late_records_do_not_confirm_a_version(site):
     assert "records of group g were late, and none succeeded" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [

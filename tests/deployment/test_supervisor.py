@@ -26,6 +26,7 @@ def problems(deployments):
     return [what for what, _ in deployment_problems(deployments.call("statuses"), "default")]
 
 
+@pytest.mark.slow
 def test_a_new_version_takes_over_and_an_unchanged_one_does_nothing(running):
     assert running.deploy("works", code="two", replicas=2).outcome == "succeeded"
     running.until(lambda: running.ray.working() == [2, 2])
@@ -56,6 +57,7 @@ def test_a_version_that_does_not_start_leaves_the_old_job_alone(running, behavio
     assert running.status().last_failure.error.startswith("version 2 did not start: ")
 
 
+@pytest.mark.quick_cases("poisons-dead letters, and no record succeeded: ValueError: poison")
 @pytest.mark.parametrize(
     ("behaviour", "cause"),
     [
@@ -72,6 +74,7 @@ def test_the_old_version_returns_if_the_new_one_fails_after_the_handover(running
     assert running.status().restarts == 0
 
 
+@pytest.mark.slow
 def test_a_version_without_records_is_confirmed_after_thirty_seconds(running):
     running.start_deploy("idle")
     running.until(lambda: running.ray.working() == [2])
@@ -80,11 +83,13 @@ def test_a_version_without_records_is_confirmed_after_thirty_seconds(running):
     assert 29 <= running.loop.time() - since <= 34
 
 
+@pytest.mark.slow
 def test_a_success_during_the_withdrawal_prevents_the_rollback(running):
     assert running.deploy("succeeds_late").outcome == "failed"
     running.until(lambda: running.ray.working() == [2], 10)
 
 
+@pytest.mark.quick_cases("ended-1")
 @pytest.mark.parametrize(("last_state", "current"), [("ended", 1), ("stopping", 2)])
 def test_a_slow_exit_prevents_the_rollback_only_if_a_loop_had_not_ended(running, last_state, current):
     running.start_deploy("raises")
@@ -112,6 +117,7 @@ def test_a_version_that_ran_unobserved_is_not_rolled_back(running):
     running.until(lambda: running.ray.working() == [2], 10)
 
 
+@pytest.mark.slow
 def test_a_loop_that_does_not_stop_is_killed_after_thirty_seconds(deployments):
     deployments.deploy("ignores_stop")
     deployments.start_deploy("works")
@@ -242,6 +248,7 @@ def test_five_versions_are_kept_and_unused_packages_are_deleted(running):
         running.status()
 
 
+@pytest.mark.slow
 def test_a_package_that_no_version_refers_to_is_deleted_once_it_is_old(running, monkeypatch):
     monkeypatch.setattr(supervisor, "_SWEEP_INTERVAL_S", 20)
     used = running.package_ids()
@@ -263,6 +270,7 @@ def test_lost_code_is_stored_again_by_an_unchanged_deploy(deployments):
     deployments.until(deployments.ray.working, 10)
 
 
+@pytest.mark.quick_cases("dashboard")
 @pytest.mark.parametrize("what", ["dashboard", "metadata"])
 def test_nothing_changes_while_the_dashboard_or_the_brokers_are_unreachable(running, what):
     if what == "dashboard":
@@ -316,6 +324,7 @@ def test_fifty_deployments_return_together_after_ray_was_lost(deployments):
     assert len(deployments.ray.submitted) == 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("behaviour", "outcome"), [("works", "succeeded"), ("unplaced", "failed")])
 def test_an_outage_of_ray_does_not_use_up_the_timeout_of_a_deploy(running, behaviour, outcome):
     running.start_deploy(behaviour, timeout_s=15)
@@ -342,6 +351,7 @@ def test_deployments_need_feature_level_nine(make_deployments):
         make_deployments(level=8).start_deploy("works")
 
 
+@pytest.mark.slow
 def test_failed_deploys_do_not_displace_the_version_that_a_rollback_needs(running):
     running.deploy("works")
     for _ in range(4):
@@ -350,6 +360,7 @@ def test_failed_deploys_do_not_displace_the_version_that_a_rollback_needs(runnin
     assert running.outcome(1).outcome == "succeeded"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"stop_first": True}, {"timeout_s": 5}])
 def test_a_deploy_that_is_repeated_with_other_options_does_not_ignore_them(running, options):
     running.start_deploy("unplaced", code="same")
@@ -360,6 +371,7 @@ def test_a_deploy_that_is_repeated_with_other_options_does_not_ignore_them(runni
     assert {name: getattr(rollout, name) for name in options} == options
 
 
+@pytest.mark.slow
 def test_a_rollback_that_is_waiting_can_be_replaced_by_one_that_stops_first(running):
     running.deploy("works")
     running.ray.behaviour_override = "unplaced"

@@ -32,6 +32,7 @@ def test_all_sums_are_right_after_twenty_kills() -> None:
     assert lines[-1] == "2,020,656 flights are in the table, each once: all sums are right"
 
 
+@pytest.mark.quick_cases("lost")
 @pytest.mark.parametrize("wrong", ["lost", "twice", "changed"])
 def test_the_comparison_detects_a_difference(wrong: str) -> None:
     flights = read_flights().head(5_000)

@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any, Self
 from unittest.mock import AsyncMock, patch
 
+import pytest
+
 import raftlog
 from raftlog.client.log import Log
 from raftlog.testing.local_cluster import LocalCluster
@@ -22,6 +24,7 @@ ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
 
 
+@pytest.mark.slow
 def test_the_deployment_sends_a_record() -> None:
     with LocalCluster() as cluster:
         cluster.log.create_topic("orders")

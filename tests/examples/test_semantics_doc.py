@@ -76,6 +76,7 @@ def test_the_transaction_moves_records_and_positions(log: raftlog.Log) -> None:
             assert seen == copied
 
 
+@pytest.mark.slow
 def test_sink_that_stores_its_offset_gets_each_record_once(log: raftlog.Log) -> None:
     database = sqlite3.connect(":memory:")
     database.execute("create table bills (key, value)")
@@ -97,6 +98,7 @@ def run_sink(log: raftlog.Log, database: sqlite3.Connection) -> dict:
     return names
 
 
+@pytest.mark.slow
 def test_sink_that_has_lost_its_partitions_stores_nothing_twice(log: raftlog.Log) -> None:
     with log.consumer("payments") as stalled, closing(sqlite3.connect(":memory:")) as database:
         polled = list(stalled.records(until="end"))

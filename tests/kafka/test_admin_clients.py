@@ -118,6 +118,7 @@ def test_confluent_kafka_manages_topics(cluster: LocalCluster, confluent: AdminC
         results(confluent.delete_topics(["c"]))
 
 
+@pytest.mark.slow
 def test_confluent_kafka_deletes_records(cluster: LocalCluster, confluent: AdminClient) -> None:
     log = cluster.log
     log.create_topic("records")
@@ -137,6 +138,7 @@ def test_confluent_kafka_deletes_records(cluster: LocalCluster, confluent: Admin
         results(confluent.delete_records([TopicPartition("records", 0, 11)]))
 
 
+@pytest.mark.slow
 def test_kafka_python_manages_topics(cluster: LocalCluster, python: KafkaAdminClient) -> None:
     log = cluster.log
     python.create_topics({"p": {"num_partitions": 3, "configs": {"min.insync.replicas": "2"}}, "p2": {}})
@@ -328,6 +330,7 @@ def test_topics_are_auto_created_on_request(cluster: LocalCluster) -> None:
     assert not {"unasked", "__consumer_offsets"} & set(cluster.log.topics())
 
 
+@pytest.mark.slow
 def test_topic_auto_creation_can_be_disabled() -> None:
     config = BrokerConfig(kafka_port=0, kafka_auto_create=False)
     with LocalCluster(1, kafka=True, config=config) as cluster, Client(cluster.kafka_servers) as client:

@@ -59,6 +59,7 @@ def test_only_the_first_batch_of_a_response_may_exceed_the_limit(client: Client,
             assert counts == [int(index == end) for index in range(3)]
 
 
+@pytest.mark.slow
 def test_batches_that_fit_are_returned_in_one_response(client: Client, topic: str) -> None:
     """A client thus gets a short transaction together with its marker, if both fit within its limit."""
     (row,) = fetched(client, 12, topic, 0)
@@ -94,6 +95,7 @@ def test_aborted_transactions_are_listed_in_record_order(cluster: LocalCluster, 
     assert [named(offset) for offset in range(9)] == expected
 
 
+@pytest.mark.slow
 def test_fetch_responses_respect_arbitrary_limits(cluster: LocalCluster, client: Client) -> None:
     """Only a response's first batch may exceed the limits. A client that always fetches from the end of the
     previous response gets every record.
@@ -165,6 +167,7 @@ def test_clients_without_a_leader_epoch_or_fetch_session_are_served(client: Clie
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "key", "partition"),
     [
@@ -305,6 +308,7 @@ def test_a_member_may_process_for_hours(cluster: LocalCluster) -> None:
         member.leave()
 
 
+@pytest.mark.slow
 def test_lowered_message_size_limit_applies_immediately(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:
@@ -457,6 +461,7 @@ def test_invalid_names_and_arguments_get_kafkas_error_codes(
     assert codes == [ErrorCode.unsupported_compression_type, ErrorCode.none]
 
 
+@pytest.mark.quick_cases("-5-9")
 @pytest.mark.parametrize(("time", "since"), [(-3, 7), (-4, 8), (-5, 9), (-6, 11), (-7, 12)])
 def test_special_offset_timestamps_are_rejected_in_versions_that_lack_them(
     client: Client, topic: str, time: int, since: int

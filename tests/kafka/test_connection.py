@@ -29,6 +29,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_responses_keep_request_order_however_the_bytes_arrive(client: Client) -> None:
     data = b"".join(encode("metadata", version, version) for version in range(9))
     for size in (1, 3, 50, len(data)):
@@ -97,6 +98,7 @@ def tiny_requests() -> dict[str, bytes]:
     }
 
 
+@pytest.mark.quick_cases("topics")
 @pytest.mark.parametrize("kind", ["metadata", "names", "topics", "partitions"])
 def test_millions_of_tiny_elements_are_not_decoded(cluster: LocalCluster, client: Client, kind: str) -> None:
     before = time.process_time()

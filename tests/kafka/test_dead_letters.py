@@ -46,6 +46,7 @@ def about(offset: int, count: int, why: str) -> dict[str, bytes]:
     return {f"__dlq.errors.{name}": str(value).encode() for name, value in {**said, "message": why}.items()}
 
 
+@pytest.mark.slow
 def test_rejected_records_are_dead_lettered_before_the_response(world: World) -> None:
     put(world, world.leader(), 4, size=4)
     ann = Member(world)
@@ -74,6 +75,7 @@ def test_invalid_acknowledgement_writes_no_dead_letters(world: World) -> None:
     assert not letters(world)
 
 
+@pytest.mark.slow
 def test_dead_letters_go_to_the_leader_of_their_partition(world: World) -> None:
     put(world, world.leader(), 4)
     ann, leaders = Member(world), set[bool]()
@@ -111,6 +113,7 @@ def test_record_is_dead_lettered_after_its_last_delivery_attempt(world: World, i
     assert describe(world, world.leader())[0].start == 1
 
 
+@pytest.mark.slow
 def test_new_leader_writes_the_missing_dead_letters(world: World) -> None:
     put(world, world.leader(), 2)
     ann, old = Member(world), world.leader()
@@ -161,6 +164,7 @@ def test_dead_letter_omits_a_value_that_is_too_large_for_the_topic(world: World)
     assert [each.value and len(each.value) for each in letters(world, "dlq.small")] == [1_900, None, 1_900]
 
 
+@pytest.mark.slow
 def test_writing_many_dead_letters_uses_bounded_memory(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dead_letters, "_READ_BYTES", 1_000)
     set_group(world, errors_deadletterqueue_copy_record_enable="true")

@@ -98,6 +98,7 @@ def test_share_group_rejects_kafka_consumers_and_keeps_working(world, ask, code)
     assert member.heartbeat(epoch).error_code.name == "none"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("join", [join_classic, join_consumer, None])
 def test_consumer_group_rejects_share_consumers(world, join):
     if join is None:
@@ -107,6 +108,7 @@ def test_consumer_group_rejects_share_consumers(world, join):
     assert Member(world).heartbeat(0, [TOPIC]).error_code.name == "group_id_not_found"
 
 
+@pytest.mark.slow
 def test_share_group_survives_an_offset_commit_admitted_before_it_existed(world):
     """This race is possible because TxnOffsetCommit waits for the transaction coordinator after it has passed
     the check of the group's kind.

@@ -269,12 +269,7 @@ def name_of(value: Any) -> str:
     return str(getattr(value, "__name__", value))
 
 
-@pytest.mark.quick_cases(
-    "ConfluentMember-range",
-    "Kip848Member-uniform",
-    "KafkaPythonMember-RangePartitionAssignor",
-    "AiokafkaMember-RangePartitionAssignor",
-)
+@pytest.mark.slow
 @pytest.mark.parametrize(("member", "assignor"), MEMBERS, ids=name_of)
 def test_two_members_share_the_partitions_until_one_leaves(
     cluster: LocalCluster, member: type[Member], assignor: Any
@@ -289,6 +284,7 @@ def test_two_members_share_the_partitions_until_one_leaves(
     group.close()
 
 
+@pytest.mark.slow
 def test_a_static_member_restarts_without_a_rebalance(cluster: LocalCluster) -> None:
     group = Group(cluster, [StaticMember(cluster.kafka_servers, name) for name in ("one", "two")])
     group.until_shared()
@@ -306,7 +302,7 @@ def test_a_static_member_restarts_without_a_rebalance(cluster: LocalCluster) -> 
     group.close()
 
 
-@pytest.mark.slow_cases("ConfluentMember-cooperative-sticky", "KafkaPythonMember-RangePartitionAssignor")
+@pytest.mark.quick_cases("Kip848Member-uniform")
 @pytest.mark.parametrize(
     ("member", "assignor"), [MEMBERS[0], MEMBERS[2], MEMBERS[3], MEMBERS[5], MEMBERS[9]], ids=name_of
 )

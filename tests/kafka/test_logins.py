@@ -165,6 +165,12 @@ def send_with_aiokafka(login: Login) -> str:
 CLIENTS = [send_with_kafka_python, send_with_confluent, send_with_aiokafka]
 
 
+@pytest.mark.quick_cases(
+    "send_with_confluent-PLAIN",
+    "send_with_confluent-OAUTHBEARER",
+    "send_with_aiokafka-PLAIN",
+    "send_with_aiokafka-OAUTHBEARER",
+)
 @pytest.mark.parametrize("mechanism", [*SCRAM, "PLAIN", "OAUTHBEARER"])
 @pytest.mark.parametrize("send", CLIENTS)
 def test_clients_log_in(
@@ -181,12 +187,7 @@ def test_clients_log_in(
     assert not [each for each in caplog.records if each.name.startswith("raftlog")]
 
 
-@pytest.mark.slow_cases(
-    "send_with_confluent-OAUTHBEARER",
-    "send_with_kafka_python-OAUTHBEARER",
-    "send_with_kafka_python-PLAIN",
-    "send_with_kafka_python-SCRAM-SHA-256",
-)
+@pytest.mark.slow
 @pytest.mark.parametrize("mechanism", [SCRAM[0], "PLAIN", "OAUTHBEARER"])
 @pytest.mark.parametrize("send", CLIENTS)
 def test_clients_report_why_they_cannot_log_in(
@@ -309,6 +310,7 @@ def test_a_client_logs_in_again_as_the_same_user() -> None:
         assert client.receive() == b"", "the broker should have closed the connection"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["SASL_PLAINTEXT", "SASL_SSL"])
 def test_advertised_listeners_names_the_protocol_of_the_connection(
     cluster: LocalCluster, ca_file: str, protocol: str

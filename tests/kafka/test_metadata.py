@@ -79,6 +79,7 @@ def test_a_client_learns_all_leaders_from_any_broker(cluster: LocalCluster, ask:
         )
 
 
+@pytest.mark.slow
 def test_restarted_broker_keeps_its_port(cluster: LocalCluster) -> None:
     before = sorted(cluster.kafka_servers.split(","))
     cluster.kill_broker(1)

@@ -91,6 +91,7 @@ def test_the_cluster_in_every_version(world: World, version: int) -> None:
         )
 
 
+@pytest.mark.slow
 def test_librdkafka_clients_also_see_brokers_that_are_down() -> None:
     """librdkafka waits forever for a group coordinator that is no longer in the list of brokers."""
     with World(3, config=CONFIG) as world:

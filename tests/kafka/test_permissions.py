@@ -124,6 +124,7 @@ def test_forbidden_and_nonexistent_resources_are_indistinguishable(
             assert missing.replace("no-", "") == repr(client.ask(name, version, **values))
 
 
+@pytest.mark.slow
 def test_no_response_names_a_topic_that_the_client_may_not_see(cluster: LocalCluster) -> None:
     """Error messages must not name the topic either. This also holds if the topic is used by a group or a
     transaction that the client may see, or if its name collides with one that the client tries to create.

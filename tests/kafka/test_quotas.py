@@ -118,7 +118,7 @@ def measure(world: World, step: Callable[[], Awaitable[int]]) -> tuple[float, fl
     return world.cluster.run(repeat(step), node=RAW, seconds=60.0)
 
 
-@pytest.mark.slow_cases("KafkaClient")
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [NativeClient, KafkaClient])
 def test_a_client_writes_and_reads_at_the_rate_of_its_quota(
     world: World, make: Callable[[World], NativeClient | KafkaClient]
@@ -136,6 +136,7 @@ def test_a_client_writes_and_reads_at_the_rate_of_its_quota(
     assert world.broker(0).server.quotas.throttled_s == pytest.approx(2 * (SECONDS + BURST_S), rel=0.2)
 
 
+@pytest.mark.slow
 def test_large_batches_keep_to_a_small_quota(world: World) -> None:
     """The quota is so small that one batch needs twice the longest delay allowed for a group member. A client
     outside any group must still be throttled to the quota.

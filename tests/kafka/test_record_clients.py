@@ -43,6 +43,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["none", "gzip", "snappy", "lz4", "zstd"])
 def test_all_clients_read_what_any_has_written(cluster: LocalCluster, compression: str) -> None:
     """All clients must also send each key to the same partition."""
@@ -61,7 +62,7 @@ def test_all_clients_read_what_any_has_written(cluster: LocalCluster, compressio
         assert read(servers, topic, PARTITIONS, len(found)) == found, name
 
 
-@pytest.mark.slow_cases("aiokafka", "kafka-python")
+@pytest.mark.slow
 @pytest.mark.parametrize("client", STREAMS)
 def test_nothing_is_lost_or_duplicated_when_a_leader_dies(cluster: LocalCluster, client: str) -> None:
     """An idempotent producer and a consumer keep running while each leader is killed in turn."""
@@ -107,6 +108,7 @@ def test_nothing_is_lost_or_duplicated_when_a_leader_dies(cluster: LocalCluster,
     consumer.close()
 
 
+@pytest.mark.slow
 def test_readers_of_committed_records_skip_aborted_ones(cluster: LocalCluster) -> None:
     """The transactions come from raftlog's own producer, which also writes markers to partitions in which a
     transaction has no records.
@@ -155,6 +157,7 @@ def test_topic_can_use_log_append_time(cluster: LocalCluster) -> None:
     assert record.timestamp_ms > 1_000
 
 
+@pytest.mark.slow
 def test_log_process_handles_records_from_kafka_clients(cluster: LocalCluster) -> None:
     log, servers = cluster.log, cluster.kafka_servers
     for topic in ("raw", "done"):
@@ -167,6 +170,7 @@ def test_log_process_handles_records_from_kafka_clients(cluster: LocalCluster) -
     assert sorted((each.key, each.value) for each in found) == sorted((row.key, row.value) for row in rows)
 
 
+@pytest.mark.slow
 def test_all_clients_skip_an_offset_gap(cluster: LocalCluster) -> None:
     """A partition leaves a gap in its offsets where acknowledged records may have been lost."""
     log, servers, topic = cluster.log, cluster.kafka_servers, "gap"
@@ -188,6 +192,7 @@ def test_all_clients_skip_an_offset_gap(cluster: LocalCluster) -> None:
         assert read(servers, topic, PARTITIONS, len(found)) == found, name
 
 
+@pytest.mark.slow
 def test_native_producer_can_choose_the_partitions_that_librdkafka_chooses(cluster: LocalCluster) -> None:
     log, topic, keys = cluster.log, "crc32", [b"customer-%d" % number for number in range(60)]
     log.create_topic(topic, partitions=7)

@@ -98,6 +98,7 @@ def read(log: Log, topic: str) -> list[bytes | None]:
     return [each.value for each in records]
 
 
+@pytest.mark.slow_cases("3", "11", "12", "13")
 @pytest.mark.parametrize("version", versions("produce"))
 def test_produce(cluster: LocalCluster, client: Client, topic: str, version: int) -> None:
     name = topic_id(cluster.log, topic) if version >= 13 else topic
@@ -111,6 +112,7 @@ def test_produce(cluster: LocalCluster, client: Client, topic: str, version: int
     assert read(cluster.log, topic) == [b"first", b"a", b"b"] * 2
 
 
+@pytest.mark.slow_cases("11", "14", "15", "17")
 @pytest.mark.parametrize("version", versions("fetch"))
 def test_fetch(cluster: LocalCluster, client: Client, topic: str, version: int) -> None:
     name = topic_id(cluster.log, topic) if version >= 13 else topic
@@ -378,6 +380,7 @@ def test_producer_ids(client: Client, version: int) -> None:
     assert (first.producer_epoch, first.error_code.name) == (0, "none")
 
 
+@pytest.mark.quick_cases("2")
 @pytest.mark.parametrize("version", versions("list_offsets"))
 def test_list_offsets(client: Client, topic: str, version: int) -> None:
     builder = BatchBuilder(1 << 20)
@@ -422,6 +425,7 @@ def test_offset_for_leader_epoch(client: Client, topic: str, version: int) -> No
         assert (row.error_code.name, row.leader_epoch, row.end_offset) == ("none", *expected)
 
 
+@pytest.mark.quick_cases("6", "7", "10", "13")
 @pytest.mark.parametrize("version", versions("produce"))
 def test_log_append_time(cluster: LocalCluster, client: Client, topic: str, version: int) -> None:
     cluster.log.alter_topic(topic, config={"message.timestamp.type": "LogAppendTime"})
@@ -447,6 +451,7 @@ def test_missing_max_timestamp_is_filled_in(cluster: LocalCluster, client: Clien
     assert row.records[17:] == whole[17:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", versions("fetch"))
 def test_readers_of_committed_records_stop_before_open_transactions(
     cluster: LocalCluster, client: Client, topic: str, version: int

@@ -109,6 +109,7 @@ def write_aiokafka(servers: str) -> list[str]:
     return asyncio.run(write())
 
 
+@pytest.mark.slow_cases("write_confluent-unseen", "write_kafka_python-unseen", "write_kafka_python-denied")
 @pytest.mark.parametrize("secret", [[], [SEE_SECRET], DENIED], ids=["unseen", "seen", "denied"])
 @pytest.mark.parametrize("write", [write_confluent, write_kafka_python, write_aiokafka])
 def test_producers_report_denied_operations(
@@ -171,6 +172,7 @@ def read_aiokafka(servers: str, group: str) -> tuple[str, str]:
     return asyncio.run(read())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("read", "secret"),
     [
@@ -278,6 +280,7 @@ def join_aiokafka(servers: str, group: str) -> None:
     asyncio.run(join())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("join", [join_confluent, join_with_next_protocol, join_kafka_python, join_aiokafka])
 def test_group_members_report_denied_operations(
     cluster: LocalCluster, join: Callable[[str, str], None]
@@ -297,6 +300,7 @@ def test_group_members_report_denied_operations(
 # -- users ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_permissions_apply_to_logged_in_users() -> None:
     """Two ordinary users with different ACLs and a super user each try to write to one topic."""
     passwords = {name: f"password of {name}" for name in ("ann", "bob", "root")}

@@ -69,6 +69,7 @@ def committed(world: World) -> int:
     return answer.topics[0].partitions[0].committed_offset
 
 
+@pytest.mark.slow
 def test_member_of_a_deleted_group_does_not_belong_to_the_recreated_group(world: World) -> None:
     paused = join(world)
     assert commit(world, paused, 3) == "none"
@@ -81,6 +82,7 @@ def test_member_of_a_deleted_group_does_not_belong_to_the_recreated_group(world:
     assert commit(world, successor, 1) == "none"
 
 
+@pytest.mark.slow
 def test_offsets_are_deleted_with_their_topic(world: World) -> None:
     assert commit(world, join(world), 3) == "none"
     replace_topic(world)

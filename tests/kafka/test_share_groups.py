@@ -30,6 +30,7 @@ def world() -> Iterator[World]:
         yield world
 
 
+@pytest.mark.slow
 def test_members_get_whole_batches_unless_they_limit_the_records(world: World) -> None:
     put(world, world.leader(), 24, size=4)
     ann, bob = Member(world), Member(world)
@@ -145,6 +146,7 @@ def test_a_request_of_a_replaced_session_gets_no_records(world: World) -> None:
     )
 
 
+@pytest.mark.slow
 def test_idle_members_cost_little(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     looked, look = Counter[str](), share_fetch._Acquisition._scan
 
@@ -195,6 +197,7 @@ def test_record_is_delivered_at_most_five_times(world: World) -> None:
     assert describe(world, world.leader())[0].start == 2
 
 
+@pytest.mark.slow
 def test_records_of_a_killed_member_go_to_others_at_once(world: World) -> None:
     put(world, world.leader(), 3, size=3)
     ann, bob, cid = Member(world), Member(world), Member(world)
@@ -207,6 +210,7 @@ def test_records_of_a_killed_member_go_to_others_at_once(world: World) -> None:
     assert cid.fetch(wait_ms=10_000).acquired == [], "the records should have gone to bob only"
 
 
+@pytest.mark.slow
 def test_lock_duration_follows_the_group_setting(world: World) -> None:
     set_group(world, share_record_lock_duration_ms="15000")
     put(world, world.leader(), 2)
@@ -222,6 +226,7 @@ def test_lock_duration_follows_the_group_setting(world: World) -> None:
     assert bob.fetch(wait_ms=0).acquired == [(0, 0, 2)]
 
 
+@pytest.mark.slow
 def test_start_offset_follows_the_group_setting(world: World) -> None:
     put(world, world.leader(), 2)
     set_group(world, share_auto_offset_reset="latest")
@@ -233,6 +238,7 @@ def test_start_offset_follows_the_group_setting(world: World) -> None:
     assert (row.start, row.keeps) == (2, False), "a share group should not hold back retention"
 
 
+@pytest.mark.slow
 def test_native_workers_and_members_share_a_queue(world: World) -> None:
     put(world, world.leader(), 6)
     ann, native = Member(world), Worker(world, world.leader(), "native")
@@ -260,6 +266,7 @@ def join(world: World, count: int) -> list[Member]:
     return members
 
 
+@pytest.mark.slow
 def test_member_holds_at_most_its_fair_share_however_often_it_fetches(world: World) -> None:
     ann, bob = join(world, 2)
     native = Worker(world, world.leader(), "native")
@@ -276,6 +283,7 @@ def test_member_holds_at_most_its_fair_share_however_often_it_fetches(world: Wor
     )
 
 
+@pytest.mark.slow
 def test_batches_are_not_split_while_there_are_enough_for_all_members(world: World) -> None:
     ann, bob = join(world, 2)
     put(world, world.leader(), 400, size=40)
@@ -294,6 +302,7 @@ def test_delayed_tasks_count_towards_a_fair_share_only_when_due() -> None:
         assert ann.fetch(wait_ms=10_000).acquired[0][0] == 4
 
 
+@pytest.mark.slow
 def test_fair_share_is_computed_across_all_partitions() -> None:
     with World(1, partitions=4, config=BrokerConfig(kafka_port=9092)) as world:
         partitions = [{"partition_index": each, "acknowledgement_batches": []} for each in range(4)]
@@ -310,6 +319,7 @@ def test_fair_share_is_computed_across_all_partitions() -> None:
         assert [count(each) for each in members] == [2, 2]
 
 
+@pytest.mark.slow
 def test_members_share_the_groups_lock_limit(world: World) -> None:
     set_group(world, share_partition_max_record_locks="100")
     ann, bob = join(world, 2)
@@ -322,6 +332,7 @@ def test_members_share_the_groups_lock_limit(world: World) -> None:
     assert cid.fetch().acquired == [(100, 133, 1)]
 
 
+@pytest.mark.slow
 def test_delivery_limit_follows_the_group_setting(world: World) -> None:
     put(world, world.leader(), 1)
     ann = Member(world)

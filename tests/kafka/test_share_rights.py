@@ -73,6 +73,7 @@ def test_deleting_a_group_needs_permission_for_all_its_queues(world):
     assert (own, others) == ({}, {})
 
 
+@pytest.mark.quick_cases("copy_record_enable-3-values2")
 @pytest.mark.parametrize(("operation", "values"), [(None, []), (DESCRIBE, [None]), (READ, [b"0"])])
 @pytest.mark.parametrize("setting", ["topic_name", "copy_record_enable"])
 def test_dead_letters_reveal_nothing_that_their_requester_may_not_read(world, setting, operation, values):

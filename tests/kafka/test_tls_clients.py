@@ -35,6 +35,7 @@ def values(cluster: LocalCluster) -> list[bytes | None]:
         return [record.value for record in consumer.records(until="end")]
 
 
+@pytest.mark.slow
 def test_confluent_kafka(cluster: LocalCluster) -> None:
     settings = {
         "bootstrap.servers": cluster.kafka_servers,

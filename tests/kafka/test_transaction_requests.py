@@ -146,6 +146,7 @@ def committed(cluster: LocalCluster, topic: str) -> tuple[list[bytes], int]:
     return sorted(values), sum(each.committed or 0 for each in offsets)
 
 
+@pytest.mark.slow
 def test_kip_890_support_is_advertised(producer: Producer) -> None:
     for version in versions("api_versions"):
         answer = producer.client.ask(
@@ -165,6 +166,7 @@ def test_features_that_begin_at_level_0_are_hidden_from_older_clients(producer: 
     assert {each.name for each in newer.supported_features} == {"transaction.version", "share.version"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", versions("init_producer_id"))
 def test_a_later_producer_fences_the_earlier_one(cluster: LocalCluster, topic: str, version: int) -> None:
     first, second = (Producer(cluster.kafka_servers, topic) for _ in range(2))
@@ -195,6 +197,7 @@ def test_invalid_transactional_ids_are_rejected(producer: Producer) -> None:
     )
 
 
+@pytest.mark.slow
 def test_kip_890_producer_gets_a_new_epoch_for_each_transaction(
     cluster: LocalCluster, producer: Producer, topic: str
 ) -> None:
@@ -211,6 +214,7 @@ def test_kip_890_producer_gets_a_new_epoch_for_each_transaction(
     assert committed(cluster, topic) == ([b"0", b"0", b"1", b"1", b"2", b"2"], 3)
 
 
+@pytest.mark.slow
 def test_classic_producer_keeps_its_epoch_across_transactions(
     cluster: LocalCluster, producer: Producer, topic: str
 ) -> None:
@@ -236,6 +240,7 @@ def test_partitions_that_cannot_be_in_a_transaction(producer: Producer, topic: s
     assert producer.add_partitions(3, "__groups", (0,)) == [ErrorCode.topic_authorization_failed]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [CLASSIC, KIP_890], ids=["classic", "KIP-890"])
 def test_records_without_a_key_in_a_compacted_topic(
     cluster: LocalCluster, producer: Producer, topic: str, protocol: dict[str, int]
@@ -272,6 +277,7 @@ def test_producer_continues_after_an_operator_aborts_its_transaction(
     assert committed(cluster, topic) == ([b"kept"], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("software", ["", "kafka-python"])
 def test_producer_that_cannot_recover_is_fenced(
     cluster: LocalCluster, producer: Producer, topic: str, software: str
@@ -334,6 +340,7 @@ def recoverable_codes(of_coordinator: dict[int, str]) -> dict[str, dict[int, str
     } | dict.fromkeys(("add_partitions_to_txn", "add_offsets_to_txn", "end_txn"), of_coordinator)
 
 
+@pytest.mark.quick_cases("streams")
 @pytest.mark.parametrize(
     ("software", "client_id", "expected"),
     [

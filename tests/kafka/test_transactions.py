@@ -92,6 +92,7 @@ def test_a_topic_is_copied_exactly_once_while_brokers_die(cluster: LocalCluster,
     check_copied(cluster, target)
 
 
+@pytest.mark.slow
 def test_confluent_kafka_continues_after_an_operator_aborts_its_transaction(cluster: LocalCluster) -> None:
     """An error code in the next transaction tells the client that it needs a new epoch."""
     log, topic = cluster.log, "aborted"

@@ -119,6 +119,7 @@ def reasons_in(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
         gc.collect()
 
 
+@pytest.mark.slow
 def test_confluent_kafka(cluster: Doubtful) -> None:
     errors = list[str]()
     client = confluent_kafka.Producer(
@@ -137,6 +138,7 @@ def test_confluent_kafka(cluster: Doubtful) -> None:
     assert not cluster.heard
 
 
+@pytest.mark.slow
 def test_aiokafka(cluster: Doubtful, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         producer = aiokafka.AIOKafkaProducer(
@@ -154,6 +156,7 @@ def test_aiokafka(cluster: Doubtful, caplog: pytest.LogCaptureFixture) -> None:
     assert not cluster.heard
 
 
+@pytest.mark.slow
 def test_kafka_python(cluster: Doubtful, caplog: pytest.LogCaptureFixture) -> None:
     def has_said_why() -> bool:
         with reasons_in(caplog) as said, pytest.raises(kafka.errors.KafkaError):

@@ -36,6 +36,7 @@ def is_reading(connection: object) -> bool:
     return transport.is_reading()
 
 
+@pytest.mark.slow
 def test_a_connection_over_its_budget_is_not_read_until_half_is_answered(world: RpcWorld) -> None:
     limits = Limits(connection_bytes=1000 * KIB)
     server = world.serve(limits=limits)
@@ -62,6 +63,7 @@ def test_a_connection_over_its_budget_is_not_read_until_half_is_answered(world: 
     assert server.in_flight_bytes == 0
 
 
+@pytest.mark.slow
 def test_small_requests_are_charged_their_full_memory_cost(world: RpcWorld) -> None:
     server = world.serve(limits=Limits(connection_bytes=1000 * KIB))
     world.handler.hold = True
@@ -109,7 +111,7 @@ def test_a_closed_client_releases_its_budget_only_when_its_requests_are_answered
     assert server.in_flight_bytes == 0
 
 
-@pytest.mark.quick_cases(0)
+@pytest.mark.slow
 def test_a_client_that_does_not_read_its_answers_is_not_read_either(world: RpcWorld) -> None:
     server = world.serve(limits=Limits(write_buffer_bytes=100 * KIB))
     connection = world.dial()
@@ -167,6 +169,7 @@ def test_drain_waits_while_the_buffer_is_high_and_ends_with_the_connection(world
     world.until(second.done)
 
 
+@pytest.mark.slow_cases("2")
 def test_frames_above_the_limit_of_the_other_side_are_refused(world: RpcWorld) -> None:
     world.serve(limits=Limits(frame_bytes_max=100 * KIB))
     connection = world.dial()

@@ -56,6 +56,7 @@ def call(world: RpcWorld, connection: RpcConnection, partition: int = 0, payload
     return bytes(answer)
 
 
+@pytest.mark.slow
 def test_a_request_is_answered_with_its_payload(world: RpcWorld) -> None:
     world.serve()
     connection = world.dial()
@@ -72,6 +73,7 @@ def test_payload_of_many_buffers_arrives_joined(world: RpcWorld) -> None:
     assert payload == b"".join(buffers)
 
 
+@pytest.mark.slow
 def test_hundreds_of_concurrent_requests_each_get_their_own_response(world: RpcWorld) -> None:
     world.serve()
     connection = world.dial()
@@ -252,6 +254,7 @@ def test_a_bug_in_a_handler_is_logged_and_returned_as_an_error(world: RpcWorld) 
     assert call(world, connection, 1, b"x") == b"x"
 
 
+@pytest.mark.slow
 def test_a_connection_that_closes_before_it_is_awaited_logs_nothing() -> None:
     """asyncio creates the protocol a few loop iterations before it returns it, and closes it if the caller is
     cancelled in between.
@@ -511,6 +514,7 @@ def test_garbage_from_a_server_closes_the_connection_and_no_request_hangs(
     assert connection.closed
 
 
+@pytest.mark.slow_cases("2")
 def test_a_producer_id_request_has_its_own_types(world: RpcWorld) -> None:
     world.serve()
     world.handler.hold = True

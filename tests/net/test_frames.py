@@ -65,6 +65,7 @@ MESSAGES = st.lists(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @settings(deadline=None, max_examples=inputs(examples(300)))
 @given(messages=MESSAGES, cuts=st.lists(st.integers(0, 4000), max_size=20))
@@ -112,6 +113,7 @@ def test_the_rest_of_a_long_frame_is_received_into_its_buffer() -> None:
     assert len(parser.buffer()) == len(frame) - 100
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @settings(deadline=None, max_examples=inputs(examples(300)))
 @given(chunks=st.lists(st.binary(min_size=1, max_size=60), max_size=20))
@@ -186,6 +188,7 @@ def test_memory_use_follows_the_received_bytes_and_not_the_announced_length() ->
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("take", [parse, receive])
 def test_collecting_a_big_frame_is_not_quadratic(
     take: Callable[[FrameParser, list[bytes]], list[Frame]],

@@ -93,6 +93,7 @@ def write(folder: Path, pem: bytes, *, key: bytes = b"") -> CertificateFiles:
     return CertificateFiles(str(folder / "tls.crt"), str(folder / "tls.key"))
 
 
+@pytest.mark.slow
 def test_one_port_accepts_frames_of_all_sizes_with_and_without_tls(run) -> None:
     async def main() -> None:
         async with served(server_tls()) as server:
@@ -296,7 +297,7 @@ def test_a_silent_client_is_closed_after_a_while(run, monkeypatch: pytest.Monkey
     run(main)
 
 
-@pytest.mark.slow_cases("asyncio-TLS", "uvloop-TLS")
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [BY_SECRET, None], ids=["TLS", "plaintext"])
 def test_a_server_can_be_closed_at_any_moment(run, tls: ClientTls | None) -> None:
     async def main() -> None:

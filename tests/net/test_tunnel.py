@@ -148,6 +148,7 @@ def test_everything_arrives_once_and_in_order(seed: int) -> None:
         assert world.calls.most <= CALLS_MAX
 
 
+@pytest.mark.slow
 def test_large_payloads_pass_both_ways(world: TunnelWorld) -> None:
     connection = world.open()
     data = random.Random(1).randbytes(30_000_000)

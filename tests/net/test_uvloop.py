@@ -52,6 +52,7 @@ async def dial(server: RpcServer, **options: object) -> RpcConnection:
     return await RpcConnection.open(real_runtime(2), *server.local.address, client(), SECRET, **options)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_echo_of_all_sizes_pipelined() -> None:
     async def main() -> None:
         handler = Recorder()

@@ -54,6 +54,7 @@ def records_of(rows: ArrowRows, bytes_max: int = 1 << 20) -> list[Record]:
     return found
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(-(2**63), 2**63 - 1), max_size=50))
 def test_vectorized_varints_match_scalar_ones(numbers: list[int]) -> None:
     assert varints(np.array(numbers, np.int64)).to_pylist() == [varint(each) for each in numbers]

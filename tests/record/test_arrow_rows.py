@@ -80,6 +80,7 @@ def test_uniform_rows_encode_like_lists(
     assert found == list(zip(keys, values, strict=True))
 
 
+@pytest.mark.quick_cases("1", "63", "64", "65")
 @pytest.mark.parametrize("count", [1, 63, 64, 65, 8_191, 8_192, 8_193, 20_000])
 def test_encoding_is_correct_where_deltas_grow_by_a_byte(count: int) -> None:
     numbers = np.arange(count, dtype=">u4")

@@ -94,6 +94,7 @@ def test_records_round_trip(records: list[Row], compression: Compression, base_o
     assert {(each.topic, each.partition) for each in decoded} == {("topic", 7)}
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(50), deadline=None)
 @given(records=near_rows, compression=st.sampled_from(KINDS))
 def test_kafka_python_reads_what_we_write(records: list[Row], compression: Compression) -> None:
@@ -102,6 +103,7 @@ def test_kafka_python_reads_what_we_write(records: list[Row], compression: Compr
     assert their_rows(batch) == records
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(50), deadline=None)
 @given(records=near_rows, compression=st.sampled_from(KINDS))
 def test_we_read_what_kafka_python_writes(records: list[Row], compression: Compression) -> None:
@@ -121,6 +123,7 @@ def test_we_read_what_kafka_python_writes(records: list[Row], compression: Compr
     assert rows_of(decode_batch(batch, "t", 0)) == records
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(values=st.lists(payloads, min_size=1, max_size=50), split=st.integers(0, 50), with_keys=st.booleans())
 def test_extend_equals_repeated_append(values: list[bytes | None], split: int, with_keys: bool) -> None:
@@ -273,6 +276,7 @@ PLAIN_ROWS: list[Row] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @settings(max_examples=inputs(examples(300)), deadline=None)
 @given(
@@ -305,6 +309,7 @@ def test_counts_must_agree_with_the_records() -> None:
             decode_batch(batch_of(section, count, last_delta=last_delta), "t", 0)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(records=rows, compression=st.sampled_from(KINDS), gone=st.sets(st.integers(1000, 1030)))
 def test_records_keep_their_offsets_when_others_are_removed(

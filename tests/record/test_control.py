@@ -27,6 +27,7 @@ def decode(batch: bytes) -> Marker:
     return decode_marker(batch, BatchHeader.parse(batch))
 
 
+@pytest.mark.slow
 @given(marker=markers, time_ms=st.integers(0, 2**45), offset=st.integers(0, 2**60))
 def test_a_marker_round_trips_and_is_a_valid_batch(marker: Marker, time_ms: int, offset: int) -> None:
     batch = stamped(encode_marker(marker, time_ms), offset, 3)

@@ -85,6 +85,7 @@ def test_each_reader_rejects_a_malformed_batch_or_agrees_with_consumers(changes,
         EVERYTHING(record)
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @given(changes=damages, kind=st.sampled_from([each for each in Compression if each is not Compression.NONE]))
 def test_decompression_stays_within_its_limit(changes, kind) -> None:

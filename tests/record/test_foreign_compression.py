@@ -44,6 +44,7 @@ def test_clients_read_what_others_compress(name: str) -> None:
     check_records(batch, BatchHeader.parse(batch))
 
 
+@pytest.mark.quick_cases("snappy, framed")
 @pytest.mark.parametrize("name", FOREIGN)
 def test_brokers_keep_what_others_compress(name: str) -> None:
     with World(brokers=1) as world:

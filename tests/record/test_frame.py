@@ -42,6 +42,7 @@ def test_the_bytes_of_a_frame_match_the_documented_format() -> None:
     assert FRAME_HEADER_BYTES == 38
 
 
+@pytest.mark.slow
 @given(
     payload=st.binary(max_size=200),
     prev_crc=st.integers(0, 2**32 - 1),
@@ -65,6 +66,7 @@ def test_a_frame_round_trips_at_any_position(
     assert entry == Entry.create(prev_crc, kind, term, index, time_ms, payload)
 
 
+@pytest.mark.slow
 @given(payloads=st.lists(st.binary(max_size=50), max_size=8))
 def test_a_range_of_frames_is_read_in_order_and_its_crcs_chain(payloads: list[bytes]) -> None:
     joined = b"".join(chain(payloads))

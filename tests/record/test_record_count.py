@@ -50,7 +50,7 @@ def is_read(encoded: bytes) -> bool:
     return True
 
 
-@pytest.mark.slow_cases("4")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @given(
     lengths=st.lists(
@@ -138,6 +138,7 @@ def test_records_that_no_reader_would_decompress_are_refused() -> None:
         check_records(encoded, BatchHeader.parse(encoded))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_the_producer_learns_which_partition_rejected_a_batch_and_continues(count: int) -> None:
     with World(partitions=2) as world:
@@ -162,6 +163,7 @@ def test_the_producer_learns_which_partition_rejected_a_batch_and_continues(coun
         assert world.fetched(connection, partition=1) == [b"one", b"two"]
 
 
+@pytest.mark.slow
 def test_a_batch_counted_by_its_encoder_is_not_counted_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The broker still counts the records of requests without the ``counted`` flag, such as those of older
     producers.

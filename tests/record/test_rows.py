@@ -84,6 +84,7 @@ def test_a_batch_of_small_records_ends_where_the_table_does() -> None:
     assert decoded == [b"x"] * 20_000
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     rows=st.lists(
@@ -155,6 +156,7 @@ def test_invalid_records_are_rejected() -> None:
     assert ListRows([bytearray(b"abc"), None], [None, memoryview(b"abcd")], 17).longest == 4
 
 
+@pytest.mark.slow
 @given(number=st.integers(-(2**63), 2**63 - 1))
 def test_varints(number: int) -> None:
     from kafka.record.util import decode_varint

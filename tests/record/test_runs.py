@@ -78,6 +78,7 @@ def test_two_sets_are_joined_and_subtracted(
     assert Runs.of(model) == runs
 
 
+@pytest.mark.slow
 @given(CHANGES)
 def test_sets_round_trip_through_packing(changes: list[tuple[str, int, int]]) -> None:
     runs, _ = build(changes)

@@ -43,6 +43,7 @@ def test_other_records_are_left_to_the_codec() -> None:
     assert not uniform(builder.build(), 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @given(
     count=st.integers(32, 200),

@@ -192,6 +192,7 @@ def sorted_type(kind):
     return [sorted_type(kind.value_type)] if pa.types.is_list(kind) else kind
 
 
+@pytest.mark.slow
 @settings(max_examples=inputs(40))
 @given(st.lists(st.dictionaries(NAMES, ANY, max_size=2), max_size=6))
 def test_inference_is_independent_of_order_and_batching(values) -> None:
@@ -206,6 +207,7 @@ def test_inference_is_independent_of_order_and_batching(values) -> None:
     assert not schema.decode(pa.array(given, pa.binary())).reasons
 
 
+@pytest.mark.slow
 @settings(max_examples=inputs(40))
 @given(*[st.lists(st.dictionaries(NAMES, ANY, max_size=2), max_size=4)] * 2)
 def test_every_later_value_has_a_column(first, later) -> None:

@@ -108,6 +108,7 @@ def test_bulk_decoding_equals_decoding_one_by_one(some: list[bytes]) -> None:
     assert decode(SCHEMA, *some) == one_by_one(SCHEMA, some)
 
 
+@pytest.mark.slow
 @settings(max_examples=inputs(25))
 @given(st.lists(objects, min_size=1, max_size=20))
 def test_columns_round_trip(some: list[dict[str, Any]]) -> None:
@@ -203,6 +204,7 @@ def test_types_that_pyarrow_does_not_parse() -> None:
     assert [*reasons] == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_bad_value_affects_only_its_own_row(monkeypatch: pytest.MonkeyPatch) -> None:
     some = [b'{"id":%d}' % number for number in range(20_000)]
     for row, value in [(7, b"{"), (9_000, b'{"id":1.5}'), (19_999, b'{"id":"x"}')]:

@@ -112,6 +112,7 @@ def test_values_with_and_without_an_id() -> None:
     assert decode(pickle.loads(pickle.dumps(schema)), plain) == ([ROW], {})
 
 
+@pytest.mark.slow
 def test_bad_value_affects_only_its_own_row() -> None:
     schema = ProtobufSchema(Order.DESCRIPTOR)
     values = [order(number).SerializeToString() for number in range(1000)]

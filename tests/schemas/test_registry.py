@@ -91,6 +91,7 @@ def test_correct_credentials_are_accepted(port: int) -> None:
     assert schema_of(registry, "t").__reduce__()[1][0] == pickle.loads(pickle.dumps(registry)) == registry
 
 
+@pytest.mark.slow
 def test_errors_name_the_cause_and_hide_the_login(port: int) -> None:
     url = f"http://ada:s3cret@127.0.0.1:{port}"
     where = f"registry http://…@127.0.0.1:{port}"

@@ -166,6 +166,7 @@ def kind_of(name):
     return subject.of_topic(), [written(number, SLOW, value | {"either": each}) for each in ("x", 0.5)]
 
 
+@pytest.mark.quick_cases("protobuf", "avro one by one")
 @pytest.mark.parser
 @pytest.mark.parametrize("name", ["json", "protobuf", "avro", "avro one by one"])
 @settings(max_examples=inputs(40))
@@ -179,6 +180,7 @@ def test_damaged_values_affect_only_their_own_rows(name, before, after, twice) -
     assert set(reasons) <= {0, 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @settings(max_examples=inputs(30))
 @given(name=st.none() | st.binary(max_size=20), changes=damages)

@@ -90,6 +90,7 @@ def test_allows_on_any_resource():
     )
 
 
+@pytest.mark.slow
 def test_allows_on_any_resource_agrees_with_checking_every_name():
     """For random ACLs, the result is compared with checking every name that those ACLs could match."""
     rng = random.Random(1)

@@ -59,6 +59,7 @@ def add_partition_on_another_broker(world):
         world.hand_over((world.leader(0) + 1) % 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_settings", [False, True])
 def test_a_worker_must_be_allowed_to_write_to_the_topic_that_it_names(world, has_settings):
     if has_settings:
@@ -71,6 +72,7 @@ def test_a_worker_must_be_allowed_to_write_to_the_topic_that_it_names(world, has
     assert stored(world).dead_letters == PAYROLL
 
 
+@pytest.mark.slow
 def test_create_needs_the_same_permission(world):
     with pytest.raises(PermissionDenied, match="may not WRITE topic 'payroll'"):
         world.use(lambda log: log.queue(TOPIC, dead_letters=PAYROLL).create(), "ann")
@@ -86,6 +88,7 @@ def test_naming_a_missing_topic_needs_the_permission_to_create_it(world):
     assert stored(world).dead_letters == "new"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "topic"), [({"dead_letters": PAYROLL}, DEAD), ({"results": "none"}, RESULTS)]
 )
@@ -98,7 +101,7 @@ def test_returning_to_a_default_topic_needs_the_permission_for_it(world, setting
     assert stored(world).values() == replace(DEFAULTS, retries=1).values()
 
 
-@pytest.mark.quick_cases("settings0")
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"dead_letters": PAYROLL}, {"dead_letters": PAYROLL, "retries": 7}])
 def test_a_worker_that_keeps_the_stored_topic_needs_no_permission_for_it(world, settings):
     take(world, "admin", dead_letters=PAYROLL)
@@ -115,6 +118,7 @@ def test_the_first_worker_needs_no_permission_for_the_default_topics(world):
     assert [stored(world, each).retries for each in (0, 1)] == [7, 7]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["alter", "take"])
 @pytest.mark.parametrize("revision", [0, PROVISIONAL_REVISION])
 def test_first_settings_are_checked_in_every_request(world, kind, revision):
@@ -123,6 +127,7 @@ def test_first_settings_are_checked_in_every_request(world, kind, revision):
     assert (refusals(errors), stored(world)) == ([(WRITE, Resource.TOPIC, PAYROLL)], None)
 
 
+@pytest.mark.quick_cases("None-0-take")
 @pytest.mark.parametrize("kind", ["alter", "take"])
 @pytest.mark.parametrize("partition", [0, 1])
 @pytest.mark.parametrize("named", [PAYROLL, None])

@@ -112,6 +112,7 @@ def known_producers(world):
     return {*world.replica(0).machine.producers, *groups.pending}
 
 
+@pytest.mark.quick_cases("tasks_of-ids of its own")
 @pytest.mark.parametrize("rights", [(), (OWN_IDS,)], ids=["no ids", "ids of its own"])
 def test_user_cannot_claim_the_producer_id_of_another_user(world, staged, rights):
     set_acls(world.cluster, *READER, *rights)
@@ -124,6 +125,7 @@ def test_user_cannot_claim_the_producer_id_of_another_user(world, staged, rights
     assert not known_producers(world)
 
 
+@pytest.mark.slow
 def test_own_transactional_id_authorizes_only_its_open_transaction(world, staged):
     set_acls(world.cluster, *READER, OWN_IDS)
     others, (own, epoch) = world.begin("shop"), world.begin("ann-id")
@@ -157,7 +159,7 @@ def test_lost_workers_transaction_is_aborted_only_if_its_user_may_abort_it(world
 # -- queues --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick_cases("False-0", "True-500")
+@pytest.mark.quick_cases("False-0")
 @pytest.mark.parametrize("limit_ms", [0, 500])
 @pytest.mark.parametrize("by_key", [False, True])
 def test_cost_of_a_workers_task_ranges_is_bounded_by_the_request_size(world, monkeypatch, limit_ms, by_key):
@@ -205,6 +207,7 @@ def creations(world, group):
     return [world.open(group), world.open(group, MOVE), world.take(room=1, group=group, wait_ms=200)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", [None, Operation.WRITE, Operation.ALTER_CONFIGS])
 def test_queue_of_a_read_only_user_does_not_hold_back_retention(world, operation):
     set_acls(world.cluster, *READER, *([acl(operation, Resource.TOPIC, TOPIC)] if operation else []))
@@ -247,6 +250,7 @@ def test_groups_that_workers_only_name_are_forgotten(world, monkeypatch):
 # -- sizes ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_response_has_no_more_tasks_than_fit_into_a_frame(world):
     for _ in range(20):
         world.written(world.root, batch(bytes(1_000_000)))

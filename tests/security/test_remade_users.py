@@ -20,6 +20,7 @@ def log_in(world: TransactionWorld, password: str) -> aio.Log:
     return aio.Log(bootstrap, lambda _: ClusterClient(cluster.runtime("app", "app"), bootstrap, password))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("password", ["second", "first"])
 def test_connections_of_a_removed_user_never_get_the_new_users_permissions(password: str) -> None:
     with TransactionWorld(brokers=1) as world:

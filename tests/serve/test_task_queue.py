@@ -206,6 +206,7 @@ def test_cancelled_tasks_are_revoked(configure: Configures) -> None:
         assert ended(queue, running).status == "REVOKED"
 
 
+@pytest.mark.slow
 def test_unfinished_tasks_of_a_removed_replica_are_done_once_elsewhere(configure: Configures) -> None:
     """The replica finishes what it can within ``stop_timeout``. Another replica finishes the rest, once."""
     began: list[int] = []
@@ -264,6 +265,7 @@ def test_concurrency_stays_within_serves_limit(configure: Configures) -> None:
     assert most == 3
 
 
+@pytest.mark.slow
 def test_priorities_and_custom_ids(configure: Configures, log: Log) -> None:
     calls: list[str] = []
 

@@ -23,6 +23,7 @@ def calm(kind: int = 0) -> Workload:
     return Workload(Profile(5, fault_count=0, values=5, partitions=1, kafka=kafka))
 
 
+@pytest.mark.quick_cases("Java 4.1")
 @pytest.mark.parametrize("kind", range(len(KINDS)), ids=[kind.name for kind in KINDS])
 def test_kafka_and_native_clients_read_each_other(kind: int) -> None:
     workload = calm(kind)
@@ -35,6 +36,7 @@ def test_kafka_and_native_clients_read_each_other(kind: int) -> None:
     assert read["kafka-reader-all"] == read["reader"] == history.sends.keys()
 
 
+@pytest.mark.slow
 def test_run_is_deterministic() -> None:
     traces = []
     for _ in range(2):

@@ -36,6 +36,7 @@ def loop() -> Iterator[SimLoop]:
     gc.collect()  # collect now, so that warnings about dropped objects are attributed to this test
 
 
+@pytest.mark.slow
 def test_time_is_virtual(loop: SimLoop) -> None:
     start = loop.time()
     loop.run_until_complete(asyncio.wait_for(_sleep(loop, 86_400.0), 90_000))
@@ -46,6 +47,7 @@ async def _sleep(loop: SimLoop, seconds: float) -> None:
     await asyncio.sleep(seconds)
 
 
+@pytest.mark.slow
 def test_timers_go_off_in_order_of_time_then_of_creation(loop: SimLoop) -> None:
     seen: list[str] = []
     for name, delay in (("late", 2.0), ("first", 1.0), ("second", 1.0)):
@@ -55,6 +57,7 @@ def test_timers_go_off_in_order_of_time_then_of_creation(loop: SimLoop) -> None:
     assert seen == ["first", "second", "late"]
 
 
+@pytest.mark.slow
 def test_many_cancelled_timers_do_not_pile_up(loop: SimLoop) -> None:
     for _ in range(10_000):
         loop.call_later(1000.0, print).cancel()
@@ -122,6 +125,7 @@ def test_random_bytes_of_the_operating_system_come_from_the_seed() -> None:
     assert os.urandom is real
 
 
+@pytest.mark.slow
 def test_garbage_collection_does_not_affect_a_run(loop: SimLoop) -> None:
     async def numbers() -> Any:
         yield 1
@@ -137,6 +141,7 @@ def test_garbage_collection_does_not_affect_a_run(loop: SimLoop) -> None:
     assert loop.steps - steps == 4, "only asyncio.sleep should run callbacks, not the garbage collector"
 
 
+@pytest.mark.slow
 def test_tasks_inherit_their_node_and_die_with_it(loop: SimLoop) -> None:
     beats: list[str] = []
 
@@ -160,6 +165,7 @@ def test_tasks_inherit_their_node_and_die_with_it(loop: SimLoop) -> None:
     assert not loop.is_alive("a")
 
 
+@pytest.mark.slow
 def test_kill_runs_no_finally_block(loop: SimLoop) -> None:
     seen: list[str] = []
 
@@ -203,6 +209,7 @@ def test_kill_runs_no_finally_block(loop: SimLoop) -> None:
     assert seen == []
 
 
+@pytest.mark.slow
 def test_a_node_that_kills_itself_runs_to_its_next_await_only(loop: SimLoop) -> None:
     seen: list[str] = []
 
@@ -219,6 +226,7 @@ def test_a_node_that_kills_itself_runs_to_its_next_await_only(loop: SimLoop) -> 
     assert seen == ["same step"]
 
 
+@pytest.mark.slow
 def test_a_killed_node_can_be_started_again(loop: SimLoop) -> None:
     async def answer() -> int:
         await asyncio.sleep(1.0)
@@ -232,6 +240,7 @@ def test_a_killed_node_can_be_started_again(loop: SimLoop) -> None:
     assert not old.done()
 
 
+@pytest.mark.slow
 def test_future_of_a_live_node_does_not_wake_a_killed_one(loop: SimLoop) -> None:
     seen: list[str] = []
     future = loop.create_future()
@@ -248,6 +257,7 @@ def test_future_of_a_live_node_does_not_wake_a_killed_one(loop: SimLoop) -> None
     assert seen == []
 
 
+@pytest.mark.slow
 def test_paused_node_stands_still_and_catches_up(loop: SimLoop) -> None:
     seen: list[float] = []
     start = loop.time()
@@ -267,6 +277,7 @@ def test_paused_node_stands_still_and_catches_up(loop: SimLoop) -> None:
     assert seen == [1.0, 11.5, 12.5]
 
 
+@pytest.mark.slow
 def test_a_paused_node_can_be_killed_and_a_dead_one_is_not_revived_by_resume(loop: SimLoop) -> None:
     seen: list[int] = []
     with loop.node("a"):
@@ -322,6 +333,7 @@ def test_limits_on_steps_and_time() -> None:
     loop.close()
 
 
+@pytest.mark.slow
 def test_an_error_in_a_callback_ends_the_simulation(loop: SimLoop) -> None:
     def bad() -> None:
         raise ValueError("bad callback")
@@ -332,6 +344,7 @@ def test_an_error_in_a_callback_ends_the_simulation(loop: SimLoop) -> None:
     assert isinstance(caught.value.__cause__, ValueError)
 
 
+@pytest.mark.slow
 def test_an_error_in_an_unawaited_task_ends_the_simulation(loop: SimLoop) -> None:
     async def bad() -> None:
         raise ValueError("bad task")
@@ -341,6 +354,7 @@ def test_an_error_in_an_unawaited_task_ends_the_simulation(loop: SimLoop) -> Non
         loop.run_for(1.0)
 
 
+@pytest.mark.slow
 def test_errors_in_killed_tasks_are_ignored(loop: SimLoop) -> None:
     async def bad() -> None:
         raise ValueError("bad task")
@@ -353,6 +367,7 @@ def test_errors_in_killed_tasks_are_ignored(loop: SimLoop) -> None:
     loop.run_for(1.0)
 
 
+@pytest.mark.slow
 def test_wall_clocks_jump_and_drift_apart(loop: SimLoop) -> None:
     assert loop.wall_ms("a") == loop.wall_ms("b") == WALL_EPOCH_MS
     loop.adjust_clock("a", jump_ms=-5000, drift=0.01)
@@ -401,6 +416,7 @@ def test_a_closed_loop_discards_calls_from_finalizers_in_other_threads(loop: Sim
     assert called == []
 
 
+@pytest.mark.slow
 def test_an_object_that_outlives_the_loop_learns_that_it_is_closed(loop: SimLoop) -> None:
     errors: list[str] = []
 
@@ -417,6 +433,7 @@ def test_an_object_that_outlives_the_loop_learns_that_it_is_closed(loop: SimLoop
     assert errors == ["Event loop is closed"]
 
 
+@pytest.mark.slow
 def test_standard_asyncio_works_on_the_simulated_loop(loop: SimLoop) -> None:
     async def main() -> list[str]:
         queue: asyncio.Queue[str] = asyncio.Queue(1)
@@ -438,6 +455,7 @@ def test_standard_asyncio_works_on_the_simulated_loop(loop: SimLoop) -> None:
     assert loop.run_until_complete(main()) == ["a", "b", "c"]
 
 
+@pytest.mark.slow
 def test_leftover_work_of_a_killed_process_fails_silently(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

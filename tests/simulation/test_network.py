@@ -370,6 +370,7 @@ def test_a_buffer_changed_after_write_fails_the_simulation(world: World) -> None
     assert "was changed" in str(caught.value.__cause__)
 
 
+@pytest.mark.slow
 def test_same_seed_same_run() -> None:
     def run(seed: int) -> tuple[int, list[int]]:
         world = World(seed)

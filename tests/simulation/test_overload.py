@@ -58,6 +58,7 @@ def cluster() -> Iterator[SimCluster]:
     cluster.close()
 
 
+@pytest.mark.slow
 def test_each_group_of_a_large_topic_is_elected_once(cluster: SimCluster) -> None:
     assert Counter(terms(cluster).values()) == {1: PARTITIONS}
 
@@ -73,6 +74,7 @@ def test_after_a_restart_of_all_each_group_is_elected_once(cluster: SimCluster) 
     assert Counter(terms(cluster).values()) == {2: PARTITIONS}
 
 
+@pytest.mark.slow
 def test_a_broker_that_comes_back_disturbs_only_the_groups_that_it_led(cluster: SimCluster) -> None:
     led = {
         replica.log.spec.partition
@@ -86,7 +88,7 @@ def test_a_broker_that_comes_back_disturbs_only_the_groups_that_it_led(cluster: 
     assert {partition for partition, term in terms(cluster).items() if term > 1} == led
 
 
-@pytest.mark.quick_cases("1.3")
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [1.1, 1.3, 2.5])
 def test_stalled_broker_is_replaced_as_leader_at_most_once(cluster: SimCluster, seconds: float) -> None:
     cluster.loop.pause(broker_name(0))
@@ -122,6 +124,7 @@ def test_on_a_starved_machine_all_brokers_keep_their_groups(quiet_after_ms: int)
     cluster.close()
 
 
+@pytest.mark.slow
 def test_quiesced_groups_leave_the_tick_set(cluster: SimCluster) -> None:
     cluster.loop.run_for(10.0)
     assert [len(broker.liveness._ticks) for broker in cluster.brokers.values()] == [0, 0, 0]

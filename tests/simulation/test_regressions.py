@@ -52,6 +52,7 @@ def test_a_lost_broker_that_had_replicas_of_a_deleted_topic_is_removed() -> None
     assert result.faults["forgotten"]
 
 
+@pytest.mark.slow
 def test_disk_contents_are_the_same_in_every_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """In seed 100184, client ids contained the id of the real process. Groups store client ids, so a longer
     or shorter one shifted all later bytes on disk."""

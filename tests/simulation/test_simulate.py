@@ -64,7 +64,7 @@ def test_the_worst_verdict_decides(monkeypatch: pytest.MonkeyPatch) -> None:
     assert simulate.main(["--seeds", "3", "--no-shrink"]) == 5
 
 
-@pytest.mark.slow_cases("blackout")
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", ["blackout", "truncations"])
 def test_fault_that_never_occurs_in_fifty_seeds_is_a_failure(
     missing: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -365,6 +365,7 @@ def test_a_seed_that_fails_without_the_planted_bug_proves_nothing(
     assert runner.read_kept() == {"a": 2, "b": 5}
 
 
+@pytest.mark.slow
 def test_the_seed_that_found_a_bug_is_kept_and_tried_first(
     planted: Planted, capsys: pytest.CaptureFixture[str]
 ) -> None:

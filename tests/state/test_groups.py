@@ -529,6 +529,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.tuples(commands, st.integers(0, 20)), max_size=40), st.data())
 def test_replay_copies_and_snapshots_give_the_same_state(

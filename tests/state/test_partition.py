@@ -189,6 +189,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(200), deadline=None)
 @given(script=st.lists(steps, max_size=40), at=st.integers(0, 40), producers_max=st.integers(1, 3))
 def test_replay_through_a_snapshot_gives_an_equal_state(

@@ -123,6 +123,7 @@ def test_the_child_exits_when_its_caller_is_cancelled(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_the_child_exits_with_the_broker(tmp_path: Path) -> None:
     code = (
         "import asyncio, sys\n"

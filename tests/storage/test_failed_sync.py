@@ -87,7 +87,7 @@ def test_rewriting_in_place_after_a_failed_sync_does_not_reach_the_disk(way: str
 # -- the store -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick_cases(*(f"{seed}-{when}" for seed in range(8) for when in ("soon", "late")))
+@pytest.mark.quick_cases("1-soon")
 @pytest.mark.parametrize("flush_bytes", [SMALL.flush_bytes, 4 * SMALL.journal_bytes], ids=["soon", "late"])
 @pytest.mark.parametrize("seed", range(40))
 def test_failed_syncs_at_any_moment_lose_no_acknowledged_entry(seed: int, flush_bytes: int) -> None:

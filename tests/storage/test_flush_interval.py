@@ -75,6 +75,7 @@ def test_an_entry_is_confirmed_when_written_and_synced_within_the_interval(size:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_load_does_not_postpone_the_sync() -> None:
     async def scenario() -> None:
         disk = SimDisk(latency=0.001)
@@ -102,6 +103,7 @@ def test_load_does_not_postpone_the_sync() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_background_flush_does_not_trigger_an_early_sync() -> None:
     """The journal writes a record of each flush to segments. That record needs an early sync only if an older
     journal file is waiting to be removed.
@@ -191,6 +193,7 @@ def test_a_killed_process_loses_nothing(size: int) -> None:
     run(scenario())
 
 
+@pytest.mark.slow_cases("4-CrashMode.NONE-in the journal", "4-CrashMode.RANDOM-straight to the segment")
 @SIZES
 @pytest.mark.parametrize("mode", CrashMode)
 @pytest.mark.parametrize("seed", range(5))
@@ -250,6 +253,7 @@ def test_a_lost_truncation_restores_the_old_log_completely(seed: int, mode: Cras
     run(scenario())
 
 
+@pytest.mark.slow
 def test_journal_files_roll_and_are_removed_with_few_syncs() -> None:
     async def scenario() -> None:
         disk = SimDisk(Random(3))

@@ -87,6 +87,7 @@ async def copy_rest(store: BrokerStore, log: ReplicaLog, source: ReplicaLog) -> 
         log.set_committed(log.last_index)
 
 
+@pytest.mark.slow
 def test_the_log_continues_after_the_snapshot() -> None:
     async def main() -> None:
         _, source = await leader()
@@ -198,7 +199,7 @@ def test_earlier_appends_are_durable_before_a_snapshot_is_installed() -> None:
     run(main())
 
 
-@pytest.mark.slow_cases("CrashMode.NONE", "CrashMode.RANDOM")
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [CrashMode.NONE, CrashMode.ALL, CrashMode.RANDOM])
 def test_a_crash_at_every_step_leaves_the_old_log_or_the_new_one(mode: CrashMode) -> None:
     async def record() -> tuple[SimDisk, list[bytes], list[bytes], int]:

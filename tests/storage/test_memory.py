@@ -66,6 +66,7 @@ def test_counted_memory_matches_what_entries_actually_use(size: int, group: int)
     assert memory.bytes == 0
 
 
+@pytest.mark.slow
 def test_the_cache_is_limited_whatever_the_size_of_its_entries() -> None:
     async def main(size: int, replicas: int) -> int:
         store = await BrokerStore.open(SimDisk(), replace(SMALL, cache_bytes=60_000), disk_id=DISK_ID)
@@ -112,6 +113,7 @@ def test_entries_that_share_a_buffer_are_evicted_together() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_removed_replica_leaves_nothing_in_memory() -> None:
     """The entries are freed immediately, also in the Raft core. The log object is freed with its last
     reference.

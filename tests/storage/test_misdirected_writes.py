@@ -50,6 +50,7 @@ async def check_reads(log: ReplicaLog, frames: list[bytes]) -> int:
     return failed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "end"),
     [(0, 512), (0, 4096), (SEGMENT_HEADER_BYTES, 512), (512, 1024), (512, 4096), (1024, 1536)],
@@ -74,6 +75,7 @@ def test_the_crc_chains_of_different_groups_never_match() -> None:
     assert len(origins) == 2, "the first CRC should depend on the partition, but not on the replica"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("of_another_replica", [False, True])
 def test_an_index_file_of_another_segment_is_ignored(of_another_replica: bool) -> None:
     """Recovery used to follow such an index from segment to segment in an endless loop (simulator seed

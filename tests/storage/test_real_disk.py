@@ -25,6 +25,7 @@ from raftlog.storage.verify import verify
 from tests.storage.storage_kit import DISK_ID, SMALL, Writer, contents, grow, spec, submit
 
 
+@pytest.mark.slow
 def test_store_on_a_real_directory(tmp_path: Path) -> None:
     async def main() -> None:
         store = await BrokerStore.open(RealDisk(tmp_path), SMALL, disk_id=DISK_ID)
@@ -223,6 +224,7 @@ def test_a_file_is_recreated_with_its_directory_entry_after_running_out_of_space
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_directory_in_use_names_the_process(tmp_path: Path) -> None:
     holder = subprocess.Popen(
         [

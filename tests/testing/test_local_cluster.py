@@ -16,6 +16,7 @@ from raftlog.errors import DeliveryFailed, ForeignDataDir
 from raftlog.testing import LocalCluster
 
 
+@pytest.mark.slow
 def test_the_fixture_gives_a_log(raftlog_cluster: LocalCluster, raftlog_log: raftlog.Log) -> None:
     assert raftlog_cluster.log is raftlog_log
     raftlog_log.create_topic("from-the-fixture")
@@ -136,6 +137,7 @@ def test_a_temporary_cluster_leaves_no_files() -> None:
     assert not folder.exists()
 
 
+@pytest.mark.slow
 def test_a_killed_broker_comes_back_with_its_data() -> None:
     with LocalCluster(brokers=3) as cluster:
         log = cluster.log

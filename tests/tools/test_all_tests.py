@@ -90,6 +90,7 @@ def test_an_interrupted_run_continues_with_the_piece_that_was_running(root: Path
     assert run(root, pieces) == (1, ["c", "d", "b"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["source.py", "untracked.py"])
 def test_a_changed_file_starts_the_run_again(root: Path, name: str) -> None:
     assert run(root, [piece("a")]) == (0, ["a"])
@@ -100,11 +101,13 @@ def test_a_changed_file_starts_the_run_again(root: Path, name: str) -> None:
     assert run(root, [piece("a")]) == (0, [])
 
 
+@pytest.mark.slow
 def test_a_piece_with_other_settings_is_run_again(root: Path) -> None:
     assert run(root, [piece("a", "true MINUTES=1")]) == (0, ["a"])
     assert run(root, [piece("a", "true MINUTES=15")]) == (0, ["a"])
 
 
+@pytest.mark.slow
 def test_kept_pieces_are_listed_with_their_commits(root: Path, capsys) -> None:
     first = git(root, "rev-parse", "--short", "HEAD")
     pieces = [piece("a"), piece("b", "grep second source.py")]
@@ -121,6 +124,7 @@ def test_a_piece_does_not_count_if_the_files_change_while_it_runs(root: Path) ->
     assert run(root, [piece("a", "echo more >> source.py")]) == (1, ["a"])
 
 
+@pytest.mark.slow
 def test_a_piece_waits_for_the_pieces_that_it_needs(root: Path) -> None:
     first = piece("a", "test -e build/fixed")
     pieces = [first, replace(piece("b"), needs=(first,))]

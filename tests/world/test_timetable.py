@@ -36,6 +36,7 @@ def test_there_are_always_as_many_machines_as_replicas(minutes: float) -> None:
             assert REPLICAS <= there <= MACHINES_MAX, (seed, str(epoch))
 
 
+@pytest.mark.slow
 def test_an_upgrade_is_the_first_event_or_does_not_occur() -> None:
     for seed in SEEDS:
         timetable = draw(seed, 15)

@@ -132,7 +132,7 @@ def test_the_cluster_continues_with_a_copy_of_its_archive() -> None:
     assert following.read("orders") == (list(range(41)), [])
 
 
-@pytest.mark.slow_cases("compacted")
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [{}, {"cleanup_policy": "compact"}], ids=["plain", "compacted"])
 def test_a_lost_bucket_is_replaced_by_a_new_one_filled_from_the_disks(config: dict[str, Any]) -> None:
     site = stopped(3, **config)
@@ -187,6 +187,7 @@ def test_topics_with_flush_archive_prevent_detaching_from_the_archive() -> None:
         site.run(claim(site, take_over=True).move("", 0))
 
 
+@pytest.mark.slow
 def test_a_copy_is_opened_elsewhere() -> None:
     site = stopped(local_retention_bytes=0)
     copy(site, "b")
@@ -199,6 +200,7 @@ def test_a_copy_is_opened_elsewhere() -> None:
     assert {name: each for name, each in there.store.objects.items() if name.startswith("a/")} == original
 
 
+@pytest.mark.slow
 def test_disks_start_although_the_newest_cut_is_damaged() -> None:
     site = stopped()
     site.flip(cut_name(site.newest().number), 30)

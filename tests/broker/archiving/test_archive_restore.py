@@ -80,6 +80,7 @@ class Archived:
         cluster.close()
 
 
+@pytest.mark.slow
 def test_everything_is_restored_on_a_different_number_of_brokers() -> None:
     first = Archived(1, 3)
 
@@ -186,6 +187,7 @@ def test_an_interrupted_restore_can_be_completed() -> None:
     cluster.close()
 
 
+@pytest.mark.slow
 def test_replicas_are_equal_after_an_interrupted_restore() -> None:
     """Each attempt writes a new cut (cluster snapshot) to take ownership of the archive, so the two attempts
     restore from different cuts.
@@ -268,6 +270,7 @@ def test_a_resumed_restore_does_not_copy_the_same_data_again() -> None:
     cluster.close()
 
 
+@pytest.mark.slow
 def test_restore_time_does_not_grow_with_twenty_times_the_data() -> None:
     """Each request to the store takes 50 ms. The records stay in the archive, and are not copied."""
     seconds = []

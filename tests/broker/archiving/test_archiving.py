@@ -47,6 +47,7 @@ class Archived(Host):
         assert [int(record.value.partition(b":")[0]) for record in records] == list(range(self.count))
 
 
+@pytest.mark.slow
 def test_a_topic_that_is_larger_than_what_replicas_keep_is_read_from_its_beginning() -> None:
     host = Archived(1)
     host.produce(200)
@@ -60,6 +61,7 @@ def test_a_topic_that_is_larger_than_what_replicas_keep_is_read_from_its_beginni
     host.close()
 
 
+@pytest.mark.slow
 def test_local_copies_of_archived_data_do_not_trigger_adding_brokers():
     """A broker's reported disk usage excludes records that are also in the archive. Local copies of those
     records would fill the disks however many brokers were added.
@@ -150,6 +152,7 @@ def test_a_long_absent_replica_reads_records_that_the_others_have_dropped() -> N
     host.close()
 
 
+@pytest.mark.slow
 def test_retention_removes_records_in_the_archive() -> None:
     host = Archived(5, retention_bytes=4 * SEGMENT_BYTES)
     host.produce(200)
@@ -201,6 +204,7 @@ def test_a_deleted_topic_is_removed_from_the_archive(hurry: None) -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_topic_that_becomes_compacted_downloads_its_archived_volumes() -> None:
     host = Archived(8)
     host.produce(100)
@@ -352,6 +356,7 @@ def test_new_clients_are_rejected_while_the_cluster_is_saved_for_shutdown() -> N
     host.close()
 
 
+@pytest.mark.slow
 def test_reads_of_new_records_do_not_wait_for_reads_from_the_archive() -> None:
     host = Archived(9, brokers=1)
     host.produce(100)
@@ -384,6 +389,7 @@ def test_retention_by_age_does_not_need_the_store() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_concurrent_archiving_of_a_partition_writes_it_once() -> None:
     """This happens when a shutdown begins while the leader is archiving."""
     host = Archived(32)
@@ -402,6 +408,7 @@ def test_concurrent_archiving_of_a_partition_writes_it_once() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_small_partition_is_archived_without_a_child_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """A shutdown may archive thousands of small partitions in a row."""
 

@@ -144,6 +144,7 @@ def test_retention_deletes_single_volumes_of_a_bundle(monkeypatch, expired_max):
     assert sum(path.endswith(".vol") for path in disk.paths()) == len(host.bundles)
 
 
+@pytest.mark.slow
 def test_a_stray_object_within_a_bundle_is_removed_and_nothing_else():
     host = Bundled()
     stray = host.name_of(msgspec.structs.replace(host.volume_at(4), sha256=bytes(32)))
@@ -158,6 +159,7 @@ def test_lost_bundles_and_their_volumes_are_uploaded_again():
     host.wait(lambda: host.volumes == before, SCAN_INTERVAL_S + 100.0)
 
 
+@pytest.mark.slow
 def test_segments_are_kept_while_a_bundled_volume_is_missing():
     host = Bundled()
     before = host.volumes

@@ -45,6 +45,7 @@ def three_cuts(seed: int = 1) -> Site:
     return site
 
 
+@pytest.mark.slow
 def test_an_intact_archive_is_restored_without_warnings() -> None:
     second = three_cuts().next()
     assert second.restore() == ()
@@ -52,6 +53,7 @@ def test_an_intact_archive_is_restored_without_warnings() -> None:
     assert second.write("orders", [30]) == [30 + GAP_OFFSETS]
 
 
+@pytest.mark.slow
 def test_one_flipped_bit_loses_one_batch() -> None:
     first = three_cuts()
     tail, piece = first.chain(first.topic_id("orders"))[-2]
@@ -72,6 +74,7 @@ def test_one_flipped_bit_loses_one_batch() -> None:
     assert third.read("orders") == ([*expected[0], 30], expected[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("place", "left"), [(-2, [*range(10), *range(20, 30)]), (-1, list(range(20)))])
 def test_a_missing_tail_loses_only_its_own_records(place: int, left: list[int]) -> None:
     first = three_cuts()
@@ -96,6 +99,7 @@ def test_a_restore_survives_damage_to_the_newest_cut() -> None:
     assert second.write("other", [99])[0] > 10
 
 
+@pytest.mark.slow
 def test_losing_the_tail_of_a_clean_stop_loses_no_records() -> None:
     """The log file (tail) that a clean stop archives holds only state machine snapshots. The records are in
     other objects of the archive.
@@ -136,6 +140,7 @@ def test_volumes_are_found_without_the_snapshot_that_names_them(policy: str) -> 
     assert second.read("orders") == (list(range(20)), [])
 
 
+@pytest.mark.slow
 def test_a_volume_of_a_compacted_topic_is_damaged() -> None:
     first = Site(3)
     first.create("prices", cleanup_policy="compact")
@@ -153,6 +158,7 @@ def test_a_volume_of_a_compacted_topic_is_damaged() -> None:
     assert second.read("other") == (list(range(10)), [])
 
 
+@pytest.mark.slow
 def test_damaged_metadata_is_restored_from_its_second_copy() -> None:
     first = three_cuts()
     tail, piece = first.chain(METADATA_TOPIC_ID)[0]
@@ -218,6 +224,7 @@ def test_an_aborted_transaction_stays_hidden_when_its_marker_is_lost() -> None:
         assert len(numbers) >= 4, (said, position - piece.position)
 
 
+@pytest.mark.slow
 def test_an_older_cut_is_restored_on_request() -> None:
     """The requested cut (cluster snapshot) is from before a previous restore. New records must still get
     higher offsets than any that were assigned after that restore.
@@ -275,7 +282,7 @@ async def find_for(site: Site, cluster_id: str) -> Takeover:
     )
 
 
-@pytest.mark.slow_cases("2")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 40))]
 )

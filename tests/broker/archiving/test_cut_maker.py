@@ -115,6 +115,7 @@ def last_indexes(host: Cutting) -> tuple[int, int]:
     return host.pieces().end(spec.topic_id, 0)[0], host.leader.machine.applied_index
 
 
+@pytest.mark.slow
 def test_new_records_are_in_the_next_cut() -> None:
     host = Cutting(1)
     for _ in range(3):
@@ -127,6 +128,7 @@ def test_new_records_are_in_the_next_cut() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_with_the_same_seed_cuts_have_the_same_names() -> None:
     """The names of archived log files (tails) appear in messages between brokers. If the seed did not
     determine those names, simulated runs would not be reproducible.
@@ -175,6 +177,7 @@ def test_an_idle_cluster_makes_one_cut_per_minute_and_writes_nothing_else() -> N
     host.close()
 
 
+@pytest.mark.slow
 def test_a_new_metadata_leader_continues_to_make_cuts() -> None:
     host = Cutting(3)
     host.produce(20)
@@ -230,6 +233,7 @@ def test_a_reelected_leader_restarts_its_wait_for_a_leaderless_partition(
     host.close()
 
 
+@pytest.mark.slow
 def test_cuts_stop_during_an_object_store_outage_and_resume_afterwards() -> None:
     host = Cutting(5)
     host.wait_for_cut()
@@ -329,6 +333,7 @@ def test_a_hold_for_a_cut_expires_after_a_timeout() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_cut_is_retried_soon_after_a_broker_fails_to_respond() -> None:
     host = Cutting(21)
     host.wait_for_cut()
@@ -407,7 +412,7 @@ def test_a_tail_lost_while_the_cluster_is_idle_is_rewritten(
     host.close()
 
 
-@pytest.mark.quick_cases("0")
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [0, 100])
 def test_after_a_full_restart_a_lost_tail_loses_only_its_own_contents(kept: int) -> None:
     host = Cutting(25, topic={"segment_bytes": 8 << 20})
@@ -506,6 +511,7 @@ class Saving(Cutting):
         return b"".join(self.cluster.store.objects[name][0] for name in names)
 
 
+@pytest.mark.slow
 def test_a_record_is_acknowledged_when_the_archive_has_it() -> None:
     host = Saving(9)
 
@@ -556,6 +562,7 @@ def test_a_commit_waits_for_the_archive_if_it_wrote_to_a_flush_archive_topic() -
     host.close()
 
 
+@pytest.mark.slow
 def test_flush_archive_acknowledges_nothing_during_an_object_store_outage() -> None:
     host = Saving(11)
     host.cluster.store.is_away = True
@@ -614,6 +621,7 @@ def test_a_task_is_not_finished_while_a_cut_is_made() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_other_topics_accept_writes_while_many_requests_wait_for_the_archive() -> None:
     """A broker limits the total size of all pending requests. Requests that wait for the archive must not use
     up that limit.

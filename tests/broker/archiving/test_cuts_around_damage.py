@@ -54,7 +54,7 @@ class Alone(Cutting):
         return next_one
 
 
-@pytest.mark.quick_cases("found by a reader-files0", "found at the start-files1")
+@pytest.mark.quick_cases("found by a reader-files0")
 @pytest.mark.parametrize("files", [slice(0, 1), slice(1, 3), slice(-1, None), slice(None)])
 @pytest.mark.parametrize("is_running", [True, False], ids=["found by a reader", "found at the start"])
 def test_cuts_continue_despite_damaged_records(files: slice, is_running: bool) -> None:
@@ -122,6 +122,7 @@ def test_cuts_continue_when_a_compacted_topic_has_lost_records() -> None:
     host.close()
 
 
+@pytest.mark.quick_cases("started")
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "started"])
 def test_cuts_continue_when_a_coordinator_has_lost_entries(is_running: bool) -> None:
     host = Alone(54)

@@ -14,6 +14,7 @@ from tests.broker.archiving.test_cut_maker import Cutting
 PARTITIONS = 40
 
 
+@pytest.mark.slow
 def test_partitions_are_saved_concurrently() -> None:
     """Each partition needs several requests, and a broker may lead thousands."""
     host = Cutting(61, 1)
@@ -34,7 +35,7 @@ def test_partitions_are_saved_concurrently() -> None:
     host.close()
 
 
-@pytest.mark.quick_cases("0.0-delete", "0.02-compact", "0.03-delete")
+@pytest.mark.quick_cases("0.0-delete")
 @pytest.mark.usefixtures("close_clusters")
 @pytest.mark.parametrize("policy", ["delete", "compact"])
 @pytest.mark.parametrize("delay_s", [0.0, 0.02, 0.03])

@@ -66,6 +66,7 @@ def test_records_dropped_by_a_restore_do_not_reappear_after_later_damage() -> No
     assert third.read("orders")[0] == [*range(10), 20, 22]
 
 
+@pytest.mark.slow
 def test_offsets_grow_only_slightly_with_each_cut_that_is_tried() -> None:
     """Each restore of the older cut (cluster snapshot) makes the offsets and the Raft terms jump ahead. The
     jumps must stay small, because the leader epoch in a Kafka batch overflows after about 2,000 of the
@@ -84,6 +85,7 @@ def test_offsets_grow_only_slightly_with_each_cut_that_is_tried() -> None:
     assert gaps[-1] <= 4 * 6
 
 
+@pytest.mark.slow
 def test_a_completely_lost_partition_continues_after_all_its_gaps() -> None:
     site = with_orders()
     topic_id = site.topic_id("orders")
@@ -103,6 +105,7 @@ def test_a_completely_lost_partition_continues_after_all_its_gaps() -> None:
     assert site.write("orders", [9])[0] // GAP_OFFSETS > highest // GAP_OFFSETS
 
 
+@pytest.mark.slow
 def test_a_copy_may_lag_behind_a_clean_stop() -> None:
     first = with_orders()
     first.shut_down()

@@ -73,7 +73,7 @@ def cut_short(host: Kept, name: str) -> None:
     host.objects[name] = data[: len(data) // 4], time_ms
 
 
-@pytest.mark.quick_cases("remove")
+@pytest.mark.slow
 @pytest.mark.parametrize("lose", [remove, cut_short])
 def test_lost_volumes_are_written_again_within_minutes(lose: Callable[[Kept, str], None]) -> None:
     host = Kept(1)
@@ -104,6 +104,7 @@ def test_lost_copies_of_a_compacted_topic_are_written_again() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_local_data_is_kept_if_the_archive_has_lost_its_copy() -> None:
     host = Kept(3)
     before = host.fill()
@@ -132,6 +133,7 @@ def test_local_data_is_kept_while_the_object_store_is_unresponsive() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_follower_reuploads_a_volume_that_the_leader_has_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader drops its local records because its disk is nearly full."""
     host = Kept(5)
@@ -172,6 +174,7 @@ def test_damage_found_by_a_reader_is_repaired_from_another_disk(monkeypatch: pyt
     host.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lose", [remove, cut_short])
 def test_readers_get_an_error_for_records_that_no_disk_has(lose: Callable[[Kept, str], None]) -> None:
     host = Kept(7, local_retention_bytes=0)

@@ -53,6 +53,7 @@ def dark() -> Host:
     return host
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["metadata", "partition"])
 def test_no_leader_is_elected_without_a_replica_that_has_the_new_timelines_first_entry(
     dark: Host, which: str

@@ -83,6 +83,7 @@ def is_forgotten(host: Moving, broker_id: int) -> bool:
 # -- joining -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_new_broker_becomes_a_learner_then_a_voter_and_hosts_partitions(host: Moving) -> None:
     host.produce(10)
     added = host.cluster.join_broker()
@@ -108,6 +109,7 @@ def test_a_new_broker_becomes_a_learner_then_a_voter_and_hosts_partitions(host: 
     check_records(host, host.count)
 
 
+@pytest.mark.slow
 def test_a_new_broker_does_not_report_topics_as_unknown_before_it_has_metadata(host: Moving) -> None:
     """The broker accepts connections before it has received any metadata. Clients must not conclude from its
     empty metadata that their topics are gone.
@@ -140,6 +142,7 @@ def test_a_new_broker_does_not_report_topics_as_unknown_before_it_has_metadata(h
     assert answer.unknown_topics == ["gone"]
 
 
+@pytest.mark.slow
 def test_five_brokers_are_voters_and_further_brokers_are_learners(host: Moving) -> None:
     for _ in range(4):
         host.cluster.join_broker()
@@ -151,6 +154,7 @@ def test_five_brokers_are_voters_and_further_brokers_are_learners(host: Moving) 
     wait_for_metadata(host, {0, 1, 2, 3, 5}, {6})
 
 
+@pytest.mark.slow
 def test_the_leader_of_the_metadata_is_removed(host: Moving) -> None:
     host.cluster.join_broker()
     wait_for_metadata(host, {0, 1, 2, 3})
@@ -167,7 +171,7 @@ def test_the_leader_of_the_metadata_is_removed(host: Moving) -> None:
     host.produce(5)
 
 
-@pytest.mark.slow_cases("False-1", "True-0", "True-2", "True-3")
+@pytest.mark.quick_cases("False-0")
 @pytest.mark.parametrize("moment", range(4))
 @pytest.mark.parametrize("leads", [False, True])
 def test_one_of_two_brokers_is_removed(leads: bool, moment: int) -> None:
@@ -252,6 +256,7 @@ def test_invalid_join_requests_are_rejected(host: Moving) -> None:
     assert cluster.join_broker() == 3, "failed joins should not use up broker ids"
 
 
+@pytest.mark.slow
 def test_a_broker_joins_while_the_metadata_leader_fails(host: Moving) -> None:
     """The leader loses power at several different moments of a join."""
     for moment in range(4):
@@ -310,6 +315,7 @@ def test_a_draining_broker_votes_again_if_only_two_voters_would_remain(host: Mov
     wait_for_metadata(host, {0, 1, added})
 
 
+@pytest.mark.slow
 def test_an_interrupted_replacement_is_resumed(host: Moving) -> None:
     host.produce(10)
     victim = host.followers()[0]

@@ -277,9 +277,7 @@ def test_range_assigns_the_same_partition_numbers_of_all_topics_to_one_member() 
     }
 
 
-@pytest.mark.quick_cases(
-    "uniform-equal subscriptions", "sticky-unequal subscriptions", "range-equal subscriptions"
-)
+@pytest.mark.quick_cases("range-equal subscriptions")
 @pytest.mark.parametrize("equal", [True, False], ids=["equal subscriptions", "unequal subscriptions"])
 @pytest.mark.parametrize("name", ASSIGNORS)
 def test_50_members_and_500_partitions(name: str, equal: bool) -> None:

@@ -250,6 +250,7 @@ def word(ended: ProducerIdentity, following: ProducerIdentity) -> CommittedBefor
     return CommittedBefore(ended.epoch, following.coordinator_epoch)
 
 
+@pytest.mark.slow
 def test_records_piggyback_the_marker_of_the_previous_transaction() -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
@@ -266,6 +267,7 @@ def test_records_piggyback_the_marker_of_the_previous_transaction() -> None:
         assert world.read() == [b"a", b"b"]
 
 
+@pytest.mark.slow
 def test_a_repeat_of_a_piggybacked_marker_needs_no_quorum() -> None:
     """The next transaction's records have already carried the commit marker to the partition. When the
     coordinator sends that marker again, even an isolated leader can respond that it is a duplicate.
@@ -287,6 +289,7 @@ def test_a_repeat_of_a_piggybacked_marker_needs_no_quorum() -> None:
         assert isinstance(error, ProducerFenced)
 
 
+@pytest.mark.slow
 def test_records_without_the_marker_are_rejected_while_the_previous_transaction_is_open() -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
@@ -297,6 +300,7 @@ def test_records_without_the_marker_are_rejected_while_the_previous_transaction_
             write(world, second, b"b", CommittedBefore(first.epoch + 1, second.coordinator_epoch))
 
 
+@pytest.mark.slow
 def test_the_coordinator_sends_markers_that_were_not_piggybacked() -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = first_of(world)
@@ -305,6 +309,7 @@ def test_the_coordinator_sends_markers_that_were_not_piggybacked() -> None:
         assert world.transaction().state == "ongoing"
 
 
+@pytest.mark.slow
 def test_a_partition_that_is_not_written_again_gets_its_marker_before_the_next_end() -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = world.init()
@@ -320,6 +325,7 @@ def test_a_partition_that_is_not_written_again_gets_its_marker_before_the_next_e
         assert world.read(partition=1) == [b"b"]
 
 
+@pytest.mark.slow
 def test_a_late_end_request_does_not_affect_the_next_transaction() -> None:
     """The first commit request arrives again after the second transaction has begun. The coordinator must not
     conclude from it that the first transaction's markers are already written.
@@ -339,6 +345,7 @@ def test_a_late_end_request_does_not_affect_the_next_transaction() -> None:
         )
 
 
+@pytest.mark.slow
 def test_offset_commits_piggyback_the_marker_of_the_previous_transaction() -> None:
     with CoordinatedWorld() as world:
         first = world.init()
@@ -362,6 +369,7 @@ def test_offset_commits_piggyback_the_marker_of_the_previous_transaction() -> No
         assert world.offsets() == {0: 9}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("told", [False, True])
 def test_a_chained_transaction_continues_after_coordinator_failover(told: bool) -> None:
     with CoordinatedWorld(partitions=2) as world:
@@ -442,6 +450,7 @@ def applied(world: CoordinatedWorld) -> int:
     return world.transaction_replica(leader).machine.applied_index
 
 
+@pytest.mark.slow
 def test_an_end_request_records_that_the_previous_markers_are_written() -> None:
     with CoordinatedWorld(partitions=2) as world:
         _, second, index = quiet_transaction(world)
@@ -451,6 +460,7 @@ def test_an_end_request_records_that_the_previous_markers_are_written() -> None:
         world.until_true(lambda: world.read() == [b"a", b"b"])
 
 
+@pytest.mark.slow
 def test_written_markers_are_logged_separately_if_no_end_request_follows() -> None:
     with CoordinatedWorld(partitions=2) as world:
         _, _, index = quiet_transaction(world)
@@ -459,6 +469,7 @@ def test_written_markers_are_logged_separately_if_no_end_request_follows() -> No
         assert (applied(world), world.transaction().ending) == (index + 1, None)
 
 
+@pytest.mark.slow
 def test_a_request_that_waits_for_markers_does_not_wait_for_their_completion_entry() -> None:
     with CoordinatedWorld(partitions=2) as world:
         _, second, _ = quiet_transaction(world)
@@ -470,6 +481,7 @@ def test_a_request_that_waits_for_markers_does_not_wait_for_their_completion_ent
         assert world.read() == [b"a"]
 
 
+@pytest.mark.slow
 def test_a_new_coordinator_resends_markers_that_are_not_logged_as_written() -> None:
     with CoordinatedWorld(partitions=2) as world:
         _, second, _ = quiet_transaction(world)

@@ -98,6 +98,7 @@ class ClassicWorld(CoordinatedWorld):
         return row
 
 
+@pytest.mark.slow
 def test_a_classic_group_shares_partitions_and_commits() -> None:
     with ClassicWorld(partitions=2) as world:
         one, two = world.form()
@@ -131,7 +132,7 @@ def test_only_members_change_the_offsets_of_a_classic_group() -> None:
         assert world.row().protocol == "consumer"
 
 
-@pytest.mark.slow_cases("cut off")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "cut off"])
 def test_a_classic_group_survives_its_coordinator(how: str) -> None:
     with ClassicWorld(partitions=2) as world:
@@ -176,6 +177,7 @@ def test_a_request_that_is_cancelled_leaves_no_member() -> None:
         assert classic.describe(world.group_replica(leader).machine, GROUP) == (Phase.EMPTY, None)
 
 
+@pytest.mark.slow
 def test_classic_groups_need_feature_level_2(monkeypatch: pytest.MonkeyPatch) -> None:
     with ClassicWorld() as world:
         leader = world.broker(world.leader_at(world.group_place))

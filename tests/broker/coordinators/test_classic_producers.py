@@ -177,6 +177,7 @@ def test_a_batch_that_reuses_an_aborted_sequence_number_is_not_treated_as_a_dupl
             world.put(me, 0, b"another record")
 
 
+@pytest.mark.slow
 def test_a_batch_that_arrives_after_the_end_opens_no_transaction() -> None:
     with ClassicWorld() as world:
         me = world.init()
@@ -193,6 +194,7 @@ def test_a_batch_that_arrives_after_the_end_opens_no_transaction() -> None:
         assert not world.open_transactions().open
 
 
+@pytest.mark.slow
 def test_a_marker_invalidates_an_earlier_verification_by_the_coordinator(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -225,6 +227,7 @@ def test_a_marker_invalidates_an_earlier_verification_by_the_coordinator(
         assert not world.open_transactions().open
 
 
+@pytest.mark.slow
 def test_batches_wait_in_their_order_for_the_coordinator() -> None:
     with ClassicWorld() as world:
         me = world.init()
@@ -241,6 +244,7 @@ def test_batches_wait_in_their_order_for_the_coordinator() -> None:
         assert world.read() == [b"0", b"1", b"2", b"3", b"4"]
 
 
+@pytest.mark.slow
 def test_a_fenced_or_timed_out_producer_needs_a_new_epoch() -> None:
     with ClassicWorld() as world:
         me = world.init(timeout_ms=2_000)
@@ -270,6 +274,7 @@ def test_a_fenced_or_timed_out_producer_needs_a_new_epoch() -> None:
         assert world.read() == [b"a", b"e"]
 
 
+@pytest.mark.slow
 def test_transactions_survive_the_failure_of_all_leaders() -> None:
     with ClassicWorld() as world:
         me = world.init()
@@ -289,6 +294,7 @@ def test_transactions_survive_the_failure_of_all_leaders() -> None:
         assert world.offsets() == {0: 5}
 
 
+@pytest.mark.slow
 def test_only_offset_commits_of_group_members_are_validated() -> None:
     with ClassicWorld() as world:
         me = world.init()
@@ -305,6 +311,7 @@ def test_only_offset_commits_of_group_members_are_validated() -> None:
         assert world.offsets() == {0: 5}
 
 
+@pytest.mark.slow
 def test_the_broker_enlists_partitions_for_newer_clients() -> None:
     with ClassicWorld() as world:
         me = world.init()
@@ -319,6 +326,7 @@ def test_the_broker_enlists_partitions_for_newer_clients() -> None:
         assert len(world.read(isolation=READ_UNCOMMITTED)) == 6
 
 
+@pytest.mark.slow
 def test_below_feature_level_2_classic_producers_are_told_to_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     with ClassicWorld() as world:
         for broker in world.cluster.brokers.values():

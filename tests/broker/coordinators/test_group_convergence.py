@@ -325,6 +325,7 @@ def test_a_join_stabilizes_within_a_bounded_number_of_rounds(before: int, joinin
         assert consumer.reads <= had, "existing members should only lose partitions"
 
 
+@pytest.mark.slow
 def test_50_members_that_all_join_share_500_partitions() -> None:
     names = "abcdefghij"
     world = World(**dict.fromkeys(names, 50))

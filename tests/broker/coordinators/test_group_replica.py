@@ -96,6 +96,7 @@ def row_of(world: CoordinatedWorld) -> GroupRow:
 # -- members -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_members_share_the_partitions() -> None:
     with CoordinatedWorld(partitions=4) as world:
         one, two = Member(world, "one"), Member(world, "two")
@@ -112,6 +113,7 @@ def test_members_share_the_partitions() -> None:
         assert one.assigned == ALL
 
 
+@pytest.mark.slow
 def test_a_new_assignment_wakes_a_parked_heartbeat() -> None:
     with CoordinatedWorld(partitions=4) as world:
         one, two = Member(world, "one"), Member(world, "two")
@@ -134,6 +136,7 @@ def test_a_new_assignment_wakes_a_parked_heartbeat() -> None:
         )
 
 
+@pytest.mark.slow
 def test_a_parked_heartbeat_is_answered_on_timeout_or_when_the_next_one_arrives() -> None:
     with CoordinatedWorld() as world:
         one = Member(world, "one")
@@ -150,6 +153,7 @@ def test_a_parked_heartbeat_is_answered_on_timeout_or_when_the_next_one_arrives(
         assert [poll.done() for poll in polls] == [True, False]
 
 
+@pytest.mark.slow
 def test_a_new_topic_updates_the_assignment() -> None:
     with CoordinatedWorld(partitions=1) as world:
         options = {"topics": ("later", TOPIC)}
@@ -163,6 +167,7 @@ def test_a_new_topic_updates_the_assignment() -> None:
         assert answer.assigned == {world.topic_id: (0,), world.topic_id_of("later"): (0, 1)}
 
 
+@pytest.mark.slow
 def test_a_silent_member_is_removed() -> None:
     with CoordinatedWorld(partitions=4) as world:
         one, two = Member(world, "one"), Member(world, "two", session_timeout_ms=60_000)
@@ -180,6 +185,7 @@ def test_a_silent_member_is_removed() -> None:
             world.commit(5, "one", one.epoch)
 
 
+@pytest.mark.slow
 def test_a_member_removed_by_a_deposed_coordinator_stays_in_the_group() -> None:
     with CoordinatedWorld(partitions=4) as world:
         one = Member(world, "one")
@@ -196,6 +202,7 @@ def test_a_member_removed_by_a_deposed_coordinator_stays_in_the_group() -> None:
         world.commit(5, "one", one.epoch)
 
 
+@pytest.mark.slow
 def test_a_broken_connection_shortens_the_session() -> None:
     with CoordinatedWorld(partitions=4) as world:
         one, two = Member(world, "one"), Member(world, "two")
@@ -210,6 +217,7 @@ def test_a_broken_connection_shortens_the_session() -> None:
         assert [each.member_id for each in row_of(world).members] == ["two"]
 
 
+@pytest.mark.slow
 def test_a_member_that_reconnects_stays_in_the_group() -> None:
     with CoordinatedWorld() as world:
         one = Member(world, "one")
@@ -224,6 +232,7 @@ def test_a_member_that_reconnects_stays_in_the_group() -> None:
         assert len(row_of(world).members) == 1
 
 
+@pytest.mark.slow
 def test_a_member_that_does_not_revoke_in_time_is_removed() -> None:
     with CoordinatedWorld(partitions=4) as world:
         slow, two = Member(world, "slow", rebalance_timeout_ms=5_000), Member(world, "two")
@@ -244,7 +253,7 @@ def test_a_member_that_does_not_revoke_in_time_is_removed() -> None:
         assert two.assigned == ALL
 
 
-@pytest.mark.quick_cases("kill")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "power", "cut off"])
 def test_a_new_coordinator_removes_no_members(how: str) -> None:
     """The new coordinator restarts all sessions, and the assignments do not change."""
@@ -277,6 +286,7 @@ def test_a_new_coordinator_removes_no_members(how: str) -> None:
         assert row_of(world).epoch == one.epoch
 
 
+@pytest.mark.slow
 def test_a_member_that_died_with_the_old_coordinator_expires_on_the_new_one() -> None:
     with CoordinatedWorld(partitions=4) as world:
         one, two = Member(world, "one"), Member(world, "two")
@@ -291,7 +301,7 @@ def test_a_member_that_died_with_the_old_coordinator_expires_on_the_new_one() ->
         assert two.assigned == ALL
 
 
-@pytest.mark.quick_cases("2.0")
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [0.0, 1.0, 2.0, 4.0, 8.0])
 def test_the_coordinator_dies_while_a_member_joins(delay_ms: float) -> None:
     with CoordinatedWorld(partitions=4, seed=int(delay_ms) + 3) as world:
@@ -376,6 +386,7 @@ def test_fifty_members_share_five_hundred_partitions() -> None:
 # -- offsets -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_offsets_are_committed_by_the_owner_of_the_partition() -> None:
     with CoordinatedWorld(partitions=2) as world:
         world.commit(3, partition=1)
@@ -393,6 +404,7 @@ def test_offsets_are_committed_by_the_owner_of_the_partition() -> None:
         assert world.offsets()[mine] == 7
 
 
+@pytest.mark.slow
 def test_a_late_commit_does_not_undo_what_a_transaction_has_committed() -> None:
     """The client abandons a commit on one connection, and that request arrives after a later transaction has
     ended.
@@ -410,6 +422,7 @@ def test_a_late_commit_does_not_undo_what_a_transaction_has_committed() -> None:
         assert world.offsets() == {0: 20}
 
 
+@pytest.mark.slow
 def test_a_zombie_commits_nothing_after_a_rebalance() -> None:
     with CoordinatedWorld(partitions=2) as world:
         zombie = Member(world, "zombie")
@@ -424,7 +437,7 @@ def test_a_zombie_commits_nothing_after_a_rebalance() -> None:
         assert world.offsets() == {0: 6}
 
 
-@pytest.mark.quick_cases("power")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "power"])
 def test_committed_offsets_survive_failures(how: str) -> None:
     with CoordinatedWorld(partitions=2) as world:
@@ -442,6 +455,7 @@ def test_committed_offsets_survive_failures(how: str) -> None:
         assert world.offsets() == {0: 19}
 
 
+@pytest.mark.slow
 def test_a_deposed_coordinator_returns_no_stale_offsets() -> None:
     with CoordinatedWorld() as world:
         world.commit(1)
@@ -454,6 +468,7 @@ def test_a_deposed_coordinator_returns_no_stale_offsets() -> None:
         assert isinstance(outcome(stale), RaftlogError)
 
 
+@pytest.mark.slow
 def test_unused_offsets_and_groups_expire() -> None:
     with CoordinatedWorld(config=BrokerConfig(offsets_retention_ms=60_000)) as world:
         world.commit(5)
@@ -465,6 +480,7 @@ def test_unused_offsets_and_groups_expire() -> None:
         assert not replica.machine.offsets
 
 
+@pytest.mark.slow
 def test_groups_are_listed_and_deleted() -> None:
     with CoordinatedWorld(partitions=2) as world:
         one = Member(world, "one")
@@ -490,6 +506,7 @@ def test_groups_are_listed_and_deleted() -> None:
 # -- the internal topics -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_internal_topics_are_created_once_on_first_use() -> None:
     with World(brokers=3) as world:
         connections = [world.dial(broker_id) for broker_id in (0, 1, 2, 0, 1, 2)]
@@ -505,6 +522,7 @@ def test_internal_topics_are_created_once_on_first_use() -> None:
         assert len(ids) == 1
 
 
+@pytest.mark.slow
 def test_internal_topics_are_created_despite_a_metadata_leader_outage() -> None:
     with World(brokers=3) as world:
         victim = world.metadata_leader()
@@ -530,6 +548,7 @@ def test_users_cannot_create_or_delete_internal_topics(name: str) -> None:
             world.call(connection, DeleteTopicRequest(name))
 
 
+@pytest.mark.slow
 def test_users_cannot_write_or_read_internal_topics() -> None:
     with CoordinatedWorld() as world:
         place = world.group_place
@@ -546,6 +565,7 @@ def test_users_cannot_write_or_read_internal_topics() -> None:
             world.call(connection, WriteMarkersRequest([]))
 
 
+@pytest.mark.slow
 def test_a_group_has_one_coordinator() -> None:
     """A request is rejected if it is sent to a partition that does not coordinate the group."""
     with CoordinatedWorld() as world:

@@ -167,6 +167,7 @@ def grow(world: ClassicWorld, partitions: int) -> None:
     world.cluster.run(work(), node="admin")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("assignor", ["range", "cooperative-sticky"])
 def test_a_group_changes_its_protocol_and_back(assignor: str) -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
@@ -231,6 +232,7 @@ def test_classic_members_that_wait_are_told_to_join_again() -> None:
         settle(one, two, native)
 
 
+@pytest.mark.slow
 def test_a_classic_member_that_has_left_is_not_carried_into_the_converted_group() -> None:
     with ClassicWorld(partitions=2) as world:
         one, two = world.form()
@@ -241,6 +243,7 @@ def test_a_classic_member_that_has_left_is_not_carried_into_the_converted_group(
         assert native.reads == {0}, "the new member should get the partition of the member that left"
 
 
+@pytest.mark.slow
 def test_the_group_is_classic_when_the_last_other_member_has_expired() -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         one, native = Classic(world), Native(world)
@@ -255,6 +258,7 @@ def test_the_group_is_classic_when_the_last_other_member_has_expired() -> None:
             native.beat()
 
 
+@pytest.mark.slow
 def test_a_classic_member_that_does_not_rejoin_is_removed() -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         one, native = Classic(world), Native(world)
@@ -267,6 +271,7 @@ def test_a_classic_member_that_does_not_rejoin_is_removed() -> None:
         settle(native)
 
 
+@pytest.mark.slow
 def test_a_mixed_group_survives_its_coordinator() -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         one, two, native = Classic(world), Classic(world), Native(world)
@@ -337,6 +342,7 @@ def test_a_static_classic_member_restarts() -> None:
         settle(restarted, native)
 
 
+@pytest.mark.slow
 def test_a_group_whose_assignments_carry_more_than_partitions_is_not_converted() -> None:
     with ClassicWorld(partitions=PARTITIONS) as world:
         one = Classic(world, "stream")

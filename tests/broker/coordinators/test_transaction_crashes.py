@@ -114,7 +114,7 @@ def test_the_scenario_completes_without_a_crash(in_a_row: bool) -> None:
         assert len(story.world.read(identity)) == 4
 
 
-@pytest.mark.quick_cases("--the write is lost")
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [0, 1], ids=["the write is lost", "the write survives"])
 @pytest.mark.parametrize("twice", [False, True], ids=["", "and again at the next write"])
 @pytest.mark.parametrize("in_a_row", [False, True], ids=["", "a commit begins the next"])
@@ -136,7 +136,7 @@ def test_a_crash_at_every_step_converges(kept: int, twice: bool, in_a_row: bool)
     assert at > 25
 
 
-@pytest.mark.slow_cases("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("in_a_row", [False, True])
 def test_a_snapshot_at_every_step_converges(in_a_row: bool) -> None:
     """The coordinator restarts from a snapshot of its committed state, and loses everything else."""

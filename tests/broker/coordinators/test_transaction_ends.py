@@ -36,6 +36,7 @@ from tests.broker.broker_kit import batch, outcome
 from tests.broker.coordinators.coordination_kit import TXN, CoordinatedWorld, begun, check_committed, restart
 
 
+@pytest.mark.slow
 def test_a_transaction_that_takes_too_long_is_aborted() -> None:
     with CoordinatedWorld() as world:
         me = world.init(timeout_ms=5_000)
@@ -54,6 +55,7 @@ def test_a_transaction_that_takes_too_long_is_aborted() -> None:
         world.until_true(lambda: world.read() == [b"b"])
 
 
+@pytest.mark.slow
 def test_a_new_coordinator_restarts_the_transaction_timeout() -> None:
     with CoordinatedWorld() as world:
         me = world.init(timeout_ms=15_000)
@@ -67,6 +69,7 @@ def test_a_new_coordinator_restarts_the_transaction_timeout() -> None:
         world.until_state("complete_abort")
 
 
+@pytest.mark.slow
 def test_groups_and_transactions_of_topics_with_five_replicas_survive_the_loss_of_two_brokers() -> None:
     with CoordinatedWorld(brokers=5, replication=5, partitions=2) as world:
         me = begun(world)
@@ -92,6 +95,7 @@ def test_an_unused_transactional_id_expires(monkeypatch: pytest.MonkeyPatch) -> 
         assert TXN not in world.transaction_replica(world.leader_at(place)).machine.transactions
 
 
+@pytest.mark.slow
 def test_an_operator_aborts_a_transaction() -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
@@ -102,6 +106,7 @@ def test_an_operator_aborts_a_transaction() -> None:
         assert world.read() == []
 
 
+@pytest.mark.slow
 def test_a_hanging_transaction_is_detected_and_aborted() -> None:
     """The producer writes without enlisting the partition, so no coordinator will ever send a marker
     there.
@@ -120,6 +125,7 @@ def test_a_hanging_transaction_is_detected_and_aborted() -> None:
         assert world.read() == [b"behind"]
 
 
+@pytest.mark.slow
 def test_a_hanging_transaction_of_a_known_id_is_aborted_once_it_has_ended() -> None:
     with CoordinatedWorld() as world:
         me = world.init()
@@ -134,6 +140,7 @@ def test_a_hanging_transaction_of_a_known_id_is_aborted_once_it_has_ended() -> N
         assert world.read() == []
 
 
+@pytest.mark.slow
 def test_a_coordinator_that_cannot_confirm_that_it_leads_aborts_nothing() -> None:
     """A transaction that this coordinator does not know may look abandoned. However, a newer coordinator may
     have begun it, so aborting it would not be safe.
@@ -177,6 +184,7 @@ def _busy(marker: Marker, done: object) -> None:
     raise Busy("not now")
 
 
+@pytest.mark.slow
 def test_a_deleted_topic_does_not_block_a_transaction() -> None:
     with CoordinatedWorld(partitions=2) as world:
         world.create("doomed")
@@ -219,6 +227,7 @@ def test_transactions_of_many_producers_end_together() -> None:
         assert sorted(world.read(0)) == sorted(world.read(1)) == sorted(kept)
 
 
+@pytest.mark.slow
 def test_the_next_transaction_waits_for_the_previous_one_to_end() -> None:
     """The coordinator holds each request until the markers are written, so the client does not have to
     retry.
@@ -258,6 +267,7 @@ def test_a_request_waiting_for_an_end_is_told_of_a_leader_change(monkeypatch: py
         check_committed(world, b"a")
 
 
+@pytest.mark.quick_cases("1")
 @pytest.mark.parametrize("kept", [0, 1])
 def test_an_operator_aborts_a_hanging_transaction_of_an_expired_id(
     monkeypatch: pytest.MonkeyPatch, kept: int

@@ -66,6 +66,7 @@ def committed_offsets(world: CoordinatedWorld) -> dict[int, int]:
     return {each.partition: each.offset for each in row.offsets}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", [True, False], ids=["committed", "aborted"])
 def test_the_end_offset_includes_committed_transactions_without_markers(
     world: CoordinatedWorld, commit: bool
@@ -83,6 +84,7 @@ def test_the_end_offset_includes_committed_transactions_without_markers(
     assert [world.read(0), world.read(1)] == ([[b"a"], [b"a"]] if commit else [[], []])
 
 
+@pytest.mark.slow
 def test_the_end_offset_excludes_open_transactions(world: CoordinatedWorld) -> None:
     """Committed records that follow an open transaction are excluded too, because a consumer could not read
     them yet.
@@ -103,6 +105,7 @@ def test_the_end_offset_excludes_open_transactions(world: CoordinatedWorld) -> N
     assert world.read() == [b"slow", b"quick"]
 
 
+@pytest.mark.slow
 def test_the_outcomes_of_all_pending_transactions_are_checked(
     world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,6 +118,7 @@ def test_the_outcomes_of_all_pending_transactions_are_checked(
     assert end(world) == 10
 
 
+@pytest.mark.slow
 def test_a_hanging_transaction_limits_the_end_offset_but_does_not_block_the_response(
     world: CoordinatedWorld,
 ) -> None:
@@ -183,6 +187,7 @@ def test_brokers_of_an_older_release_cannot_report_outcomes(
     assert world.loop.time() - began < AT_ONCE_S
 
 
+@pytest.mark.slow
 def test_no_coordinator_is_queried_if_no_transaction_is_open(
     world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,12 +197,14 @@ def test_no_coordinator_is_queried_if_no_transaction_is_open(
     assert end(world) == 1
 
 
+@pytest.mark.slow
 def test_clients_may_not_send_outcome_requests(world: CoordinatedWorld) -> None:
     request = OutcomesRequest(world.topic_id, 0, [(7, 0)])
     with pytest.raises(RaftlogError, match="a client may not send"):
         world.call(world.dial(0), request)
 
 
+@pytest.mark.slow
 def test_a_program_reads_what_it_has_just_committed() -> None:
     with LocalCluster(brokers=3) as cluster:
         log = cluster.log

@@ -76,7 +76,7 @@ durable or applied, and with no, some or all markers written.
 """
 
 
-@pytest.mark.quick_cases("kill-2.0")
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 @pytest.mark.parametrize("how", ["kill", "power"])
 def test_a_transaction_survives_a_coordinator_crash_around_its_end(delay_ms: float, how: str) -> None:
@@ -98,6 +98,7 @@ def test_a_transaction_survives_a_coordinator_crash_around_its_end(delay_ms: flo
         assert world.end(me).epoch == 1, "the retry should get the same response after the restart"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["init", "enlist", "write", "stage"])
 def test_a_transaction_survives_a_coordinator_crash_between_steps(step: str) -> None:
     with CoordinatedWorld(partitions=2) as world:
@@ -122,7 +123,7 @@ def test_a_transaction_survives_a_coordinator_crash_between_steps(step: str) -> 
         check_committed(world, b"a")
 
 
-@pytest.mark.quick_cases("1")
+@pytest.mark.slow
 @pytest.mark.parametrize("reached", [0, 1, 2])
 def test_partly_written_markers_are_completed_after_a_coordinator_crash(
     reached: int, monkeypatch: pytest.MonkeyPatch
@@ -154,6 +155,7 @@ def test_partly_written_markers_are_completed_after_a_coordinator_crash(
         )
 
 
+@pytest.mark.slow
 def test_pending_markers_are_written_although_partition_leaders_die() -> None:
     with CoordinatedWorld(brokers=5, partitions=2, replication=3) as world:
         me = begun(world)
@@ -169,6 +171,7 @@ def test_pending_markers_are_written_although_partition_leaders_die() -> None:
         check_committed(world, b"a")
 
 
+@pytest.mark.slow
 def test_a_decision_in_flight_survives_a_power_loss_of_all_brokers(monkeypatch: pytest.MonkeyPatch) -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
@@ -186,6 +189,7 @@ def test_a_decision_in_flight_survives_a_power_loss_of_all_brokers(monkeypatch: 
 # -- producer identities -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_marker_of_a_replaced_coordinator_is_refused() -> None:
     """The old coordinator is isolated and replaced, and then its marker arrives late."""
     with CoordinatedWorld(partitions=2) as world:
@@ -210,6 +214,7 @@ def test_a_marker_of_a_replaced_coordinator_is_refused() -> None:
         )
 
 
+@pytest.mark.slow
 def test_an_isolated_coordinator_decides_nothing() -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
@@ -224,6 +229,7 @@ def test_an_isolated_coordinator_decides_nothing() -> None:
         check_committed(world, b"a")
 
 
+@pytest.mark.slow
 def test_mistake_12_enlistment_is_not_kept_only_in_memory() -> None:
     """A producer writes to a partition as soon as its enlistment is confirmed, so the enlistment must be
     durable by then (see Redpanda issue 6019).
@@ -242,6 +248,7 @@ def test_mistake_12_enlistment_is_not_kept_only_in_memory() -> None:
         assert isinstance(outcome(forgotten), LeadershipLost)
 
 
+@pytest.mark.slow
 def test_a_retry_is_not_answered_from_uncommitted_state() -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
@@ -266,6 +273,7 @@ def test_a_retry_is_not_answered_from_uncommitted_state() -> None:
         assert world.read() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["records", "offsets"])
 def test_a_marker_is_not_rejected_based_on_uncommitted_state(where: str) -> None:
     """An isolated leader must respond to a commit marker with LeadershipLost, so that the coordinator resends
@@ -296,6 +304,7 @@ def test_a_marker_is_not_rejected_based_on_uncommitted_state(where: str) -> None
         check_committed(world, b"a")
 
 
+@pytest.mark.slow
 def test_a_second_producer_fences_the_first() -> None:
     with CoordinatedWorld(partitions=2) as world:
         first = begun(world)
@@ -317,6 +326,7 @@ def test_a_second_producer_fences_the_first() -> None:
         assert world.read(0) == [b"b"]
 
 
+@pytest.mark.slow
 def test_a_delayed_end_does_not_touch_the_next_transaction() -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
@@ -364,6 +374,7 @@ def test_no_producer_id_is_assigned_twice() -> None:
         assert len(set(found)) == len(found)
 
 
+@pytest.mark.slow
 def test_many_producers_initialize_the_same_transactional_id_at_once() -> None:
     """Each producer gets a distinct identity."""
     with CoordinatedWorld() as world:
@@ -379,6 +390,7 @@ def test_many_producers_initialize_the_same_transactional_id_at_once() -> None:
 # -- readers of committed records ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_reader_waits_for_the_marker() -> None:
     with CoordinatedWorld() as world:
         me = world.init()
@@ -395,6 +407,7 @@ def test_a_reader_waits_for_the_marker() -> None:
         assert (response.partitions[0].last_stable, response.partitions[0].committed) == (3, 3)
 
 
+@pytest.mark.slow
 def test_a_reader_ahead_of_the_last_stable_offset_waits_for_it_to_catch_up() -> None:
     with CoordinatedWorld() as world:
         me, other = world.init(), world.init("other")
@@ -414,6 +427,7 @@ def test_a_reader_ahead_of_the_last_stable_offset_waits_for_it_to_catch_up() -> 
         assert visible(payload, response.partitions[0].aborted)[1] == 4
 
 
+@pytest.mark.slow
 def test_nothing_above_the_first_open_transaction_is_read() -> None:
     with CoordinatedWorld() as world:
         me, other = world.init(), world.init("other")
@@ -440,7 +454,7 @@ def test_nothing_above_the_first_open_transaction_is_read() -> None:
         assert world.read() == [b"plain", b"a"]
 
 
-@pytest.mark.quick_cases("kill")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "all lose power"])
 def test_the_last_stable_offset_survives_elections_and_replay(how: str) -> None:
     with CoordinatedWorld(topic_config={"segment_bytes": 1 << 16}) as world:
@@ -476,6 +490,7 @@ def test_the_last_stable_offset_survives_elections_and_replay(how: str) -> None:
 # -- offsets of a group --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_offset_fetches_reflect_the_decision_before_the_marker_arrives(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -506,6 +521,7 @@ async def _call_all(held: list[Callable[[], None]]) -> None:
         each()
 
 
+@pytest.mark.slow
 def test_offsets_of_an_aborted_transaction_are_forgotten() -> None:
     with CoordinatedWorld(partitions=2) as world:
         world.commit(3)
@@ -515,6 +531,7 @@ def test_offsets_of_an_aborted_transaction_are_forgotten() -> None:
         assert world.offsets() == {0: 3}
 
 
+@pytest.mark.slow
 def test_retention_during_a_read_does_not_expose_aborted_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

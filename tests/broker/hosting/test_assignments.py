@@ -70,6 +70,7 @@ def test_after_each_change_the_assignments_are_those_of_the_metadata() -> None:
         }
 
 
+@pytest.mark.slow
 def test_a_new_topic_causes_no_work_for_the_replicas_of_other_topics(monkeypatch: pytest.MonkeyPatch) -> None:
     configured: list[str] = []
     with World(3, partitions=6) as world:

@@ -32,6 +32,7 @@ async def lend_nothing(repairs: ReplicaRepair, request: LogFramesRequest) -> tup
     return LogFramesResponse(), b""
 
 
+@pytest.mark.slow
 def test_a_damaged_replica_goes_out_of_service_while_its_broker_keeps_running(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -76,6 +76,7 @@ def check(host: Host, *, least: int) -> None:
     assert least <= len(lost) < RECORDS / 2
 
 
+@pytest.mark.quick_cases("found at the start")
 @pytest.mark.parametrize("is_running", [True, False], ids=["found by a reader", "found at the start"])
 def test_a_damaged_sole_replica_can_still_be_read_and_written(is_running: bool) -> None:
     host = filled(21, brokers=1)
@@ -102,7 +103,7 @@ def test_a_damaged_sole_replica_can_still_be_read_and_written(is_running: bool) 
     host.close()
 
 
-@pytest.mark.quick_cases("file-first", "header-middle", "end-last")
+@pytest.mark.quick_cases("header-middle")
 @pytest.mark.parametrize("which", [0, 2, -1], ids=["first", "middle", "last"])
 @pytest.mark.parametrize("what", ["file", "header", "end", "all but the header"])
 def test_a_lost_segment_does_not_affect_the_other_segments(which: int, what: str) -> None:

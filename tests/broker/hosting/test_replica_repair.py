@@ -98,6 +98,7 @@ def check_all(host: Host) -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_damaged_replica_is_repaired_votes_and_leads_again() -> None:
     host = filled(1)
     victim = host.followers()[0]
@@ -178,6 +179,7 @@ def test_a_damaged_replica_waits_for_a_peer_and_reports_what_it_needs() -> None:
 # -- damage that is found while the replica runs -------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_corruption_found_by_a_consumer_is_repaired_and_never_served() -> None:
     host = filled(4)
     leader = host.leader_id
@@ -192,6 +194,7 @@ def test_corruption_found_by_a_consumer_is_repaired_and_never_served() -> None:
     check_all(host)
 
 
+@pytest.mark.slow
 def test_a_leader_that_cannot_be_repaired_steps_down() -> None:
     host = filled(5)
     old = host.leader_id
@@ -328,6 +331,7 @@ def spoil_border(host: Host, broker_id: int) -> None:
     host.cluster.disks[broker_id].flip(snapshot_path(log.spec.replica_id, log.first_index - 1), 30)
 
 
+@pytest.mark.slow
 def test_a_leader_with_a_damaged_border_snapshot_gets_it_from_a_peer() -> None:
     host, leader, _, behind = fall_behind(8)
     spoil_border(host, leader)
@@ -445,6 +449,7 @@ def test_a_crash_during_a_repair_only_delays_it() -> None:
     check_all(host)
 
 
+@pytest.mark.slow
 def test_a_repair_completes_although_its_sync_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     """At the second attempt the repaired bytes are already in place, and the replica only has to be opened
     (simulator seed 700400).
@@ -474,6 +479,7 @@ def test_a_repair_completes_although_its_sync_failed(monkeypatch: pytest.MonkeyP
 # -- the metadata group --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_damaged_replica_of_the_metadata_group_is_repaired_first() -> None:
     host = filled(12)
     victim = host.followers()[0]
@@ -491,6 +497,7 @@ def test_a_damaged_replica_of_the_metadata_group_is_repaired_first() -> None:
     check_all(host)
 
 
+@pytest.mark.slow
 def test_a_broker_with_damaged_metadata_and_no_peers_does_not_start() -> None:
     host = filled(13)
     victim, *others = host.cluster.brokers

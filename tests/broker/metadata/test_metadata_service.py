@@ -65,6 +65,7 @@ def metadata(world: World, broker: int, topics: list[str] | None = None) -> Meta
 # -- topics --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_every_broker_soon_answers_with_the_new_topic(world: World) -> None:
     leader = world.metadata_leader()
     created: CreateTopicResponse = world.call(
@@ -83,6 +84,7 @@ def test_every_broker_soon_answers_with_the_new_topic(world: World) -> None:
         assert found.metadata_leader == leader
 
 
+@pytest.mark.slow
 def test_only_the_leader_creates_and_deletes(world: World) -> None:
     leader = world.metadata_leader()
     follower = world.dial((leader + 1) % 3)
@@ -94,6 +96,7 @@ def test_only_the_leader_creates_and_deletes(world: World) -> None:
     world.call(world.dial(leader), create_request("new"))
 
 
+@pytest.mark.slow
 def test_creating_an_existing_topic_fails_or_leaves_it_unchanged(world: World) -> None:
     connection = world.dial(world.metadata_leader())
     with pytest.raises(TopicExists):
@@ -103,6 +106,7 @@ def test_creating_an_existing_topic_fails_or_leaves_it_unchanged(world: World) -
     assert (response.created, len(response.topic.partitions)) == (False, 1)
 
 
+@pytest.mark.slow
 def test_one_of_two_concurrent_creations_of_a_topic_succeeds(world: World) -> None:
     leader = world.metadata_leader()
     tasks = [world.ask(world.dial(leader), create_request("new", 1, 3)) for _ in range(2)]
@@ -110,6 +114,7 @@ def test_one_of_two_concurrent_creations_of_a_topic_succeeds(world: World) -> No
     assert {type(outcome(task)) for task in tasks} == {CreateTopicResponse, TopicExists}
 
 
+@pytest.mark.slow
 def test_a_topic_is_not_reported_as_deleted_before_its_deletion_is_committed(world: World) -> None:
     """The isolated leader cannot commit the deletion, so it must not respond to a retry with UnknownTopic.
     The client would conclude that its first attempt had deleted the topic.
@@ -136,6 +141,7 @@ def test_a_topic_is_not_reported_as_existing_before_its_creation_is_committed(wo
     assert [type(outcome(task)) for task in tasks] == [LeadershipLost] * 3
 
 
+@pytest.mark.slow
 def test_a_late_deletion_does_not_delete_a_recreated_topic(world: World) -> None:
     """The client abandons a deletion on one connection, and that request arrives after the topic is
     recreated.
@@ -149,6 +155,7 @@ def test_a_late_deletion_does_not_delete_a_recreated_topic(world: World) -> None
         world.call(connection, deletion)
 
 
+@pytest.mark.slow
 def test_a_recreated_topic_is_a_new_and_empty_topic(world: World) -> None:
     connection = world.dial(world.metadata_leader())
     world.written(world.dial(world.leader()), batch(b"old"))
@@ -163,6 +170,7 @@ def test_a_recreated_topic_is_a_new_and_empty_topic(world: World) -> None:
     world.until(lambda: all(len(each.store.logs) == 2 for each in world.cluster.brokers.values()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [4, -1])
 def test_replication_factor_above_the_number_of_brokers(world: World, factor: int) -> None:
     """The error states both the requested factor and the number of brokers."""
@@ -174,6 +182,7 @@ def test_replication_factor_above_the_number_of_brokers(world: World, factor: in
     assert world.call(connection, create_request("wide", 1, 3))[0].created
 
 
+@pytest.mark.slow
 def test_new_replicas_go_where_others_were_deleted(world: World) -> None:
     connection = world.dial(world.metadata_leader())
 
@@ -189,6 +198,7 @@ def test_new_replicas_go_where_others_were_deleted(world: World) -> None:
     assert [create("g"), create("h")] == [1, 1]
 
 
+@pytest.mark.slow
 def test_replicas_of_absent_brokers_catch_up(world: World) -> None:
     leader = world.metadata_leader()
     absent = (leader + 1) % 3
@@ -212,6 +222,7 @@ def test_replicas_of_absent_brokers_catch_up(world: World) -> None:
     world.until(lambda: found.leader_broker is not None)
 
 
+@pytest.mark.slow
 def test_a_creation_in_flight_when_the_leader_is_isolated_is_indeterminate(world: World) -> None:
     leader = world.metadata_leader()
     connection = world.dial(leader)
@@ -249,6 +260,7 @@ def peer(world: World) -> Any:
     return world.dial(world.metadata_leader(), "broker", as_broker=9, incarnation=1, purpose="control")
 
 
+@pytest.mark.quick_cases("a field of a wrong type")
 @pytest.mark.parametrize("case", UNKNOWN_COMMANDS)
 def test_an_unknown_command_raises_a_typed_error(world: World, case: str) -> None:
     """The command must not reach the log, where it would halt every replica."""
@@ -285,6 +297,7 @@ REFUSED_COMMANDS: dict[str, tuple[Command, type[RaftlogError]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REFUSED_COMMANDS)
 def test_a_command_that_cannot_be_carried_out_changes_nothing(world: World, case: str) -> None:
     command, expected = REFUSED_COMMANDS[case]
@@ -301,6 +314,7 @@ def test_a_command_that_cannot_be_carried_out_changes_nothing(world: World, case
     world.until(lambda: all("valid" in each.metadata.image.topics for each in world.cluster.brokers.values()))
 
 
+@pytest.mark.slow
 def test_clients_may_not_send_metadata_commands(world: World) -> None:
     connection = world.dial(world.metadata_leader())
     with pytest.raises(ProtocolError, match="a client may not send"):
@@ -312,6 +326,7 @@ def test_clients_may_not_send_metadata_commands(world: World) -> None:
 # -- producer ids --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_producer_ids_are_unique_over_brokers_and_restarts(world: World) -> None:
     """Each broker in turn is killed in the middle of its block of ids, which also changes the metadata
     leader.
@@ -365,6 +380,7 @@ def test_a_transactional_id_is_rejected_if_transactions_are_not_available(world:
 # -- brokers -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_sixth_broker_is_a_learner_and_does_not_vote() -> None:
     members = [(broker, broker + 1) for broker in range(METADATA_VOTERS_MAX + 2)]
     spec = metadata_spec(members, 7)
@@ -377,6 +393,7 @@ def test_the_sixth_broker_is_a_learner_and_does_not_vote() -> None:
         assert world.call(world.dial(learner), InitProducerRequest())[0].producer_id >= 0
 
 
+@pytest.mark.slow
 def test_a_learner_does_not_forget_a_quiesced_leader() -> None:
     """An idle (quiesced) leader sends no Raft heartbeats, and a learner sends no vote requests that would
     wake it. A learner that forgot the leader would therefore not find it again, and its broker could not
@@ -390,6 +407,7 @@ def test_a_learner_does_not_forget_a_quiesced_leader() -> None:
         assert world.call(world.dial(learner), InitProducerRequest())[0].producer_id >= 0
 
 
+@pytest.mark.slow
 def test_an_isolated_learner_does_not_report_a_topic_as_unknown() -> None:
     """An isolated broker may have missed new topics. It must report that it knows no metadata leader, because
     that tells clients not to trust its list of topics.
@@ -400,6 +418,7 @@ def test_an_isolated_learner_does_not_report_a_topic_as_unknown() -> None:
         assert metadata(world, METADATA_VOTERS_MAX).metadata_leader == -1
 
 
+@pytest.mark.slow
 def test_a_broker_is_reported_lost_while_down_and_alive_when_it_returns(world: World) -> None:
     def states(broker: int) -> dict[int, str]:
         return {each.id: each.state for each in broker_rows(world.broker(broker))}
@@ -411,6 +430,7 @@ def test_a_broker_is_reported_lost_while_down_and_alive_when_it_returns(world: W
     assert {each.incarnation for each in broker_rows(world.broker(0))} == {1, 2}
 
 
+@pytest.mark.slow
 def test_the_status_of_a_broker_shows_its_replicas(world: World) -> None:
     leader = world.leader()
     connection = world.dial(leader)
@@ -431,6 +451,7 @@ def test_the_status_of_a_broker_shows_its_replicas(world: World) -> None:
     assert status.replicas[0].lagging == [lagging]
 
 
+@pytest.mark.slow
 def test_immediate_errors_do_not_increase_a_brokers_request_timeout(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

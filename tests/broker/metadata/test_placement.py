@@ -39,6 +39,7 @@ brokers_strategy = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(200), deadline=None)
 @given(
     brokers=brokers_strategy, partitions=st.integers(1, 30), factor=st.integers(1, 9), seed=st.integers(0, 9)
@@ -58,6 +59,7 @@ def test_every_placement_is_valid_and_depends_on_its_arguments_alone(
     assert place_replicas(partitions, factor, shuffled) == placement
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(200), deadline=None)
 @given(brokers=brokers_strategy, partitions=st.integers(1, 10), factor=st.integers(1, 9))
 def test_replicas_are_spread_over_all_available_nodes(
@@ -70,6 +72,7 @@ def test_replicas_are_spread_over_all_available_nodes(
         assert len({node_of[each] for each in holders}) == min(factor, nodes)
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(200), deadline=None)
 @given(
     zone_sizes=st.lists(st.integers(1, 3), min_size=1, max_size=4),
@@ -86,6 +89,7 @@ def test_replicas_are_spread_over_all_available_zones(
         assert len({zones[each] for each in holders}) == min(factor, len(zone_sizes))
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(200), deadline=None)
 @given(count=st.integers(1, 9), partitions=st.integers(1, 60), factor=st.integers(1, 9))
 def test_replicas_and_leaders_are_balanced_within_one(count: int, partitions: int, factor: int) -> None:
@@ -95,6 +99,7 @@ def test_replicas_and_leaders_are_balanced_within_one(count: int, partitions: in
     assert spread(Counter(holders[0] for holders in placement), brokers) <= 1
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(100), deadline=None)
 @given(brokers=brokers_strategy, partitions=st.integers(1, 20), factor=st.integers(1, 9))
 def test_no_leadership_transfer_could_improve_the_balance(

@@ -30,6 +30,7 @@ def holders(brokers: int, drained: list[int], down: list[int]) -> set[int]:
         host.close()
 
 
+@pytest.mark.slow
 def test_a_broker_that_restarts_is_preferred_to_those_that_have_left() -> None:
     """Drained brokers hold the fewest replicas, so balancing alone would choose them. They may never run
     again, however, and a partition that was placed only on them would never get a leader.
@@ -37,10 +38,12 @@ def test_a_broker_that_restarts_is_preferred_to_those_that_have_left() -> None:
     assert holders(6, drained=[3, 4, 5], down=[2, 3, 4, 5]) == {0, 1, 2}
 
 
+@pytest.mark.slow
 def test_a_running_draining_broker_is_preferred_to_one_that_has_left() -> None:
     assert holders(5, drained=[2, 3, 4], down=[3, 4]) == {0, 1, 2}
 
 
+@pytest.mark.slow
 def test_a_minority_may_be_on_a_broker_that_was_drained_for_a_repair() -> None:
     assert holders(3, drained=[2], down=[2]) == {0, 1, 2}
 

@@ -93,6 +93,7 @@ def test_acknowledged_records_are_on_as_many_replicas_as_promised() -> None:
         check_min_insync_replicas(TopicConfig.model_validate({"min.insync.replicas": 2}), 1)
 
 
+@pytest.mark.slow
 def test_fewer_replicas_than_promised_are_refused() -> None:
     host = Host(topic={"min.insync.replicas": 2})
     with pytest.raises(ConfigError, match="1 of 1 replicas"):
@@ -129,6 +130,7 @@ def limits(host: Host) -> set[int]:
     return {host.replica(each).batch_bytes_max for each in host.cluster.brokers}
 
 
+@pytest.mark.slow
 def test_running_and_restarted_replicas_apply_new_settings(host: Host) -> None:
     host.produce(100)
     assert alter(host, {"max_message_bytes": 2000, "retention_bytes": SEGMENT_BYTES}) == {
@@ -153,6 +155,7 @@ def test_running_and_restarted_replicas_apply_new_settings(host: Host) -> None:
     host.produce(1)
 
 
+@pytest.mark.slow
 def test_an_open_producer_loses_nothing_when_batches_have_to_be_smaller(host: Host) -> None:
     async def work() -> None:
         client = host.client("open")
@@ -219,6 +222,7 @@ def test_an_open_producer_is_told_when_a_topic_needs_keys(host: Host) -> None:
     assert [record.key for record in host.consume()] == [None, b"k", b"k", None]
 
 
+@pytest.mark.slow
 def test_a_broker_whose_settings_may_be_stale_applies_no_retention(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -244,6 +248,7 @@ def test_a_topic_that_is_only_compact_has_no_retention(host: Host) -> None:
     host.wait(lambda: host.leader.machine.log_start > 40)
 
 
+@pytest.mark.slow
 def test_internal_and_unknown_topics_are_refused(host: Host) -> None:
     with pytest.raises(InvalidTopic):
         ask(host, lambda admin: admin.alter_topic("__groups", {"retention_ms": 5}, 30.0))
@@ -284,6 +289,7 @@ def test_every_setting_declares_its_minimum_feature_level() -> None:
     assert released == {1: 7, 2: 27}
 
 
+@pytest.mark.slow
 def test_a_setting_waits_until_all_brokers_know_it(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     """The rule applies both when a topic is created and when it is altered."""
     monkeypatch.setitem(LEVELS, "preallocate", MetadataState.level_max + 1)
@@ -296,6 +302,7 @@ def test_a_setting_waits_until_all_brokers_know_it(host: Host, monkeypatch: pyte
     assert alter(host, new)["preallocate"] == "true"
 
 
+@pytest.mark.slow
 def test_records_are_deleted_up_to_an_offset(host: Host) -> None:
     host.produce(100)
     for group in host.cluster.invariants.groups.values():

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import pytest
+
 from raftlog.broker.metadata.topic_rows import TopicRowCache
 from raftlog.broker.replication.leader_table import LeaderTable
 from raftlog.state.image import Partition, Topic
@@ -49,6 +51,7 @@ async def told() -> Told:
     return Told()
 
 
+@pytest.mark.slow
 def test_only_changed_partitions_are_recomputed() -> None:
     """Clients request metadata repeatedly while thousands of partitions elect leaders. Recomputing every
     partition would slow the responses, which would cause even more requests.

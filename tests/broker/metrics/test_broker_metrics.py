@@ -75,6 +75,7 @@ def stall(world: World, broker_id: int, seconds: float) -> None:
     world.cluster.run(begin(), node=broker_name(broker_id))
 
 
+@pytest.mark.slow
 def test_incoming_and_outgoing_traffic_is_counted_by_topic() -> None:
     with World(3) as world:
         leader = world.leader()
@@ -125,6 +126,7 @@ def test_a_duplicate_and_a_refused_batch_are_not_counted() -> None:
         )
 
 
+@pytest.mark.slow
 def test_latency_is_from_append_to_commit() -> None:
     with World(3) as world:
         leader = world.leader()
@@ -139,6 +141,7 @@ def test_latency_is_from_append_to_commit() -> None:
         assert [each.values for each in watched.samples() if each.metric is c.PRODUCE_SECONDS] == [[]]
 
 
+@pytest.mark.slow
 def test_a_latency_sample_is_dropped_when_leadership_is_lost() -> None:
     with World(3) as world:
         leader = world.leader()
@@ -153,6 +156,7 @@ def test_a_latency_sample_is_dropped_when_leadership_is_lost() -> None:
         world.until(lambda: world.committed(leader) == world.committed((leader + 1) % 3))
 
 
+@pytest.mark.slow
 def test_replicas_leaders_and_leader_changes_are_counted() -> None:
     with World(3, partitions=4) as world:
         for partition in range(4):
@@ -212,6 +216,7 @@ def test_under_replicated_and_leaderless_partitions_are_counted() -> None:
         assert survivor.value(c.OUT_OF_SERVICE) == 0
 
 
+@pytest.mark.slow
 def test_a_stalled_follower_counts_as_missing_although_it_is_up() -> None:
     with World(3) as world:
         leader = world.leader()
@@ -257,6 +262,7 @@ def test_a_hanging_disk_does_not_block_metrics() -> None:
         world.answer(writing)
 
 
+@pytest.mark.slow
 def test_transactions_are_counted_by_their_coordinator() -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
@@ -276,6 +282,7 @@ def test_transactions_are_counted_by_their_coordinator() -> None:
         assert watched.value(c.OPEN_TRANSACTIONS) == 0
 
 
+@pytest.mark.slow
 def test_a_new_coordinator_counts_nothing_twice() -> None:
     with CoordinatedWorld(partitions=2) as world:
         me = begun(world)
@@ -292,6 +299,7 @@ def test_a_new_coordinator_counts_nothing_twice() -> None:
         assert watched.value(c.TRANSACTIONS, "committed") == 1
 
 
+@pytest.mark.slow
 def test_lag_is_the_end_offset_minus_the_committed_offset() -> None:
     with CoordinatedWorld(partitions=2) as world:
         for partition in range(2):
@@ -312,6 +320,7 @@ def test_lag_is_the_end_offset_minus_the_committed_offset() -> None:
         )
 
 
+@pytest.mark.slow
 def test_lag_includes_partitions_without_a_committed_offset() -> None:
     with CoordinatedWorld(partitions=2) as world:
         for partition in range(2):
@@ -341,6 +350,7 @@ def test_lag_of_partitions_on_other_brokers_is_fetched_from_them() -> None:
         wait(world, lambda: len(watched.values(c.GROUP_LAG, refresh=True)) == 5 - len(gone))
 
 
+@pytest.mark.slow
 def test_series_above_the_limit_are_aggregated() -> None:
     with CoordinatedWorld(partitions=4) as world:
         for partition in range(4):
@@ -351,6 +361,7 @@ def test_series_above_the_limit_are_aggregated() -> None:
         assert watched.values(c.GROUP_LAG, refresh=True) == {(GROUP, TOPIC, "*"): 8}
 
 
+@pytest.mark.slow
 def test_tasks_of_queues_are_counted() -> None:
     with World(3) as world:
         leader = world.leader()
@@ -440,6 +451,7 @@ def test_a_broker_reports_its_totals_in_its_status() -> None:
         world.call(connection, MetadataRequest())
 
 
+@pytest.mark.slow
 def test_alert_worthy_events_are_logged_with_their_fields(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO, "raftlog"), World(3) as world:
         leader = world.leader()

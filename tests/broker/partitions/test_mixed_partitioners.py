@@ -19,6 +19,7 @@ from tests.broker.host_kit import Host
 KEYS = [b"customer-%d" % number for number in range(300)]
 
 
+@pytest.mark.quick_cases("rules0-True")
 @pytest.mark.parametrize(
     ("rules", "is_mixed"),
     [

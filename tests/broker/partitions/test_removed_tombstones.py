@@ -67,6 +67,7 @@ def delete(site, key):
     site.ask(send)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shut_down", [False, True], ids=["lost", "shut down"])
 def test_the_offset_survives_a_restore_from_the_archive(is_shut_down):
     site = Site(1)

@@ -77,6 +77,7 @@ def test_segments_below_an_offset_can_be_dropped() -> None:
     assert Retention.of(TopicConfig(retention_ms=-1, retention_bytes=5)) == Retention(None, 5)
 
 
+@pytest.mark.slow
 def test_retention_by_size_applies_on_every_replica() -> None:
     host = Host(3, topic={"retention_bytes": 2 * SEGMENT_BYTES})
     host.produce(100)
@@ -165,6 +166,7 @@ def test_a_segment_is_rolled_by_the_age_of_its_first_record() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_follower_that_was_down_during_retention_gets_a_snapshot() -> None:
     host = Host(5, topic={"retention_bytes": SEGMENT_BYTES})
     host.produce(30)
@@ -180,6 +182,7 @@ def test_a_follower_that_was_down_during_retention_gets_a_snapshot() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_idle_producers_are_forgotten_by_leader_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(partition_module, "EXPIRY_INTERVAL_MS", 40_000)
     host = Host(6, producer_expiry_ms=20_000)

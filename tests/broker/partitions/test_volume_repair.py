@@ -56,6 +56,7 @@ def test_replicas_with_damage_at_different_places_repair_one_another() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_volume_that_is_missing_after_a_restart_is_fetched_again() -> None:
     host = compacted(2)
     victim = host.followers()[0]

@@ -57,6 +57,7 @@ def now_ms(world: World) -> float:
     return world.loop.time() * 1000
 
 
+@pytest.mark.slow
 def test_each_task_goes_to_one_worker(world: World) -> None:
     leader = world.leader()
     put(world, leader, 6, size=3)
@@ -76,6 +77,7 @@ def test_each_task_goes_to_one_worker(world: World) -> None:
     assert states == {2: FINISHED, 4: RUNNING, 6: ""}
 
 
+@pytest.mark.slow
 def test_waiting_workers_get_new_tasks_immediately_and_in_fair_shares(world: World) -> None:
     leader = world.leader()
     workers = [Worker(world, leader, name) for name in ("ann", "bob", "eve")]
@@ -90,6 +92,7 @@ def test_waiting_workers_get_new_tasks_immediately_and_in_fair_shares(world: Wor
     assert now_ms(world) - before < 50
 
 
+@pytest.mark.slow
 def test_waiting_workers_get_new_tasks_in_the_step_that_commits_them(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -119,6 +122,7 @@ def test_waiting_workers_get_new_tasks_in_the_step_that_commits_them(
     )
 
 
+@pytest.mark.slow
 def test_new_tasks_wait_for_older_ones_and_for_the_end_of_their_transaction(world: World) -> None:
     leader = world.leader()
     connection = world.dial(leader)
@@ -137,6 +141,7 @@ def test_new_tasks_wait_for_older_ones_and_for_the_end_of_their_transaction(worl
     assert ann.answer(asked).taken == [3], "the marker should not be delivered as a task"
 
 
+@pytest.mark.slow
 def test_idle_workers_cost_little(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     leader, given, give = world.leader(), list[str](), TaskQueue._give
 
@@ -155,6 +160,7 @@ def test_idle_workers_cost_little(world: World, monkeypatch: pytest.MonkeyPatch)
     world.until(lambda: all(each.done() for each in asked), 1.0)
 
 
+@pytest.mark.slow
 def test_failed_task_is_redelivered_after_its_backoff(world: World) -> None:
     leader = world.leader()
     put(world, leader, 2)
@@ -172,6 +178,7 @@ def test_failed_task_is_redelivered_after_its_backoff(world: World) -> None:
     assert describe(world, leader)[0].failed == 1
 
 
+@pytest.mark.slow
 def test_tasks_of_a_dead_worker_are_redelivered_after_a_second(world: World) -> None:
     leader = world.leader()
     put(world, leader, 4)
@@ -189,6 +196,7 @@ def test_tasks_of_a_dead_worker_are_redelivered_after_a_second(world: World) -> 
     assert BROKEN_SESSION_MS <= now_ms(world) - before < BROKEN_SESSION_MS + 200
 
 
+@pytest.mark.slow
 def test_a_worker_that_comes_back_in_time_keeps_its_tasks(world: World) -> None:
     leader = world.leader()
     put(world, leader, 2)
@@ -204,6 +212,7 @@ def test_a_worker_that_comes_back_in_time_keeps_its_tasks(world: World) -> None:
     assert back.settle(0) == []
 
 
+@pytest.mark.slow
 def test_silent_worker_loses_its_task_and_its_late_settlement_is_rejected(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
@@ -233,6 +242,7 @@ def test_silent_worker_keeps_its_task_while_its_machine_responds(
     assert bob.take().taken == [0]
 
 
+@pytest.mark.slow
 def test_late_settlement_is_accepted_if_the_task_was_not_redelivered(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
@@ -243,6 +253,7 @@ def test_late_settlement_is_accepted_if_the_task_was_not_redelivered(world: Worl
     assert Worker(world, leader, "bob").take(wait_ms=100).taken == []
 
 
+@pytest.mark.slow
 def test_worker_that_leaves_releases_its_tasks_unchanged(world: World) -> None:
     leader = world.leader()
     put(world, leader, 3)
@@ -253,6 +264,7 @@ def test_worker_that_leaves_releases_its_tasks_unchanged(world: World) -> None:
     assert (again.taken, again.failed) == ([0, 1, 2], {})
 
 
+@pytest.mark.slow
 def test_a_task_that_exceeds_its_time_limit_is_redelivered(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
@@ -266,6 +278,7 @@ def test_a_task_that_exceeds_its_time_limit_is_redelivered(world: World) -> None
     assert ann.settle(0) == [0]
 
 
+@pytest.mark.slow
 def test_a_cancelled_task_is_revoked_from_its_worker(world: World) -> None:
     leader = world.leader()
     put(world, leader, 3)
@@ -277,6 +290,7 @@ def test_a_cancelled_task_is_revoked_from_its_worker(world: World) -> None:
     assert ann.take(5).taken == [2]
 
 
+@pytest.mark.slow
 def test_new_leader_learns_from_workers_which_tasks_they_hold(world: World) -> None:
     leader = world.leader()
     put(world, leader, 4)
@@ -301,6 +315,7 @@ def test_new_leader_learns_from_workers_which_tasks_they_hold(world: World) -> N
     assert describe(world, heir)[0].start == 2
 
 
+@pytest.mark.slow
 def test_replaced_worker_cannot_reclaim_its_task(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
@@ -318,6 +333,7 @@ def test_replaced_worker_cannot_reclaim_its_task(world: World) -> None:
     assert Worker(world, heir, "bob").take(0, wait_ms=0, held=[second]).lost == []
 
 
+@pytest.mark.slow
 def test_unclaimed_tasks_are_redelivered(world: World) -> None:
     leader = world.leader()
     put(world, leader, 2)
@@ -348,6 +364,7 @@ def test_markers_and_aborted_records_are_not_delivered_as_tasks(world: World) ->
     assert not machine.queues.queue(GROUP).done
 
 
+@pytest.mark.quick_cases("True")
 @pytest.mark.parametrize("is_beside", [True, False])
 def test_markers_and_aborted_records_are_finished_even_after_a_busy_error(
     world: World, monkeypatch: pytest.MonkeyPatch, is_beside: bool
@@ -390,6 +407,7 @@ def test_a_transaction_finishes_tasks_if_it_commits(world: World) -> None:
     assert describe(world, leader, 0, 1)[1] == {0: FINISHED, 1: RUNNING}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", [False, True])
 def test_tasks_settled_before_their_transaction_marker_do_not_stay_with_the_worker(
     world: World, commit: bool
@@ -412,6 +430,7 @@ def test_tasks_settled_before_their_transaction_marker_do_not_stay_with_the_work
     assert describe(world, leader)[0].failed == (not commit)
 
 
+@pytest.mark.slow
 def test_transaction_marker_is_not_reported_as_the_oldest_waiting_task(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
@@ -423,6 +442,7 @@ def test_transaction_marker_is_not_reported_as_the_oldest_waiting_task(world: Wo
     assert (row.end, row.waiting, row.running, row.oldest_ms) == (2, 0, 0, -1)
 
 
+@pytest.mark.slow
 def test_settlement_in_the_next_transaction_commits_the_previous_one(world: World) -> None:
     leader = world.leader()
     put(world, leader, 2)
@@ -433,6 +453,7 @@ def test_settlement_in_the_next_transaction_commits_the_previous_one(world: Worl
     assert describe(world, leader, 0, 1)[1] == {0: FINISHED, 1: RUNNING}
 
 
+@pytest.mark.slow
 def test_tasks_of_a_dead_worker_wait_for_the_end_of_its_transaction(world: World) -> None:
     leader = world.leader()
     put(world, leader, 1)
@@ -446,6 +467,7 @@ def test_tasks_of_a_dead_worker_wait_for_the_end_of_its_transaction(world: World
     assert bob.answer(asked).taken == [0]
 
 
+@pytest.mark.slow
 def test_only_one_task_per_key_runs_at_a_time(world: World) -> None:
     leader = world.leader()
     world.written(world.dial(leader), keyed(b"a", b"b", b"a", b"a", None, None, b"b"))
@@ -461,6 +483,7 @@ def test_only_one_task_per_key_runs_at_a_time(world: World) -> None:
     assert ann.take(9).taken == [3, 6]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_rescanned", [False, True], ids=["first scan", "after the order has changed"])
 def test_the_next_task_of_a_key_waits_until_the_completion_of_the_previous_one_commits(
     world: World, is_rescanned: bool
@@ -523,6 +546,7 @@ def test_with_too_many_gaps_only_the_oldest_tasks_are_delivered(
     assert bob.take(5).taken == [10, 11, 12, 13, 14]
 
 
+@pytest.mark.slow
 def test_queue_can_be_reset_or_deleted_only_when_no_worker_holds_tasks(world: World) -> None:
     leader = world.leader()
     put(world, leader, 4)
@@ -549,6 +573,7 @@ def test_queue_can_be_reset_or_deleted_only_when_no_worker_holds_tasks(world: Wo
     assert ann.take(9).taken == [0, 1, 2, 3], "a recreated queue should start at the first record"
 
 
+@pytest.mark.slow
 def test_retention_spares_tasks_that_are_not_finished() -> None:
     with World(3, topic_config={"retention_ms": 1_000, "segment_bytes": 64 << 10}) as world:
         leader = world.leader()
@@ -566,6 +591,7 @@ def test_retention_spares_tasks_that_are_not_finished() -> None:
         assert describe(world, leader, 3)[1] == {3: RUNNING}
 
 
+@pytest.mark.slow
 def test_waiting_tasks_are_counted(world: World) -> None:
     leader = world.leader()
     put(world, leader, 5)
@@ -610,6 +636,7 @@ def test_a_closing_connection_gets_no_tasks(world: World, monkeypatch: pytest.Mo
     assert bob.take().taken == [0]
 
 
+@pytest.mark.slow
 def test_worker_that_leaves_while_its_tasks_are_being_read_does_not_keep_them(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -655,6 +682,7 @@ def test_time_limit_of_a_departed_worker_does_not_apply_to_the_next_worker(
     assert "bob" in queue.leases, "bob should keep the task, because he has no time limit"
 
 
+@pytest.mark.slow
 def test_tasks_lost_in_transit_are_redelivered(world: World) -> None:
     leader = world.leader()
     put(world, leader, 2)
@@ -672,6 +700,7 @@ def test_tasks_lost_in_transit_are_redelivered(world: World) -> None:
     assert back.settle(0) == []
 
 
+@pytest.mark.slow
 def test_expiring_the_time_limits_of_many_workers_at_once_is_cheap(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -698,6 +727,7 @@ def test_expiring_the_time_limits_of_many_workers_at_once_is_cheap(
     assert next(asked) < 10_000, "the expiry should not search every worker for every task"
 
 
+@pytest.mark.slow
 def test_time_limit_survives_a_leader_change(world: World) -> None:
     old = world.leader()
     put(world, old, 1)
@@ -711,6 +741,7 @@ def test_time_limit_survives_a_leader_change(world: World) -> None:
     assert ann.answer(asked).lost == [0]
 
 
+@pytest.mark.slow
 def test_finished_tasks_leave_no_time_limits(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_times, "OUTDATED_MAX", 5)
     leader = world.leader()
@@ -727,6 +758,7 @@ def test_finished_tasks_leave_no_time_limits(world: World, monkeypatch: pytest.M
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_key", [False, True])
 def test_deleted_records_do_not_block_the_queue(world: World, by_key: bool) -> None:
     leader = world.leader()

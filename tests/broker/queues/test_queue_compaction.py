@@ -137,6 +137,7 @@ class Kept(QueueWorld):
         return self.run(describe(), "admin")
 
 
+@pytest.mark.slow
 def test_finished_tasks_are_removed_and_the_log_starts_at_the_oldest_waiting_task() -> None:
     with Kept(3) as world:
         world.fill(400)
@@ -157,6 +158,7 @@ def test_finished_tasks_are_removed_and_the_log_starts_at_the_oldest_waiting_tas
         assert (world.head.machine.log_start, world.head.machine.volumes) == (400, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{}, {"retention_ms": None, "retention_bytes": 3 * SEGMENT_BYTES}])
 def test_only_records_past_their_retention_are_removed(limit: dict[str, Any]) -> None:
     with Kept(**{"retention_ms": 200_000, **limit}) as world:
@@ -168,6 +170,7 @@ def test_only_records_past_their_retention_are_removed(limit: dict[str, Any]) ->
         assert world.offsets() == [0, *range(200, 320)]
 
 
+@pytest.mark.slow
 def test_a_backlog_is_not_rewritten_whether_it_waits_or_is_worked_on() -> None:
     with Kept() as world:
         rewrites = world.count_rewrites()
@@ -188,6 +191,7 @@ def test_finished_tasks_before_a_waiting_task_are_removed_from_disk() -> None:
         assert (world.offsets(), world.counted_records()) == ([29], 1)
 
 
+@pytest.mark.slow
 def test_tasks_that_finish_one_by_one_are_rewritten_only_a_few_times() -> None:
     with Kept() as world:
         rewrites = world.count_rewrites()
@@ -226,6 +230,7 @@ def test_few_finished_tasks_in_a_backlog_are_removed_by_the_next_sweep(
         assert world.offsets() == [each for each in range(400) if each not in (5, 395)]
 
 
+@pytest.mark.slow
 def test_a_task_stays_while_any_queue_keeps_it() -> None:
     with Kept() as world:
         world.alter(OPEN, "others")
@@ -240,6 +245,7 @@ def test_a_task_stays_while_any_queue_keeps_it() -> None:
         assert world.offsets() == [0, 50]
 
 
+@pytest.mark.quick_cases("open")
 @pytest.mark.parametrize("change", ["open", "move", "retention"])
 def test_compaction_is_abandoned_if_its_tasks_are_needed_again_meanwhile(change: str) -> None:
     with Kept() as world:
@@ -319,6 +325,7 @@ def test_in_a_compacted_topic_no_older_record_of_a_key_outlives_the_newest() -> 
         assert world.offsets() == [0, 50]
 
 
+@pytest.mark.slow
 def test_compressed_batches_lose_their_finished_tasks() -> None:
     with Kept() as world:
         world.fill(40, compression=Compression.ZSTD)

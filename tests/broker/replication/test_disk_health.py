@@ -33,6 +33,7 @@ def write(host: Host, *, size: int = 0) -> list[RaftlogError | None]:
     return outcomes
 
 
+@pytest.mark.slow
 def test_a_leader_with_a_stalled_disk_transfers_leadership_until_the_stall_ends() -> None:
     host = Host(11)
     host.produce(3)
@@ -67,6 +68,7 @@ def test_a_leader_with_a_stalled_disk_transfers_leadership_until_the_stall_ends(
     host.close()
 
 
+@pytest.mark.slow
 def test_a_short_stall_changes_nothing() -> None:
     host = Host(12)
     host.produce(3)
@@ -97,6 +99,7 @@ def test_a_sole_replica_stays_leader_however_long_its_disk_stalls() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_not_a_stall_and_reads_continue() -> None:
     host = Host(14)
     host.produce(3)
@@ -164,6 +167,7 @@ def check_out_of_service(host: Host, victim: int, what: str) -> None:
     assert host.find(victim) is None
 
 
+@pytest.mark.slow
 def test_an_unrepairable_replica_is_reported_and_never_votes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -65,6 +65,7 @@ def settings_of(host: Host) -> int:
     return host.leader.log.spec.flush_interval_ms
 
 
+@pytest.mark.slow
 def test_records_are_acknowledged_before_they_are_synced_and_synced_in_time() -> None:
     host = loose_host(1)
     assert settings_of(host) == INTERVAL_MS
@@ -75,6 +76,7 @@ def test_records_are_acknowledged_before_they_are_synced_and_synced_in_time() ->
     host.close()
 
 
+@pytest.mark.slow
 def test_the_metadata_group_is_always_synced() -> None:
     host = loose_host(2)
     for broker in host.cluster.brokers.values():
@@ -82,6 +84,7 @@ def test_the_metadata_group_is_always_synced() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_killed_processes_lose_nothing() -> None:
     host = loose_host(3)
     host.produce(5)
@@ -136,6 +139,7 @@ def crash_and_cut(
     return leader, forgetful, third
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("crash", "unclean"),
     [
@@ -206,6 +210,7 @@ def blackout(host: Host) -> None:
         host.cluster.start_broker(broker_id)
 
 
+@pytest.mark.slow
 def test_no_leader_is_elected_after_a_blackout() -> None:
     host = loose_host(6)
     host.produce(5)
@@ -217,6 +222,7 @@ def test_no_leader_is_elected_after_a_blackout() -> None:
     host.close()
 
 
+@pytest.mark.slow
 def test_no_leader_is_elected_after_a_blackout_even_if_nothing_was_lost() -> None:
     """A replica knows that its machine failed, but not whether it lost entries. The topic does not allow
     unclean elections, so the partition waits.
@@ -232,6 +238,7 @@ def test_no_leader_is_elected_after_a_blackout_even_if_nothing_was_lost() -> Non
     host.close()
 
 
+@pytest.mark.slow
 def test_a_leader_is_elected_after_a_blackout_if_the_topic_allows_data_loss() -> None:
     host = loose_host(6, unclean_leader_election=True)
     host.produce(5)
@@ -247,6 +254,7 @@ def test_a_leader_is_elected_after_a_blackout_if_the_topic_allows_data_loss() ->
     host.close()
 
 
+@pytest.mark.slow
 def test_what_was_synced_survives_a_blackout() -> None:
     host = loose_host(7, unclean_leader_election=True)
     host.produce(5)
@@ -274,6 +282,7 @@ def test_groups_of_one_or_two_replicas_recover_automatically(brokers: int) -> No
     host.close()
 
 
+@pytest.mark.slow
 def test_a_leader_discards_acknowledgements_of_a_followers_former_incarnation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -306,6 +315,7 @@ def test_a_leader_discards_acknowledgements_of_a_followers_former_incarnation(
     host.close()
 
 
+@pytest.mark.slow
 def test_unread_acknowledgements_of_the_former_incarnation_are_dropped() -> None:
     """Acknowledgements from before a follower's restart may still be in the buffers of old connections. The
     leader closes those connections before it talks to the new process.

@@ -200,6 +200,7 @@ def test_connecting_and_calling_share_one_timeout(brokers):
     assert brokers.loop.time() - began == pytest.approx(1.0, abs=0.05)
 
 
+@pytest.mark.slow
 def test_a_local_replica_without_a_leader_is_polled_until_it_knows_one():
     """The former leader may be unresponsive, so a request to it would wait for its whole timeout."""
     with World(3) as world:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from raftlog.broker.replication.leader_table import LeaderTable
 from raftlog.config import BrokerConfig
 from raftlog.net.rpc import Addresses
@@ -46,6 +48,7 @@ def test_leader_changes_are_batched_and_sent_once() -> None:
     assert {each.kafka for each in sent} == {("h", 1)}
 
 
+@pytest.mark.slow
 def test_a_leader_stays_cached_until_the_next_one_is_known() -> None:
     """Every broker caches the partition's leader, even if it has no replica of the partition or
     starts later.

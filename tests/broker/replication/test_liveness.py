@@ -95,6 +95,7 @@ def led_by(world: World, broker_id: int) -> set[str]:
 # -- the cost of quiesced groups -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_idle_partitions_send_nothing_and_only_brokers_heartbeat(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,6 +109,7 @@ def test_idle_partitions_send_nothing_and_only_brokers_heartbeat(
     assert terms(world) == before, "the brokers' heartbeats should keep followers from campaigning"
 
 
+@pytest.mark.slow
 def test_idle_partitions_need_no_housekeeping(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     kept: list[str] = []
 
@@ -119,6 +121,7 @@ def test_idle_partitions_need_no_housekeeping(world: World, monkeypatch: pytest.
     assert kept == []
 
 
+@pytest.mark.slow
 def test_without_quiescence_every_group_sends_its_own_heartbeats() -> None:
     with World(3, partitions=2, replication=3, config=BrokerConfig(quiet_after_ms=0)) as world:
         world.leader()
@@ -126,6 +129,7 @@ def test_without_quiescence_every_group_sends_its_own_heartbeats() -> None:
         assert [broker.liveness.awake for broker in world.cluster.brokers.values()] == [3, 3, 3]
 
 
+@pytest.mark.slow
 def test_a_write_to_a_quiesced_partition_is_not_delayed(world: World) -> None:
     world.loop.run_for(20.0)
     leader = world.leader()
@@ -144,6 +148,7 @@ def test_a_write_to_a_quiesced_partition_is_not_delayed(world: World) -> None:
 # -- broker failures -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_killed_leader_is_replaced_at_once(world: World) -> None:
     world.loop.run_for(10.0)
     dead = world.leader()
@@ -154,7 +159,7 @@ def test_a_killed_leader_is_replaced_at_once(world: World) -> None:
     rest(world)
 
 
-@pytest.mark.quick_cases("power")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["power", "isolated", "paused"])
 def test_a_silently_failed_leader_is_replaced_within_two_election_timeouts(world: World, how: str) -> None:
     world.loop.run_for(10.0)
@@ -179,6 +184,7 @@ def test_a_silently_failed_leader_is_replaced_within_two_election_timeouts(world
     assert len(leaders(world)) == PARTITIONS + 1
 
 
+@pytest.mark.slow
 def test_brokers_that_stalled_cause_no_elections(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """The heartbeats that arrive during a stall are still unread when it ends."""
     before = terms(world)
@@ -193,6 +199,7 @@ def test_brokers_that_stalled_cause_no_elections(world: World, monkeypatch: pyte
     assert not sent["RaftMessages"], "no replica should have woken"
 
 
+@pytest.mark.slow
 def test_a_broker_that_receives_nothing_is_not_waited_for(world: World) -> None:
     """Broker 0 can send heartbeats, but receives nothing. The other brokers must not mistake it for a busy
     broker, or they would postpone their elections for ever.
@@ -205,6 +212,7 @@ def test_a_broker_that_receives_nothing_is_not_waited_for(world: World) -> None:
     assert other.liveness.answered_ms(0) >= other.now_ms() - 2 * other.config.election_timeout_ms
 
 
+@pytest.mark.slow
 def test_a_busy_broker_is_waited_for(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """The broker reports that it has not handled the messages that it received yet."""
     busy, other = world.broker(0), world.broker(1)
@@ -215,6 +223,7 @@ def test_a_busy_broker_is_waited_for(world: World, monkeypatch: pytest.MonkeyPat
     assert other.liveness.answered_ms(0) <= handled_until_ms
 
 
+@pytest.mark.slow
 def test_a_pre_vote_is_refused_while_the_leaders_broker_is_heard(world: World) -> None:
     """Broker-level heartbeats must keep the leases of quiesced groups valid (see
     redpanda-data/redpanda#30817).
@@ -238,6 +247,7 @@ def test_a_pre_vote_is_refused_while_the_leaders_broker_is_heard(world: World) -
     assert world.leader() == leader
 
 
+@pytest.mark.slow
 def test_a_leading_replica_out_of_service_on_a_living_broker_is_replaced(world: World) -> None:
     world.loop.run_for(10.0)
     leader = world.leader()
@@ -253,6 +263,7 @@ def test_a_leading_replica_out_of_service_on_a_living_broker_is_replaced(world: 
     assert leading.node.quiet, "the new leader should quiesce although one replica is out of service"
 
 
+@pytest.mark.slow
 def test_a_deleted_replica_is_not_out_of_service(world: World) -> None:
     broker = world.broker(0)
     replica = world.replica(0)
@@ -262,6 +273,7 @@ def test_a_deleted_replica_is_not_out_of_service(world: World) -> None:
     world.until(lambda: not broker.retired)
 
 
+@pytest.mark.slow
 def test_a_leader_that_restarts_before_a_timeout_is_no_longer_treated_as_leader(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -285,6 +297,7 @@ def test_a_leader_that_restarts_before_a_timeout_is_no_longer_treated_as_leader(
     rest(world)
 
 
+@pytest.mark.slow
 def test_a_leader_does_not_quiesce_if_a_followers_broker_never_sent_heartbeats(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -320,6 +333,7 @@ def test_a_leader_does_not_quiesce_if_a_followers_broker_never_sent_heartbeats(
 # -- broker heartbeats ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_client_cannot_send_heartbeats_for_a_broker(world: World) -> None:
     connection = world.dial(0)
     world.tell(connection, BrokerHeartbeat([1, 2, 3]))
@@ -344,6 +358,7 @@ def test_heartbeats_of_an_older_incarnation_are_ignored(world: World) -> None:
     assert world.broker(0).now_ms() - heard.at_ms >= 499
 
 
+@pytest.mark.slow
 def test_a_broker_sends_heartbeats_before_all_its_replicas_are_open(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -365,6 +380,7 @@ def test_a_broker_sends_heartbeats_before_all_its_replicas_are_open(
     assert heard == [True]
 
 
+@pytest.mark.slow
 def test_a_closed_broker_sends_no_heartbeats(world: World) -> None:
     broker = world.broker(2)
     world.cluster.run(broker.close(), node=broker_name(2))

@@ -81,6 +81,7 @@ def test_the_hypothesis_strategies_cover_every_message_type() -> None:
     assert made | {t.AppendRequest} == set(t.Message.__args__)
 
 
+@pytest.mark.slow
 @given(st.lists(MESSAGES, max_size=6))
 def test_messages_round_trip(messages: list[t.Message]) -> None:
     header, payload = travel(messages)
@@ -149,6 +150,7 @@ NUMBERS = [0, 1, 3, 9, 99, -1, 2**63 - 1, -(2**63), 2**64 - 1, 0.5]
 anything = st.sampled_from([*NUMBERS, None, False, True, "", "é", b"", b"x", [], [1, 2], {}])
 
 
+@pytest.mark.slow
 @pytest.mark.parser
 @given(
     chosen=st.lists(st.sampled_from(SOUND), max_size=4),
@@ -193,6 +195,7 @@ def test_corrupted_messages_are_rejected_or_decode_to_valid_ones(
             assert msgspec.convert(msgspec.to_builtins(message), type(message)) == message
 
 
+@pytest.mark.slow
 @given(append_requests(), st.data())
 def test_a_flipped_bit_in_an_entry_is_found(message: t.AppendRequest, data: st.DataObject) -> None:
     header, payload = travel([message])
@@ -260,6 +263,7 @@ def world() -> Iterator[World]:
         yield made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["unknown tag", "a text for a term", "a cut entry"])
 def test_a_broker_that_sends_garbage_loses_only_its_connection(
     world: World, case: str, caplog: pytest.LogCaptureFixture
@@ -297,6 +301,7 @@ def test_a_client_that_poses_as_a_broker_is_disconnected(
     assert {broker.metadata.replica.node.term for broker in world.cluster.brokers.values()} == terms
 
 
+@pytest.mark.slow
 def test_a_message_for_an_unknown_replica_is_dropped(world: World) -> None:
     leader = world.leader()
     peer = world.dial(leader, "broker", as_broker=9, incarnation=1, purpose="bulk")

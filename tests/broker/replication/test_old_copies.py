@@ -52,6 +52,7 @@ def test_an_old_copy_forms_no_majority_with_a_replica_that_is_behind(copied: str
     host.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flush", ["commit", "interval"])
 def test_a_broker_that_keeps_its_disk_is_never_mistaken_for_a_copy(flush: str) -> None:
     host = Host(2, topic={"flush": flush})
@@ -67,6 +68,7 @@ def test_a_broker_that_keeps_its_disk_is_never_mistaken_for_a_copy(flush: str) -
     host.close()
 
 
+@pytest.mark.slow
 def test_a_backup_of_the_whole_cluster_can_be_restored() -> None:
     host = run_without_invariants(3)
     cluster = host.cluster

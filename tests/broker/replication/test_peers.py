@@ -361,6 +361,7 @@ def test_hurry_skips_the_reconnect_backoff(links: Links) -> None:
     assert links.loop.time() - start < 0.1
 
 
+@pytest.mark.slow_cases("64")
 @pytest.mark.parametrize("steps", range(0, 80, 4))
 def test_closing_at_any_moment_leaves_no_connection_behind(steps: int) -> None:
     with Links.of_two(steps) as links:

@@ -57,6 +57,7 @@ def chunks(host: Host) -> list[Message]:
     return seen
 
 
+@pytest.mark.slow
 def test_a_follower_too_far_behind_gets_a_snapshot_and_then_frames(host: Host) -> None:
     victim = fall_behind(host)
     host.cluster.start_broker(victim)
@@ -109,6 +110,7 @@ def test_chunks_resume_where_a_connection_broke(host: Host, monkeypatch: pytest.
     assert data < total + 5 * 20
 
 
+@pytest.mark.slow
 def test_a_snapshot_survives_a_change_of_leader(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES", 10)
     victim = fall_behind(host)
@@ -136,7 +138,7 @@ MOMENTS: dict[str, Callable[[Replica[Any]], bool]] = {
 }
 
 
-@pytest.mark.quick_cases("some chunks are here-False")
+@pytest.mark.slow
 @pytest.mark.parametrize("power", [False, True])
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_a_follower_that_dies_during_a_snapshot_transfer_recovers(
@@ -199,6 +201,7 @@ def test_a_snapshot_replaces_the_uncommitted_entries_of_a_deposed_leader(host: H
     host.wait(host.is_equal)
 
 
+@pytest.mark.slow
 def test_a_snapshot_from_a_release_without_volumes_is_accepted(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:

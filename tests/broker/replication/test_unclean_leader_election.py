@@ -49,6 +49,7 @@ def test_a_replica_that_kept_more_entries_than_the_new_leader_is_replaced(fresh:
     host.close()
 
 
+@pytest.mark.slow
 def test_unclean_election_can_be_enabled_on_a_leaderless_partition() -> None:
     host = Host(25, topic={"flush": "interval", "flush_interval_ms": 2_000})
     host.produce(3)

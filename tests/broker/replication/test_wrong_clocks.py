@@ -70,7 +70,7 @@ def at_rest(world: CoordinatedWorld) -> None:
     rest(world, 8)
 
 
-@pytest.mark.quick_cases("wrong_for_a_moment")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "happens", [wrong_for_a_moment, behind_since_the_start, set_right_while_nothing_ran, at_rest]
 )
@@ -105,6 +105,7 @@ def test_log_time_advances_when_a_clock_is_set_back() -> None:
         assert world.replica(world.leader()).machine.log_start == 1
 
 
+@pytest.mark.slow
 def test_records_expire_despite_repeated_restarts_of_all_brokers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -42,6 +42,7 @@ def led_by(world: World, broker: int) -> int:
     return next(partition for partition in range(3) if world.leader(partition) == broker)
 
 
+@pytest.mark.slow
 def test_a_long_poll_is_woken_by_the_commit(world: World) -> None:
     leader = world.leader()
     reader, writer = world.dial(leader), world.dial(leader)
@@ -56,6 +57,7 @@ def test_a_long_poll_is_woken_by_the_commit(world: World) -> None:
     assert world.loop.time() - before < 0.5
 
 
+@pytest.mark.slow
 def test_a_long_poll_does_not_show_what_is_not_committed(world: World) -> None:
     leader = world.leader()
     reader, writer = world.dial(leader), world.dial(leader)
@@ -70,6 +72,7 @@ def test_a_long_poll_does_not_show_what_is_not_committed(world: World) -> None:
     assert not produced.done()
 
 
+@pytest.mark.slow
 def test_a_fetch_ends_where_the_committed_log_ends(world: World) -> None:
     """The uncommitted entries in the leader's log may still be lost."""
     leader = world.leader()
@@ -90,6 +93,7 @@ def test_a_fetch_ends_where_the_committed_log_ends(world: World) -> None:
     assert all(isinstance(each.exception(), LeadershipLost) for each in doubtful)
 
 
+@pytest.mark.slow
 def test_a_long_poll_returns_nothing_on_timeout(world: World) -> None:
     leader = world.leader()
     reader = world.dial(leader)
@@ -100,6 +104,7 @@ def test_a_long_poll_returns_nothing_on_timeout(world: World) -> None:
     assert not world.replica(leader).readers_waiting, "the expired poll should no longer be registered"
 
 
+@pytest.mark.slow
 def test_the_wait_time_of_a_fetch_is_capped(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetch, "WAIT_MS_MAX", 3_000)
     leader = world.leader()
@@ -113,6 +118,7 @@ async def send_and_forget(connection: RpcConnection, request: FetchRequest) -> N
     connection.request(request).add_done_callback(lambda future: future.exception())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_ms", [0, -1])
 def test_a_fetch_without_a_wait_time_returns_immediately(world: World, wait_ms: int) -> None:
     reader = world.dial(world.leader())
@@ -122,6 +128,7 @@ def test_a_fetch_without_a_wait_time_returns_immediately(world: World, wait_ms: 
     assert world.loop.time() - before < 0.1
 
 
+@pytest.mark.slow
 def test_available_records_are_returned_immediately_regardless_of_the_wait_time(world: World) -> None:
     connection = world.dial(world.leader())
     world.written(connection, batch(b"there"))
@@ -159,6 +166,7 @@ def test_the_rows_of_several_partitions_follow_one_another_in_the_payload() -> N
         assert values_of(payload[ends[0] :]) == [b"0", b"x"]
 
 
+@pytest.mark.slow
 def test_one_bad_partition_does_not_spoil_the_others(world: World) -> None:
     leader = world.leader()
     mine = led_by(world, leader)
@@ -178,6 +186,7 @@ def test_one_bad_partition_does_not_spoil_the_others(world: World) -> None:
     assert values_of(payload) == [b"good"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 0, -5])
 def test_at_least_one_batch_is_returned_regardless_of_the_limit(world: World, limit: int) -> None:
     connection = world.dial(world.leader())
@@ -204,6 +213,7 @@ def test_bytes_max_is_shared_by_the_partitions() -> None:
         )
 
 
+@pytest.mark.slow
 def test_a_leader_that_steps_down_completes_its_long_polls(world: World) -> None:
     leader = world.leader()
     reader = world.dial(leader)
@@ -216,6 +226,7 @@ def test_a_leader_that_steps_down_completes_its_long_polls(world: World) -> None
     assert world.loop.time() - before < 10.0
 
 
+@pytest.mark.slow
 def test_a_deleted_topic_answers_its_long_polls(world: World) -> None:
     leader = world.leader()
     poll = world.ask(world.dial(leader), world.fetch_request(0, wait_ms=25_000))
@@ -227,6 +238,7 @@ def test_a_deleted_topic_answers_its_long_polls(world: World) -> None:
     assert world.loop.time() - before < 5.0
 
 
+@pytest.mark.slow
 def test_a_long_poll_is_cleaned_up_when_its_connection_breaks(world: World) -> None:
     leader = world.leader()
     reader, writer = world.dial(leader), world.dial(leader)
@@ -263,6 +275,7 @@ def value_at(number: int) -> bytes:
     return b"%d-" % number + b"v" * 2_000
 
 
+@pytest.mark.slow
 def test_records_that_are_only_on_disk_are_read_with_any_size_limit() -> None:
     with cold_world() as world:
         assert world.replica(0).log.try_read(0, 10, 1 << 20) is None, (
@@ -309,6 +322,7 @@ def test_damage_in_a_segment_is_an_error_of_that_partition_only() -> None:
 # -- offsets -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_offsets_are_listed_by_position_and_by_time() -> None:
     with cold_world() as world:
         connection = world.dial(0)

@@ -178,6 +178,7 @@ def test_partitions_beyond_the_session_limit_are_answered_immediately(
     assert caplog.text.count("more partitions than fetch sessions can remember") == 1
 
 
+@pytest.mark.slow
 def test_lost_leadership_is_reported_once() -> None:
     with World(brokers=3) as world:
         leader = world.leader()
@@ -215,6 +216,7 @@ def test_a_request_without_a_session_leaves_nothing_behind(world: World) -> None
     assert remembered(world) == 0
 
 
+@pytest.mark.slow
 def test_lost_leadership_is_reported_even_if_the_leader_never_served(monkeypatch: pytest.MonkeyPatch) -> None:
     """A consumer can already wait on a newly elected leader that has not begun to serve. If that leader is
     deposed, the consumer must still be notified.

@@ -11,6 +11,7 @@ from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World
 
 
+@pytest.mark.slow
 def test_a_broker_returns_topics_only_if_something_has_changed() -> None:
     with World(brokers=3) as world:
         leader = world.leader()
@@ -61,6 +62,7 @@ def test_a_leader_whose_broker_is_learned_late_counts_as_a_change() -> None:
         assert after.topics[0].partitions[0].leader == leader
 
 
+@pytest.mark.slow
 def test_a_client_learns_of_a_new_leader_without_further_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     merged: list[int] = []
     merge = MetadataCache.merge

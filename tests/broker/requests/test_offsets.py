@@ -64,6 +64,7 @@ def test_records_that_were_removed_are_not_found() -> None:
             assert found(world, connection, 1_001, 4_000) == expected
 
 
+@pytest.mark.slow
 def test_lookups_work_in_batches_written_by_other_clients() -> None:
     for name in ("gzip", "snappy, framed"):
         assert find_time(foreign(name), 1_000) == (0, 1_000)

@@ -47,6 +47,7 @@ def numbered(sequence: int, *values: bytes, producer: int = 7, epoch: int = 1) -
     return batch(*(values or (b"%d" % sequence,)), producer=producer, epoch=epoch, sequence=sequence)
 
 
+@pytest.mark.slow
 def test_a_batch_is_answered_with_its_offset_once_it_is_committed(world: World) -> None:
     leader = world.leader()
     connection = world.dial(leader)
@@ -56,6 +57,7 @@ def test_a_batch_is_answered_with_its_offset_once_it_is_committed(world: World) 
     assert world.fetched(connection) == [b"a", b"b", b"c"]
 
 
+@pytest.mark.slow
 def test_a_follower_returns_a_leader_hint_and_writes_nothing(world: World) -> None:
     leader = world.leader()
     with pytest.raises(NotLeader) as caught:
@@ -66,6 +68,7 @@ def test_a_follower_returns_a_leader_hint_and_writes_nothing(world: World) -> No
     assert world.written(world.dial(leader), batch(b"a")) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bad", "error"),
     [
@@ -98,6 +101,7 @@ def test_out_of_order_duplicate_and_fenced_batches_are_detected(
     assert world.written(connection, numbered(7)) == 7
 
 
+@pytest.mark.slow
 def test_each_of_the_last_five_batches_sent_again_is_answered_with_its_first_offset(world: World) -> None:
     """The next leader recognizes the duplicates too."""
     leader = world.leader()
@@ -116,6 +120,7 @@ def test_each_of_the_last_five_batches_sent_again_is_answered_with_its_first_off
     assert world.fetched(connection) == [b"%d" % sequence for sequence in range(8)]
 
 
+@pytest.mark.slow
 def test_duplicates_are_detected_after_a_restart_from_a_snapshot() -> None:
     with World(topic_config={"segment_bytes": 64 << 10}) as world:
         connection = world.dial(world.leader())
@@ -136,6 +141,7 @@ def test_duplicates_are_detected_after_a_restart_from_a_snapshot() -> None:
         assert world.written(connection, numbered(7)) == 7
 
 
+@pytest.mark.slow
 def test_duplicates_are_detected_after_uncommitted_batches_are_truncated(world: World) -> None:
     """Two uncommitted batches are removed from the old leader's log, and from its state of the producer."""
     old = world.leader()
@@ -156,6 +162,7 @@ def test_duplicates_are_detected_after_uncommitted_batches_are_truncated(world: 
     assert world.written(connection, numbered(8)) == 8
 
 
+@pytest.mark.slow
 def test_a_duplicate_of_a_batch_in_flight_waits_for_the_original(world: World) -> None:
     leader = world.leader()
     first, second = world.dial(leader), world.dial(leader)
@@ -175,6 +182,7 @@ def test_a_duplicate_of_a_batch_in_flight_waits_for_the_original(world: World) -
     assert world.fetched(world.dial(world.leader())) == [b"once", b"twice"]
 
 
+@pytest.mark.slow
 def test_a_leader_that_steps_down_reports_in_flight_batches_as_indeterminate(world: World) -> None:
     """Both the original and its waiting duplicate are indeterminate. A batch that arrives later is definitely
     not written.
@@ -201,6 +209,7 @@ def test_a_leader_that_steps_down_reports_in_flight_batches_as_indeterminate(wor
     assert world.fetched(world.dial(following)) == [b"doubtful"]
 
 
+@pytest.mark.slow
 def test_a_batch_for_a_partition_without_a_local_replica_is_rejected(world: World) -> None:
     connection = world.dial(world.leader())
     for topic_id, partition in ((b"?" * 16, 0), (world.topic_id, 1), (world.topic_id, -1)):
@@ -220,6 +229,7 @@ def test_a_batch_above_the_topics_limit_is_refused() -> None:
         assert world.written(connection, batch(b"x" * 1_900)) == 0
 
 
+@pytest.mark.slow
 def test_an_entry_of_a_later_leader_does_not_acknowledge_the_batch_it_replaced(world: World) -> None:
     """The new leader commits a different entry at the index of the old leader's pending batch. When the old
     leader learns that this index is committed, it must not acknowledge the batch.
@@ -286,6 +296,7 @@ def test_a_leader_may_learn_of_its_successor_and_receive_its_entries_at_once(wor
     assert world.fetched(world.dial(world.leader())) == [b"both have this", b"in its place", b"and after"]
 
 
+@pytest.mark.slow
 def test_too_many_bytes_in_flight_raise_busy_until_they_are_committed() -> None:
     with World(config=BrokerConfig(uncommitted_bytes_max=1 << 20)) as world:
         leader = world.leader()
@@ -301,6 +312,7 @@ def test_too_many_bytes_in_flight_raise_busy_until_they_are_committed() -> None:
         assert world.written(world.dial(world.leader()), batch(b"room again")) == 3
 
 
+@pytest.mark.slow
 def test_a_batch_without_acks_is_written_or_dropped_without_a_response(world: World) -> None:
     leader = world.leader()
     connection = world.dial(leader)
@@ -327,6 +339,7 @@ def test_a_killed_leader_breaks_the_connection_and_the_outcome_is_indeterminate(
     assert not world.loop.is_alive(broker_name(leader))
 
 
+@pytest.mark.slow
 def test_log_time_does_not_stop_when_the_clock_is_set_back(world: World) -> None:
     """Timeouts are measured in log time, the clock that the leader stores in entries. When that clock
     stopped, a transaction stayed open for an hour (simulator seed 600376).

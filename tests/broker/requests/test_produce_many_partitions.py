@@ -123,6 +123,7 @@ def test_a_single_batch_request_fails_as_a_whole(world: World) -> None:
         world.written(world.dial(0), batch(b"?"), 9)
 
 
+@pytest.mark.slow
 def test_a_partition_without_a_quorum_does_not_delay_the_results_of_others() -> None:
     with World(3, partitions=PARTITIONS) as world:
         leader = world.leader(0)

@@ -153,6 +153,7 @@ def test_thousands_of_acls_do_not_stall_the_broker(world: World) -> None:
     assert world.call(connection, exact)[0].removed == [*([acl] for acl in many), [many[0]]]
 
 
+@pytest.mark.slow
 def test_users_need_permission_except_for_their_own_password(world: World) -> None:
     trusted, ann = dial(world), dial(world, "User:ann")
     for name in ("ann", "bob"):

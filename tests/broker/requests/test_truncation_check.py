@@ -108,7 +108,7 @@ def test_a_consumer_resumes_at_the_point_of_divergence(
     host.close()
 
 
-@pytest.mark.quick_cases("the log is shorter")
+@pytest.mark.slow
 @pytest.mark.parametrize("fresh", [1, 20], ids=["the log is shorter", "the log has grown again"])
 def test_with_reset_policy_none_log_truncated_is_raised_until_a_seek(fresh: int) -> None:
     host, reader = shortened("none")
@@ -123,6 +123,7 @@ def test_with_reset_policy_none_log_truncated_is_raised_until_a_seek(fresh: int)
     host.close()
 
 
+@pytest.mark.slow
 def test_a_consumer_waiting_at_a_truncated_end_is_notified_immediately() -> None:
     host, reader = shortened("none")
     with pytest.raises(LogTruncated):
@@ -131,6 +132,7 @@ def test_a_consumer_waiting_at_a_truncated_end_is_notified_immediately() -> None
     host.close()
 
 
+@pytest.mark.slow
 def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records() -> None:
     """A program that keeps its offsets in a database seeks to an offset without a leader epoch, so the broker
     cannot detect the truncation for it.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 import raftlog
 from raftlog.client.admin.activity import activity_of
 from raftlog.client.admin.descriptions import GroupDescription
@@ -11,6 +13,7 @@ from raftlog.client.log import Log
 from raftlog.testing import LocalCluster
 
 
+@pytest.mark.slow
 def test_describing_all_groups_matches_describing_each_one() -> None:
     with LocalCluster() as cluster:
         log = cluster.log

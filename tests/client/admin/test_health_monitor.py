@@ -100,6 +100,7 @@ def keep(record, state):
     state.value = record.value.decode() or None
 
 
+@pytest.mark.slow
 def test_the_size_of_keyed_state_is_a_metric(world):
     def write(values):
         async def write():

@@ -30,6 +30,7 @@ def grow(world, topic, **options):
     return world.ask(lambda log: log.add_partitions(topic, 1, allow_key_reorder=True, **options))
 
 
+@pytest.mark.slow
 def test_a_compacted_topic_grows_only_while_it_is_empty_or_by_force(world):
     world.ask(lambda log: log.create_topic("users", 1, config={"cleanup_policy": "compact,delete"}))
     assert grow(world, "users") == 2
@@ -39,6 +40,7 @@ def test_a_compacted_topic_grows_only_while_it_is_empty_or_by_force(world):
     assert grow(world, "users", force=True) == 3
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_compacted_topic_has_no_old_values(world):
     for name, partitions in ("users", 3), ("users-6", 6):
         world.ask(lambda log, name=name, n=partitions: log.create_topic(name, n, config=COMPACT))
@@ -78,6 +80,7 @@ def test_event_time_without_state_and_similar_names_do_not_count(world):
     assert world.process(copy, event_time=ON_TIME).records_in == 2
 
 
+@pytest.mark.slow
 def test_a_new_group_on_a_copy_rebuilds_the_state(world):
     world.ask(lambda log: log.create_topic("in-5", 5))
     world.add("aabc")
@@ -87,6 +90,7 @@ def test_a_new_group_on_a_copy_rebuilds_the_state(world):
     assert sorted(world.values()) == ["a1", "a2", "a3", "b1", "c1"]
 
 
+@pytest.mark.slow
 def test_a_copy_with_event_time_makes_no_record_late(world):
     world.ask(lambda log: log.create_topic("in-3", 3))
     for second in range(3):

@@ -61,6 +61,7 @@ def follower_of(world):
     return min(world.cluster.brokers.keys() - {world.leader(), world.metadata_leader()})
 
 
+@pytest.mark.slow
 def test_a_healthy_partition_has_a_leader_and_followers_in_sync(world):
     cluster, topics = survey(world)
     states = topics[0].partitions[0].replica_states

@@ -21,6 +21,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_users_acls_and_quotas_can_be_changed(cluster: LocalCluster) -> None:
     log = cluster.log
     log.add_user("ann", "secret")
@@ -71,7 +72,7 @@ def test_invalid_password_is_not_echoed_in_the_error(cluster: LocalCluster) -> N
         assert "hidden" not in str(caught.value)
 
 
-@pytest.mark.quick_cases("2")
+@pytest.mark.slow
 @pytest.mark.parametrize("killed_after_ms", [0, 1, 2, 3, 5, 8])
 def test_a_leader_dies_while_a_user_is_added(killed_after_ms: int) -> None:
     """The caller sees success, whether or not the first attempt created the user."""

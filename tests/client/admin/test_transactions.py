@@ -11,6 +11,7 @@ from raftlog.errors import ConcurrentTransactions
 from tests.client.transaction_kit import OTHER, TXN, TransactionWorld
 
 
+@pytest.mark.slow
 def test_committing_transaction_with_an_exhausted_epoch_is_not_treated_as_hanging(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

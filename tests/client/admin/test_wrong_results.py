@@ -34,6 +34,7 @@ def world():
         assert why_not_ready(*world.survey()) == ""
 
 
+@pytest.mark.quick_cases("dropped_siblings")
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_finding_that_was_not_stored_is_reported_for_a_day(world, kind, monkeypatch):
     now = 1_800_000_000
@@ -69,6 +70,7 @@ def test_a_repeated_finding_is_logged_only_once_for_each_time_that_it_was_seen(w
     assert world.kinds() == []
 
 
+@pytest.mark.quick_cases("1-2", "1.1")
 @pytest.mark.parametrize(
     "ids", ["2-1", "1-2", "1-0", ["1-1", "7-1"], "1", 1, 1.1, None, b"1-1", "1-" + "9" * 19]
 )

@@ -84,6 +84,7 @@ def test_aborted_records_are_never_seen() -> None:
         with_table(world, work)
 
 
+@pytest.mark.slow
 def test_table_includes_added_partitions() -> None:
     async def work(log: aio.Log, producer: aio.Producer, table: aio.Table) -> None:
         await (await producer.send(TOPIC, b"old", key=b"k", partition=0))
@@ -102,6 +103,7 @@ def test_table_includes_added_partitions() -> None:
         with_table(world, work)
 
 
+@pytest.mark.slow
 def test_a_topic_that_is_created_again_has_none_of_the_old_rows() -> None:
     async def work(log: aio.Log, producer: aio.Producer, table: aio.Table) -> None:
         await table.catch_up(await (await producer.send(TOPIC, b"v", key=b"old")))

@@ -48,6 +48,7 @@ def consume(world: GroupWorld, work: Any, node: str = "one") -> Any:
     return world.run(run(), node=node)
 
 
+@pytest.mark.slow
 def test_processed_records_are_committed_periodically(world: GroupWorld) -> None:
     async def work(consumer: aio.Consumer) -> list[int | None]:
         found = []
@@ -64,6 +65,7 @@ def test_processed_records_are_committed_periodically(world: GroupWorld) -> None
     assert committed(world) == 40, "closing should commit the remaining records"
 
 
+@pytest.mark.slow
 def test_an_iteration_commits_what_it_has_returned(world: GroupWorld) -> None:
     async def work(consumer: aio.Consumer) -> None:
         async for record in consumer.records():
@@ -74,6 +76,7 @@ def test_an_iteration_commits_what_it_has_returned(world: GroupWorld) -> None:
     assert committed(world) == 42
 
 
+@pytest.mark.slow
 def test_unprocessed_records_are_redelivered_after_an_exception(world: GroupWorld) -> None:
     async def work(consumer: aio.Consumer) -> None:
         await consumer.poll(10)
@@ -88,6 +91,7 @@ def test_unprocessed_records_are_redelivered_after_an_exception(world: GroupWorl
     assert consume(world, again, "two") == 0
 
 
+@pytest.mark.slow
 def test_new_owner_of_a_partition_resumes_after_the_processed_records(world: GroupWorld) -> None:
     async def slow(consumer: aio.Consumer) -> list[int]:
         seen: list[int] = []
@@ -113,6 +117,7 @@ def test_new_owner_of_a_partition_resumes_after_the_processed_records(world: Gro
     assert (begun, found) == (0, list(range(10, 100)))
 
 
+@pytest.mark.slow
 def test_rebalance_between_active_members_causes_no_duplicates() -> None:
     with GroupWorld(partitions=4) as world:
         world.produce(0, 400)
@@ -132,6 +137,7 @@ def test_rebalance_between_active_members_causes_no_duplicates() -> None:
         assert len(seen) == len(set(seen)) == 400
 
 
+@pytest.mark.slow
 def test_cancelled_polls_are_not_committed(world: GroupWorld) -> None:
     """The polls are cancelled at arbitrary points, as Ctrl-C would do."""
 
@@ -203,7 +209,7 @@ def committed_before_processing(world: GroupWorld, settings: dict[str, Any]) -> 
     return world.run(run(), node="one"), committed(world)
 
 
-@pytest.mark.quick_cases("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [True, "true"])
 def test_kafkas_dotted_name_commits_after_processing(world: GroupWorld, value: object) -> None:
     assert committed_before_processing(world, {"enable.auto.commit": value}) == (0, 10)
@@ -242,6 +248,7 @@ async def poll_tables_for_long(consumer: aio.Consumer) -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [iterate, iterate_with_idle_timeout, poll_for_long, poll_tables_for_long])
 def test_a_waiting_consumer_commits(world: GroupWorld, read: Any) -> None:
     async def work(consumer: aio.Consumer) -> int | None:
@@ -257,6 +264,7 @@ def test_a_waiting_consumer_commits(world: GroupWorld, read: Any) -> None:
     assert consume(world, work) == 100
 
 
+@pytest.mark.slow
 def test_the_record_that_ends_a_wait_is_not_committed_while_it_is_processed(world: GroupWorld) -> None:
     async def work(consumer: aio.Consumer) -> int | None:
         async def send_later() -> None:

@@ -61,6 +61,7 @@ def test_a_consumer_that_cannot_catch_up_fails(world, monkeypatch):
         read(world)
 
 
+@pytest.mark.slow
 def test_a_table_is_not_exposed_while_a_key_is_missing(world, monkeypatch):
     monkeypatch.setattr(table_follower, "RECORDS_PER_STEP", 1)
     visible = []

@@ -127,7 +127,7 @@ def in_time(work: Callable[[], bool]) -> bool:
     return outcome[0]
 
 
-@pytest.mark.quick_cases("poll-None")
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", [None, "at-most-once"])
 @pytest.mark.parametrize("use", [poll, iterate])
 def test_interrupt_at_any_point_skips_no_record(
@@ -151,7 +151,7 @@ def test_interrupt_at_any_point_skips_no_record(
     assert hits > len(points[::SAMPLE]) / 2
 
 
-@pytest.mark.quick_cases("commit-poll", "close-iterate")
+@pytest.mark.quick_cases("close-iterate")
 @pytest.mark.parametrize("use", [poll, iterate])
 @pytest.mark.parametrize("method", ["commit", "close"])
 def test_signal_handler_can_use_the_consumer_or_gets_a_clear_error(

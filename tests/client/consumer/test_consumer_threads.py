@@ -86,6 +86,7 @@ def test_two_threads_share_the_partitions_and_one_takes_over(log: Log) -> None:
     wait_until(lambda: log.describe_group(GROUP).state == "empty")
 
 
+@pytest.mark.slow
 def test_closing_from_another_thread_leaves_the_group(log: Log) -> None:
     consumer = log.consumer(TOPIC, group=GROUP, on_revoked=lambda partitions: None)
     read = 0
@@ -112,6 +113,7 @@ def test_closing_from_another_thread_leaves_the_group(log: Log) -> None:
     assert log.describe_group(GROUP).state == "empty"
 
 
+@pytest.mark.quick_cases("at-most-once")
 @pytest.mark.parametrize("semantics", ["at-least-once", "at-most-once"])
 def test_an_iteration_ends_at_a_close_from_another_thread_and_loses_nothing(log: Log, semantics: str) -> None:
     """With at-most-once, records are committed before they are returned. The iteration must return those
@@ -131,6 +133,7 @@ def test_an_iteration_ends_at_a_close_from_another_thread_and_loses_nothing(log:
         assert got == sum(each.committed or 0 for each in log.describe_group(GROUP).offsets)
 
 
+@pytest.mark.slow
 def test_groups_are_described_reset_and_deleted(log: Log) -> None:
     assert log.groups() == []
     with pytest.raises(UnknownGroup):

@@ -487,6 +487,7 @@ def test_log_truncation_is_reported(world: SimWorld) -> None:
 # -- faults --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_consumer_survives_leader_changes_lost_connections_and_errors(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 2)
 

@@ -22,6 +22,7 @@ async def drained(consumer: aio.Consumer) -> list[int]:
     return sorted(found)
 
 
+@pytest.mark.quick_cases("<lambda>-None-comes9")
 @pytest.mark.parametrize(
     ("first", "answer", "comes"),
     [
@@ -55,6 +56,7 @@ def test_first_call_before_poll_takes_effect(
         world.run(work(), node="one")
 
 
+@pytest.mark.slow
 def test_late_member_waits_for_its_assignment() -> None:
     with GroupWorld(partitions=2) as world:
         world.reader("one")

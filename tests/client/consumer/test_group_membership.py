@@ -41,6 +41,7 @@ def shared(*readers: Reader) -> list[int]:
 # -- sharing -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_members_share_the_partitions_and_read_everything_once() -> None:
     with GroupWorld() as world:
         world.produce(0, 100)
@@ -62,6 +63,7 @@ def test_members_share_the_partitions_and_read_everything_once() -> None:
         assert not two.errors
 
 
+@pytest.mark.slow
 def test_a_killed_members_partitions_are_taken_over_after_a_second() -> None:
     with GroupWorld() as world:
         one, two = world.reader("one"), world.reader("two")
@@ -74,6 +76,7 @@ def test_a_killed_members_partitions_are_taken_over_after_a_second() -> None:
         world.until(lambda: len(one.records) == 40)
 
 
+@pytest.mark.slow
 def test_broken_connection_does_not_disturb_the_group() -> None:
     with GroupWorld() as world:
         one, two = world.reader("one"), world.reader("two")
@@ -108,6 +111,7 @@ def test_coordinator_failover_is_invisible_to_members() -> None:
         assert not any(reader.errors for reader in readers)
 
 
+@pytest.mark.slow
 def test_group_reads_several_topics_including_a_recreated_one() -> None:
     with GroupWorld() as world:
         world.run(world.admin.create_topic("other", 2))
@@ -149,6 +153,7 @@ def member(world: GroupWorld, work: Any, node: str = "m", *topics: str, **settin
     return world.run(run(), node=node)
 
 
+@pytest.mark.slow
 def test_commit_covers_returned_records_and_not_prefetched_ones() -> None:
     with GroupWorld(1) as world:
         world.produce(0, 100)
@@ -185,6 +190,7 @@ def test_commit_covers_returned_records_and_not_prefetched_ones() -> None:
         member(world, third)
 
 
+@pytest.mark.slow
 def test_commit_after_seeking_back_rewinds_the_committed_offset(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -218,6 +224,7 @@ def test_commit_after_seeking_back_rewinds_the_committed_offset(
         member(world, work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reset", ["earliest", "latest", "none"])
 def test_without_a_committed_offset_the_reset_policy_applies(reset: str) -> None:
     with GroupWorld(2) as world:
@@ -237,6 +244,7 @@ def test_without_a_committed_offset_the_reset_policy_applies(reset: str) -> None
         member(world, work, auto_offset_reset=reset)
 
 
+@pytest.mark.slow
 def test_reading_until_the_end_covers_the_members_assignment() -> None:
     with GroupWorld() as world:
         world.produce(0, 100)
@@ -255,6 +263,7 @@ def test_reading_until_the_end_covers_the_members_assignment() -> None:
 # -- callbacks -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_callbacks_may_seek_and_commit_and_wait() -> None:
     with GroupWorld(2) as world:
         world.produce(0, 20)
@@ -307,6 +316,7 @@ def test_callback_error_is_raised_and_the_rebalance_still_completes() -> None:
 # -- slow or blocked user code -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_partitions_do_not_move_while_slow_user_code_processes_them() -> None:
     with GroupWorld() as world:
         one = world.reader("one", session_timeout_ms=6_000)
@@ -326,6 +336,7 @@ def test_partitions_do_not_move_while_slow_user_code_processes_them() -> None:
         assert not one.errors
 
 
+@pytest.mark.slow
 def test_member_idle_past_the_rebalance_timeout_loses_only_the_reassigned_partitions() -> None:
     with GroupWorld() as world:
         world.produce(0, 40)
@@ -370,6 +381,7 @@ def test_commit_that_is_too_late_for_some_partitions_applies_to_the_others() -> 
         assert world.offsets() == {each.partition: 10 for each in ALL if each not in two.assigned}
 
 
+@pytest.mark.slow
 def test_a_zombies_commit_is_refused_and_it_joins_again() -> None:
     with GroupWorld() as world:
         world.produce(0, 40)
@@ -422,6 +434,7 @@ def test_at_most_once_members_that_come_and_go_read_everything_exactly_once(seed
         assert not any(each.errors for each in everybody)
 
 
+@pytest.mark.slow
 def test_at_most_once_a_crash_may_lose_records_but_never_repeats_them() -> None:
     with GroupWorld(1) as world:
         world.produce(0, 100)
@@ -436,6 +449,7 @@ def test_at_most_once_a_crash_may_lose_records_but_never_repeats_them() -> None:
         assert lost <= set(range(got, got + 10)), "at most the records of one poll may be lost"
 
 
+@pytest.mark.slow
 def test_at_most_once_iteration_commits_only_the_records_it_returns() -> None:
     with GroupWorld(1) as world:
         world.produce(0, 50)
@@ -479,6 +493,7 @@ def test_at_most_once_returns_no_records_whose_commit_failed() -> None:
         assert two.values == [*range(10, 20)]
 
 
+@pytest.mark.slow
 def test_at_most_once_refetches_records_whose_commit_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     with GroupWorld(1) as world:
         world.produce(0, 10)
@@ -534,6 +549,7 @@ def test_group_operations_without_a_group_raise() -> None:
         world.run(work())
 
 
+@pytest.mark.slow
 def test_joining_a_full_group_raises_in_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftlog.broker.coordinators.group_coordinator.MEMBERS_MAX", 1)
     with GroupWorld(1) as world:

@@ -52,6 +52,7 @@ def suspend_over_a_deletion(world):
         world.expire_tombstones()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"auto_offset_reset": "none"}], ids=["default", "no reset"])
 def test_a_group_is_warned_once_and_continues(world, caplog, settings):
     consume(world)
@@ -64,6 +65,7 @@ def test_a_group_is_warned_once_and_continues(world, caplog, settings):
     assert "group g: compaction has removed tombstones of prices[0] between offsets 2 and 2" in warning
 
 
+@pytest.mark.slow
 def test_a_group_that_has_read_the_tombstone_is_not_warned(world, caplog):
     world.delete()
     consume(world)
@@ -72,6 +74,7 @@ def test_a_group_that_has_read_the_tombstone_is_not_warned(world, caplog):
     assert warnings_in(caplog) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["plain", "transaction"])
 def test_a_restart_during_the_first_read_is_no_alarm(world, caplog, commit):
     world.send(TOPIC, b"1", key=b"second")
@@ -106,6 +109,7 @@ def test_a_seek_to_an_offset_resumes_and_a_seek_to_a_time_begins(world, caplog):
     assert len(warnings_in(caplog)) == 1
 
 
+@pytest.mark.slow
 def test_a_table_reloads_and_never_shows_a_part_of_the_rows(world, caplog):
     table, seen = open_table(world), set()
     suspend_over_a_deletion(world)
@@ -117,6 +121,7 @@ def test_a_table_reloads_and_never_shows_a_part_of_the_rows(world, caplog):
     assert len(warnings_in(caplog)) == 1
 
 
+@pytest.mark.slow
 def test_a_table_that_has_missed_no_tombstone_does_not_reload(world, caplog):
     world.delete()
     table = open_table(world)
@@ -142,6 +147,7 @@ def test_a_table_reloads_below_feature_level_10_and_after_the_upgrade(world, mon
     assert replica.machine.compacted.removed_tombstones_end > 3
 
 
+@pytest.mark.slow
 def test_a_consumer_works_with_a_broker_that_says_nothing_about_tombstones(world, caplog, monkeypatch):
     monkeypatch.setattr(fetch, "removed_tombstones", lambda *_: None)
     consume(world)

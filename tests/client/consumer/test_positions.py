@@ -16,6 +16,7 @@ from tests.client.processing.test_process_loop import ProcessWorld
 from tests.client.transaction_kit import OTHER
 
 
+@pytest.mark.slow
 def test_at_most_once_has_no_duplicates_if_another_task_closes_the_consumer() -> None:
     """Regression test: closing committed the current position, but the iterator kept returning the rest of
     the batch.
@@ -51,6 +52,7 @@ def test_at_most_once_has_no_duplicates_if_another_task_closes_the_consumer() ->
         assert not set(one) & set(two)
 
 
+@pytest.mark.slow
 def test_on_revoked_can_commit_during_close() -> None:
     with GroupWorld(partitions=1) as world:
         world.produce(0, 10)
@@ -132,7 +134,7 @@ def test_seek_while_a_fetch_is_being_built_does_not_read_from_the_beginning(
         assert world.run(work(), node="one") == []
 
 
-@pytest.mark.quick_cases("True-exactly-once")
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", ["at-least-once", "exactly-once"])
 @pytest.mark.parametrize("dies", [False, True])
 def test_group_that_starts_at_latest_skips_no_record(semantics: str, dies: bool) -> None:
@@ -162,7 +164,7 @@ def test_group_that_starts_at_latest_skips_no_record(semantics: str, dies: bool)
         assert sorted(int(bytes(record.value)[1:-1]) for record in world.records(OTHER)) == [*range(12)]
 
 
-@pytest.mark.quick_cases("0.0", "0.005")
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0.0, 0.002, 0.005, 0.01])
 def test_initial_offset_commit_does_not_overwrite_the_users_commit(delay: float) -> None:
     with GroupWorld(partitions=1) as world:
@@ -184,6 +186,7 @@ def test_initial_offset_commit_does_not_overwrite_the_users_commit(delay: float)
         assert world.offsets() == {0: 5}
 
 
+@pytest.mark.slow
 def test_a_group_that_begins_at_the_end_reads_new_partitions_from_their_beginning() -> None:
     """Regression test: the group discovered the new partitions only after records had been written to
     them.

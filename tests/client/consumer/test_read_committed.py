@@ -88,6 +88,7 @@ def test_open_transaction_holds_back_later_records() -> None:
         world.run(work())
 
 
+@pytest.mark.slow
 def test_aborted_records_are_hidden_and_committed_ones_of_the_same_producer_are_not() -> None:
     with GroupWorld(1) as world:
 
@@ -111,7 +112,7 @@ def test_aborted_records_are_hidden_and_committed_ones_of_the_same_producer_are_
         world.run(work())
 
 
-@pytest.mark.slow_cases("1024")
+@pytest.mark.slow
 @pytest.mark.parametrize("bytes_max", [1 << 10, 1 << 20])
 def test_long_run_of_aborted_batches_does_not_stall_the_consumer(bytes_max: int) -> None:
     with GroupWorld(1) as world:
@@ -137,6 +138,7 @@ def test_long_run_of_aborted_batches_does_not_stall_the_consumer(bytes_max: int)
         world.run(work())
 
 
+@pytest.mark.slow
 def test_offsets_that_a_transaction_commits_are_awaited() -> None:
     """A member that takes over a partition waits for any open transaction with pending offsets for it
     (KIP-447).

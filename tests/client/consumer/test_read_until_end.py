@@ -30,6 +30,7 @@ def until_the_end(world: GroupWorld, node: str) -> tuple[list[int], asyncio.Task
     return found, world.loop.run_as(node, work())
 
 
+@pytest.mark.slow
 def test_late_member_reads_its_reassigned_partitions_to_the_end() -> None:
     with GroupWorld(2) as world:
         world.produce(0, 300, partitions=[1])

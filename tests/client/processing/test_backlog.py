@@ -61,6 +61,7 @@ def number(record: Record, state: KeyState | None = None) -> bytes:
     return b"%d" % (state.value - 1)
 
 
+@pytest.mark.slow
 @with_and_without_state
 def test_transactions_grow_up_to_the_limit(world: StateWorld, sizes: list[int], state: Any) -> None:
     steps: list[str] = []
@@ -84,6 +85,7 @@ def test_some_settings_keep_one_batch_in_each_transaction(settings: dict[str, An
     assert not transaction_budget.TransactionBudget(ProcessConfig(**settings)).is_enabled
 
 
+@pytest.mark.slow
 @with_and_without_state
 def test_large_outputs_or_large_state_end_a_transaction(
     world: StateWorld, sizes: list[int], state: Any, monkeypatch: pytest.MonkeyPatch
@@ -147,6 +149,7 @@ def test_finished_batches_do_not_wait_for_a_later_one(
     world.ask(work)
 
 
+@pytest.mark.slow
 @with_and_without_state
 def test_a_stop_finishes_only_the_current_batch(world: StateWorld, state: Any) -> None:
     async def work(log: aio.Log) -> None:
@@ -177,6 +180,7 @@ def test_finished_batches_are_committed_before_a_rebalance(
     assert (sizes[:3], len(called)) == ([5, 20, 10], 120)
 
 
+@pytest.mark.slow
 def test_a_dead_letter_shares_the_transaction_of_its_neighbours(world: StateWorld, sizes: list[int]) -> None:
     world.process(lambda record: 1 // 0 if record.offset == 31 else record.value)
     assert (world.values("in.dead"), world.values()) == (["31"], NUMBERS[:31] + NUMBERS[32:])

@@ -47,6 +47,7 @@ def at(*times, key=b"k"):
 # -- late records and failed windows -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_late_records_name_their_origin_and_are_logged_without_flooding(world, caplog):
     world.write(at(1500, 1200, *[900] * 50))
     stats = world.process(COUNT, event_time=ON_TIME, batch_records=5)
@@ -85,7 +86,7 @@ def test_late_records_after_an_idle_upstream_partition_mention_idle(stages, capl
     assert "EventTime(idle=...)" in message
 
 
-@pytest.mark.quick_cases("1s-8", "2s-9")
+@pytest.mark.quick_cases("1s-8")
 @pytest.mark.parametrize("level", [8, 9])
 @pytest.mark.parametrize("size", ["1s", "2s"])
 def test_a_window_that_cannot_be_written_affects_no_other(monkeypatch, level, size):
@@ -105,6 +106,7 @@ def test_a_window_that_cannot_be_written_affects_no_other(monkeypatch, level, si
         )
 
 
+@pytest.mark.slow
 def test_hold_keeps_old_outputs_from_being_late_in_the_next_stage(stages):
     def keep(record, state):
         state.value, state.timer_ms = record.timestamp_ms, record.timestamp_ms + 5000
@@ -154,6 +156,7 @@ def test_the_advised_regrouping_keeps_the_event_time_settings_of_a_join(world):
 # -- timers --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_periodic_timer_fires_for_every_tick_and_ends_with_a_drain(world):
     def start(record, state):
         if record.key == b"meter":
@@ -170,6 +173,7 @@ def test_a_periodic_timer_fires_for_every_tick_and_ends_with_a_drain(world):
     ]
 
 
+@pytest.mark.slow
 def test_a_timer_that_is_set_to_its_own_time_does_not_loop(world):
     def again(key, state):
         state.timer_ms = state.fired_ms
@@ -198,6 +202,7 @@ def test_a_timer_before_the_first_watermark_counts_from_the_record(stages):
 # -- idle and stalled inputs ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_an_idle_input_does_not_hold_back_a_join(world):
     world.ask(lambda log: log.create_topic("table"))
     world.write(at(0), "table")
@@ -208,6 +213,7 @@ def test_an_idle_input_does_not_hold_back_a_join(world):
     assert [each[1] for each in world.windows()] == [0, *range(DAY, DAY + 4000, 1000)]
 
 
+@pytest.mark.slow
 def test_an_idle_partition_does_not_hold_back_the_next_stage(stages):
     stages.write(at(0), partition=0)
     stages.start(regroup, "first", FIRST, event_time=EventTime(0, idle="2s", forward=True))
@@ -311,6 +317,7 @@ def test_a_drain_waits_for_the_partitions_of_a_dead_member():
         assert len(world.windows()) == 2
 
 
+@pytest.mark.slow
 def test_a_drain_waits_for_records_behind_an_open_transaction(world):
     async def drain(log):
         async with log.producer(transactional_id="slow") as producer, producer.transaction() as txn:
@@ -325,6 +332,7 @@ def test_a_drain_waits_for_records_behind_an_open_transaction(world):
     assert world.windows() == [(b"k", 0, 1000, 2)]
 
 
+@pytest.mark.slow
 def test_a_drain_can_be_repeated_but_a_new_record_stops_the_next_run(world):
     world.write(at(0))
     for _ in range(2):
@@ -378,7 +386,7 @@ def test_the_last_progress_is_found_behind_aborted_records(world):
 # -- what the state belongs to -------------------------------------------------------------------------------
 
 
-@pytest.mark.quick_cases("tumbling(size=2000ms)", "hopping(size=1000ms, step=500ms)")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "other",
     [
@@ -404,6 +412,7 @@ def expire(record, state):
     state.value, state.timer_ms = 1, max(state.watermark_ms, record.timestamp_ms) + DAY
 
 
+@pytest.mark.quick_cases("None-after1-timers that follow the wall clock")
 @pytest.mark.parametrize(
     ("before", "after", "problem"),
     [(ON_TIME, None, "timers in event time"), (None, ON_TIME, "timers that follow the wall clock")],
@@ -439,7 +448,7 @@ def test_state_without_timers_may_change_its_clock(world):
     assert world.values() == ["a1", "a2", "a3"]
 
 
-@pytest.mark.quick_cases("serdes0-8", "serdes1-9")
+@pytest.mark.quick_cases("serdes1-9")
 @pytest.mark.parametrize("level", [8, 9])
 @pytest.mark.parametrize("serdes", [(serde.json, serde.string), (serde.string, serde.json)])
 def test_open_windows_cannot_change_their_serde(monkeypatch, level, serdes):
@@ -502,6 +511,7 @@ def leave_state_of_release_1_1(world, entry):
     world.write([(b"ka", entry, 0), (b"p", json.dumps(progress).encode(), 0)], "g.state")
 
 
+@pytest.mark.slow
 def test_old_state_adopts_its_first_window_and_windows_without_a_timer_close(world):
     leave_state_of_release_1_1(world, b" [[0,1000,2],[1000,2000,3]]")
     world.process(COUNT, event_time=ON_TIME)

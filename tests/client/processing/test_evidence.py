@@ -67,7 +67,7 @@ BURSTS = {
 }
 
 
-@pytest.mark.quick_cases("deserializer-1")
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [1, 0])
 @pytest.mark.parametrize("name", BURSTS)
 def test_a_burst_of_malformed_records_causes_no_long_wait(world, name, first):
@@ -79,6 +79,7 @@ def test_a_burst_of_malformed_records_causes_no_long_wait(world, name, first):
     assert world.loop.time() - began < 3
 
 
+@pytest.mark.slow
 def test_malformed_records_need_no_later_record_if_an_earlier_one_was_readable(world):
     world.numbers(range(21), bad=range(1, 21))
     world.start(echo, **JSON)
@@ -93,6 +94,7 @@ def test_tombstones_do_not_show_that_a_deserializer_works(world):
     assert world.keys("in.dead") == []
 
 
+@pytest.mark.quick_cases("as_of-{}")
 @pytest.mark.parametrize("bad_value", [b"<html>", b"{}"])
 @pytest.mark.parametrize("make", [lambda f: joins.interval(f, before="1m", after="1m"), joins.as_of])
 def test_a_join_continues_after_six_bad_records(world, make, bad_value):
@@ -106,6 +108,7 @@ def test_a_join_continues_after_six_bad_records(world, make, bad_value):
     assert world.keys()[:6] == list(range(6, 12))
 
 
+@pytest.mark.slow
 def test_a_trial_that_lacks_state_does_not_restart_the_search(world):
     """The record "use" fails until a later trial has set the state. That is not the end of an outage."""
 
@@ -150,6 +153,7 @@ def test_health_gives_advice_that_gets_past_a_run_of_bad_records(mode):
 # -- timers and windows --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [ConnectionRefusedError, RuntimeError])
 def test_records_are_no_witnesses_for_timers(world, error):
     def watch(record, state):
@@ -180,6 +184,7 @@ def test_windows_are_kept_while_their_key_function_is_broken(world, keys):
     assert sum(each[3] for each in world.windows()) == 6 * keys
 
 
+@pytest.mark.slow
 def test_a_broken_function_on_a_quiet_topic_costs_only_a_few_dead_letters(world):
     world.start(world.down_for(100, RuntimeError))
     for number in range(12):
@@ -199,6 +204,7 @@ def test_skipped_records_do_not_show_that_outputs_can_be_written(world):
 # -- network failures ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick_cases("True")
 @pytest.mark.parametrize("batches", [False, True])
 def test_skipped_records_do_not_show_that_a_service_is_up(world, batches):
     serve = world.down_for(30)
@@ -227,6 +233,7 @@ def calls_url(dead, output):
     return function
 
 
+@pytest.mark.quick_cases("None-plain")
 @pytest.mark.parametrize(
     "settings", [{}, {"state": State()}, {"order": "key"}], ids=["plain", "state", "key"]
 )
@@ -261,6 +268,7 @@ def test_a_lone_dead_url_becomes_a_dead_letter_after_minutes(world):
     assert world.keys("in.dead") == [0]
 
 
+@pytest.mark.quick_cases("value_serializer")
 @pytest.mark.parametrize("name", ["value_deserializer", "value_serializer"])
 def test_cached_schemas_do_not_show_that_a_registry_is_up(world, name):
     look_up = world.down_for(30)

@@ -54,6 +54,7 @@ timings = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @timings
 def test_an_outage_never_turns_a_good_record_into_a_dead_letter(threads, call_s):
     for seed in range(20):
@@ -68,6 +69,7 @@ def test_an_outage_never_turns_a_good_record_into_a_dead_letter(threads, call_s)
         assert run(400, threads, call_s, fails, seed)[0] == bad, f"seed {seed}"
 
 
+@pytest.mark.slow_cases("0.5-1-1-0.01", "0.5-1-8-0.01", "0.5-1-128-0.01")
 @timings
 @pytest.mark.parametrize(("per_second", "burst"), [(0.5, 1), (10, 1), (10, 20), (1000, 100)])
 def test_a_rate_limit_lets_nearly_all_records_through(threads, call_s, per_second, burst):
@@ -104,6 +106,7 @@ def test_random_failures_never_turn_a_good_record_into_a_dead_letter(threads, ca
     assert len(bad) <= 1
 
 
+@pytest.mark.quick_cases("1-0.01")
 @timings
 def test_bad_records_delay_the_pipeline_by_at_most_three_retries(threads, call_s):
     bad, seconds = run(10_000, threads, call_s, lambda number, _: number % 100 == 50)

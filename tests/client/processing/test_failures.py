@@ -144,6 +144,7 @@ class Pipeline(StateWorld):
         assert results == [(n, position * has_state) for position, n in enumerate(good, 1)]
 
 
+@pytest.mark.slow
 @cases(FAILURES)
 def test_an_outage_costs_no_dead_letters(mode, kind, caplog):
     with Pipeline(mode, kind) as pipeline:
@@ -166,6 +167,7 @@ def test_an_outage_costs_no_dead_letters(mode, kind, caplog):
     assert "the worker continues after" in caplog.text
 
 
+@pytest.mark.slow
 @cases(FAILURES)
 def test_bad_records_do_not_hold_up_good_ones(mode, kind):
     with Pipeline(mode, kind) as pipeline:
@@ -185,6 +187,7 @@ def test_a_run_of_bad_records_is_passed_although_only_one_good_record_follows(mo
         pipeline.check()
 
 
+@pytest.mark.quick_cases("key order-raises")
 @cases(FAILURES)
 def test_a_lone_bad_record_becomes_a_dead_letter_within_ten_seconds(mode, kind):
     with Pipeline(mode, kind) as pipeline:
@@ -235,6 +238,7 @@ def test_a_service_that_keeps_going_down_costs_no_dead_letters(mode, kind):
         pipeline.check()
 
 
+@pytest.mark.slow
 @cases()
 def test_a_few_bad_records_at_the_end_delay_it_by_seconds(mode, kind):
     with Pipeline(mode, kind) as pipeline:
@@ -288,6 +292,7 @@ def test_retry_later_understands_durations(delay, seconds):
     assert RetryLater(delay).delay == seconds
 
 
+@pytest.mark.slow
 @cases()
 def test_retry_later_pauses_the_worker_and_is_never_counted(mode, kind):
     with Pipeline(mode, kind) as pipeline:

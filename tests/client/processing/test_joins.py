@@ -160,6 +160,7 @@ def test_shuffled_records_give_the_result_of_a_nested_loop(kind: str) -> None:
     assert Counter((each.key, each.value.decode()) for each in driver.outputs) == expected
 
 
+@pytest.mark.slow
 @each_kind
 def test_the_work_for_a_record_does_not_grow_with_the_buffers_of_its_key(make: Any) -> None:
     def count_calls(buffered: int) -> int:
@@ -225,6 +226,7 @@ def world():
         yield world
 
 
+@pytest.mark.slow
 @each_kind
 def test_buffers_survive_a_restart_and_belong_to_their_sides(world: StateWorld, make: Any) -> None:
     world.write([(b"a", b"1", 100), (b"b", b"2", 100)])
@@ -236,7 +238,7 @@ def test_buffers_survive_a_restart_and_belong_to_their_sides(world: StateWorld, 
     assert world.values() == ["1+x", "2+none"]
 
 
-@pytest.mark.slow_cases("as_of")
+@pytest.mark.slow
 @each_kind
 def test_no_output_is_late_in_the_next_stage(world: StateWorld, make: Any) -> None:
     world.ask(lambda log: log.create_topic("counts", 1))
@@ -252,6 +254,7 @@ def test_no_output_is_late_in_the_next_stage(world: StateWorld, make: Any) -> No
     assert world.windows("counts") == [(b"all", at, at + 1, 1) for at in range(300)]
 
 
+@pytest.mark.quick_cases("as_of")
 @each_kind
 def test_only_the_record_for_which_the_function_fails_is_a_dead_letter(world: StateWorld, make: Any) -> None:
     world.write((b"a", b"%d" % number, number) for number in range(5))
@@ -281,6 +284,7 @@ def test_a_join_waits_for_the_upgrade(monkeypatch: pytest.MonkeyPatch, make: Any
         world.process(make(pair), names=(["in", "out"], None, "g"), event_time=EventTime(0))
 
 
+@pytest.mark.slow
 def test_a_running_join_continues_without_its_idle_table(world: StateWorld) -> None:
     world.write([(b"a", b"old", 0)], "right")
     world.start(joins.as_of(pair), names=NAMES, event_time=EventTime("1s", idle="5s"))

@@ -58,7 +58,7 @@ def world():
         yield world
 
 
-@pytest.mark.quick_cases("settings0", "settings2")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings", [{}, {"semantics": "at-least-once"}, {"semantics": "at-most-once"}, {"order": "key"}]
 )
@@ -71,12 +71,14 @@ def test_an_idle_processor_repeats_nothing(world, settings):
     assert world.process_all(**settings) == 0
 
 
+@pytest.mark.slow
 def test_a_run_without_records_protects_an_older_group(world):
     world.run(world.admin.commit_offsets(GROUP, {(TOPIC, 0): 3}))
     assert world.process_all() == 0
     assert world.groups_after_idling() == [GROUP]
 
 
+@pytest.mark.slow
 def test_a_reset_keeps_the_protection_and_a_deletion_ends_it(world):
     world.process_all()
     world.run(world.admin.reset_offsets(GROUP, TOPIC, {(TOPIC, 0): 2}))
@@ -86,6 +88,7 @@ def test_a_reset_keeps_the_protection_and_a_deletion_ends_it(world):
     assert world.groups_after_idling() == []
 
 
+@pytest.mark.slow
 def test_offsets_stay_in_a_topic_to_which_no_member_subscribes(world):
     world.process_all()
     world.run(world.admin.create_topic("other"))

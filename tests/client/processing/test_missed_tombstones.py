@@ -139,6 +139,7 @@ def test_no_order_is_joined_during_a_slow_rebuild(world, monkeypatch):
     assert world.values("out")[2:] == [b"none", b"old"]
 
 
+@pytest.mark.slow
 def test_a_new_join_has_nothing_to_rebuild(world, caplog):
     world.delete()
     world.expire_tombstones()
@@ -170,6 +171,7 @@ def copy_keys(world, settings, records_max=None):
     return work.stats.skipped
 
 
+@pytest.mark.slow_cases("exactly-once")
 @MODES
 def test_a_processor_counts_missed_tombstones_as_skipped_records(world, settings):
     assert copy_keys(world, settings) == 0
@@ -179,6 +181,7 @@ def test_a_processor_counts_missed_tombstones_as_skipped_records(world, settings
     assert world.values("out")[:3] == [b"gone", b"kept", b"filler"]
 
 
+@pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("is_read", [False, True])
 def test_a_processor_that_reads_a_queue_is_reported_if_it_had_not_finished_the_tombstone(world, is_read):
     copy_keys(world, {"order": "key"})
@@ -189,6 +192,7 @@ def test_a_processor_that_reads_a_queue_is_reported_if_it_had_not_finished_the_t
     assert losses(world) == ([] if is_read else [("g", 1)])
 
 
+@pytest.mark.slow
 def test_a_processor_that_restarts_during_its_first_read_has_skipped_nothing(world):
     world.send(TOPIC, b"1", key=b"second")
     world.delete()
@@ -206,6 +210,7 @@ def swap(record, state):
     return before
 
 
+@pytest.mark.slow
 def test_a_worker_that_compaction_overtakes_loads_its_state_again(monkeypatch, caplog):
     world = TombstoneWorld(storage=StorageConfig(journal_bytes=4 << 20, reserve_bytes=8 << 20))
     world.topics("orders", "out")

@@ -15,7 +15,7 @@ def broken(record):
     return record.valeu
 
 
-@pytest.mark.quick_cases("settings0-1-partition", "settings1-3-none")
+@pytest.mark.quick_cases("settings1-3-none")
 @pytest.mark.parametrize("order", ["partition", "none"])
 @pytest.mark.parametrize(("settings", "times"), [({}, 1), ({"retries": 2}, 3)])
 def test_at_most_once_calls_once_unless_retries_are_asked_for(order, settings, times):
@@ -31,7 +31,7 @@ def test_at_most_once_calls_once_unless_retries_are_asked_for(order, settings, t
     assert list(calls.values()) == [times] * 3
 
 
-@pytest.mark.slow_cases("none")
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_on_error_raise_stops_at_the_record_and_a_fixed_function_resumes_there(order):
     with ProcessWorld() as world:
@@ -43,6 +43,7 @@ def test_on_error_raise_stops_at_the_record_and_a_fixed_function_resumes_there(o
         assert sorted(world.read(OTHER)) == expected(20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("good", "is_told"), [(None, True), (b"1", False)])
 def test_a_warning_is_logged_if_every_record_has_failed(caplog, good, is_told):
     with ProcessWorld() as world:

@@ -38,7 +38,7 @@ def upper_all(records: list[Record]) -> list[bytes]:
     return [upper(each) for each in records]
 
 
-@pytest.mark.quick_cases("partition")
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ORDERS)
 def test_a_class_is_constructed_once_and_called_with_batches(world: ProcessWorld, order: str) -> None:
     loads, sizes = [], []
@@ -99,6 +99,7 @@ def test_stats_pickled_by_an_earlier_release_get_the_new_fields() -> None:
     assert (pickle.loads(pickle.dumps(stats)), stats.lag) == (ProcessStats(3), None)
 
 
+@pytest.mark.slow
 def test_an_incomplete_batch_waits_for_batch_ms(world: ProcessWorld) -> None:
     sizes: list[int] = []
     world.start(
@@ -115,7 +116,7 @@ def test_an_incomplete_batch_waits_for_batch_ms(world: ProcessWorld) -> None:
     assert sizes == [3]
 
 
-@pytest.mark.slow_cases("none")
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_bisecting_a_batch_finds_exactly_the_bad_records(world: ProcessWorld, order: str) -> None:
     def model(records: list[Record]) -> list[Any]:
@@ -164,7 +165,7 @@ def test_bad_records_that_finish_last_are_not_mistaken_for_a_broken_function(wor
     assert world.process(ask, threads=64).dead_letters == 12
 
 
-@pytest.mark.quick_cases("exactly-once")
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_calls_overlap_and_outputs_keep_their_order(world: ProcessWorld, semantics: str) -> None:
     rng, running = random.Random(1), Counter[str]()

@@ -36,7 +36,7 @@ def double(record, state=None):
     return Order(amount=2 * record.value.amount)
 
 
-@pytest.mark.quick_cases("settings0", "settings2")
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"order": "none"}, {"batch_size": 2}, {"state": State()}])
 def test_a_function_takes_and_returns_objects(world, settings):
     world.write([(b"k", b"not JSON", 0), (b"k", b'{"amount":3}', 0), (b"k", b'{"amount":4}', 0)])
@@ -66,6 +66,7 @@ def test_with_a_serializer_a_list_is_one_value_and_a_generator_several(world):
         world.process(lambda record: [Output(1)], names=("in", "out", "other"), **JSON)
 
 
+@pytest.mark.slow
 def test_a_window_and_its_timestamp_function_receive_objects(world):
     total = windows.tumbling("1s", lambda total, record: total + record.value["amount"], 0)
     time = EventTime(0, timestamp=lambda record: record.value["amount"] * 600)
@@ -108,6 +109,7 @@ def reverses_and_keeps_the_old_order(records):
     return results
 
 
+@pytest.mark.quick_cases("reverses_and_keeps_the_old_order")
 @pytest.mark.parametrize("function", [sorts_and_follows_the_new_order, reverses_and_keeps_the_old_order])
 def test_results_keep_their_records_if_the_function_reorders_its_list(world, function, caplog):
     world.process(function, batch_size=3)
@@ -117,6 +119,7 @@ def test_results_keep_their_records_if_the_function_reorders_its_list(world, fun
         world.process(function, names=("in", "out", "other"), batch_size=3, semantics="at-most-once")
 
 
+@pytest.mark.slow
 def test_a_failed_call_frees_its_memory_before_the_retry(world):
     class Tensor:
         pass

@@ -34,6 +34,7 @@ def world():
         yield world
 
 
+@pytest.mark.quick_cases("key-partition")
 @DIRECTIONS
 def test_the_group_continues_where_it_was(world, old, new):
     for order in (old, new, new):
@@ -43,7 +44,7 @@ def test_the_group_continues_where_it_was(world, old, new):
     assert numbers(world) == list(range(24))
 
 
-@pytest.mark.quick_cases("False-partition-none", "True-key-partition")
+@pytest.mark.quick_cases("True-key-partition")
 @DIRECTIONS
 @pytest.mark.parametrize("repeats", [False, True])
 def test_changing_the_order_back_requires_choosing_a_position(world, old, new, repeats):
@@ -58,6 +59,7 @@ def test_changing_the_order_back_requires_choosing_a_position(world, old, new, r
     assert numbers(world) == sorted([*range(18), *(range(6, 12) if repeats else ())])
 
 
+@pytest.mark.quick_cases("key-partition")
 @DIRECTIONS
 def test_ordered_and_unordered_workers_cannot_run_at_once(world, old, new):
     world.start(echo, order=old)
@@ -69,6 +71,7 @@ def test_ordered_and_unordered_workers_cannot_run_at_once(world, old, new):
     assert numbers(world) == list(range(12))
 
 
+@pytest.mark.slow
 def test_workers_that_start_together_notice_each_other(world):
     world.feed()
 

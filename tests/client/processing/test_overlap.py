@@ -43,7 +43,7 @@ class Watched:
         return most
 
 
-@pytest.mark.quick_cases("exactly-once")
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_one_further_batch_is_processed_during_a_commit(semantics: str) -> None:
     watched = Watched()
@@ -73,6 +73,7 @@ def test_calls_wait_for_the_commit_where_overlap_would_do_harm(kind: str) -> Non
     assert watched.uncommitted_max(5) == 5
 
 
+@pytest.mark.slow
 def test_the_steps_keep_their_order_when_a_worker_stops_with_a_batch_taken_ahead() -> None:
     steps: list[str] = []
 
@@ -112,6 +113,7 @@ def test_closing_a_producer_waits_for_a_commit_but_not_for_the_task_that_made_it
         assert world.values() == ["last"]
 
 
+@pytest.mark.slow
 def test_a_failed_commit_also_discards_the_batch_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
     commit, commits = TransactionManager.commit, Counter[str]()
 
@@ -131,6 +133,7 @@ def test_a_failed_commit_also_discards_the_batch_after_it(monkeypatch: pytest.Mo
     assert (rewinds, len(watched.events)) == (2, 30 + 2 * 10)
 
 
+@pytest.mark.slow
 def test_a_worker_with_a_backlog_stays_on_a_partition_but_starves_none() -> None:
     partitions: list[int] = []
 
@@ -146,6 +149,7 @@ def test_a_worker_with_a_backlog_stays_on_a_partition_but_starves_none() -> None
     assert 2 <= changes <= 40  # There are 120 batches in total.
 
 
+@pytest.mark.quick_cases("no key")
 @pytest.mark.parametrize("cause", ["key and value together are too large", "no key"])
 def test_only_the_rejected_output_of_a_batch_becomes_a_dead_letter(cause: str) -> None:
     def make(record: Record) -> Output:
@@ -163,6 +167,7 @@ def test_only_the_rejected_output_of_a_batch_becomes_a_dead_letter(cause: str) -
         assert (world.values("in.dead"), stats.records_out) == (dead, 5 - len(dead))
 
 
+@pytest.mark.slow
 def test_outputs_without_keys_are_spread_over_the_partitions() -> None:
     with StateWorld(partitions=3) as world:
         world.write([(None, b"v", 0)] * 60, partition=0)
@@ -170,6 +175,7 @@ def test_outputs_without_keys_are_spread_over_the_partitions() -> None:
         assert {each.partition for each in world.records()} == {0, 1, 2}
 
 
+@pytest.mark.slow
 def test_a_result_is_readable_before_the_coordinator_sends_its_markers() -> None:
     async def measure() -> list[float]:
         clock, committed_at, delays = asyncio.get_running_loop().time, [], []

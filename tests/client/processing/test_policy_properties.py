@@ -155,6 +155,7 @@ def scenarios():
             yield pytest.param(*case, seed, marks=[] if is_quick else pytest.mark.slow)
 
 
+@pytest.mark.quick_cases("batch-quiet-both-0")
 @pytest.mark.parametrize(("kind", "traffic", "failure", "seed"), list(scenarios()))
 def test_exactly_the_bad_records_become_dead_letters(kind, traffic, failure, seed):
     with Scenario(kind, traffic, failure, seed) as scenario:

@@ -60,6 +60,7 @@ def world():
         yield world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_a_reused_object_does_not_change_earlier_outputs(world, name):
     function, settings = CASES[name]

@@ -123,6 +123,7 @@ def test_every_record_is_written_once_without_failures(semantics: str) -> None:
         )
 
 
+@pytest.mark.slow
 def test_a_transaction_commits_only_the_positions_that_have_moved(monkeypatch: pytest.MonkeyPatch) -> None:
     staged: list[int] = []
     stage = TransactionManager.stage
@@ -141,6 +142,7 @@ def test_a_transaction_commits_only_the_positions_that_have_moved(monkeypatch: p
         assert staged == [PARTITIONS, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_worker_that_starts_while_the_cluster_is_unreachable_waits_for_it() -> None:
     """Regression test: Ray may restart a worker at any time, and a worker that started during an outage
     exited and was never replaced.
@@ -156,6 +158,7 @@ def test_a_worker_that_starts_while_the_cluster_is_unreachable_waits_for_it() ->
         assert sorted(world.read(OTHER)) == expected(20)
 
 
+@pytest.mark.slow
 def test_a_function_may_return_none_bytes_outputs_or_iterables() -> None:
     def function(record: Record) -> Any:
         number = int(record.value or b"")
@@ -181,6 +184,7 @@ def test_a_function_may_return_none_bytes_outputs_or_iterables() -> None:
         assert b"elsewhere" in world.read(TOPIC)
 
 
+@pytest.mark.slow
 def test_a_function_may_be_asynchronous() -> None:
     async def slowly(record: Record) -> bytes:
         await asyncio.sleep(0.01)
@@ -218,6 +222,7 @@ def test_invalid_arguments_are_rejected_immediately() -> None:
 # -- functions that raise ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_function_that_raises_is_called_again() -> None:
     calls: Counter[bytes] = Counter()
 
@@ -237,7 +242,7 @@ def test_a_function_that_raises_is_called_again() -> None:
         assert sorted(world.read(OTHER)) == expected(30)
 
 
-@pytest.mark.quick_cases("exactly-once")
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
 def test_a_record_that_always_fails_becomes_a_dead_letter(semantics: str) -> None:
     def fails(record: Record) -> Any:
@@ -258,6 +263,7 @@ def test_a_record_that_always_fails_becomes_a_dead_letter(semantics: str) -> Non
         assert sorted(world.read(OTHER)) == sorted({*expected(30)} - {b"<3>", b"<4>", b"<5>"})
 
 
+@pytest.mark.slow
 def test_millions_of_dead_letters_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
     with ProcessWorld() as world:
         world.fill(1100)
@@ -271,6 +277,7 @@ def test_millions_of_dead_letters_do_not_fill_the_log(caplog: pytest.LogCaptureF
     assert "number 1000 for this worker" in lines[-1]
 
 
+@pytest.mark.slow
 def test_an_output_that_cannot_be_written_is_a_dead_letter_too() -> None:
     def bad(record: Record) -> Any:
         if record.value == b"7":
@@ -357,9 +364,7 @@ def dying_at(world: ProcessWorld, node: str, step: str, batch: int) -> Any:
 STEPS = ("polled", "transformed", "sent", "committed")
 
 
-@pytest.mark.quick_cases(
-    "exactly-once-sent", "exactly-once-committed", "at-least-once-sent", "at-most-once-transformed"
-)
+@pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
 def test_losses_and_duplicates_are_exactly_what_the_mode_allows(semantics: str, step: str) -> None:
@@ -414,6 +419,7 @@ def test_exactly_once_while_workers_and_brokers_die(seed: int) -> None:
         assert sorted(world.read(OTHER)) == expected(150)
 
 
+@pytest.mark.slow
 def test_a_worker_whose_partitions_move_repeats_nothing() -> None:
     """Workers join while the first one is collecting a batch. It must drop the records of the partitions that
     it loses.
@@ -430,6 +436,7 @@ def test_a_worker_whose_partitions_move_repeats_nothing() -> None:
         assert sorted(world.read(OTHER)) == expected(300)
 
 
+@pytest.mark.slow
 def test_workers_with_the_same_transactional_id_fence_each_other() -> None:
     with ProcessWorld() as world:
         world.fill(10)
@@ -454,6 +461,7 @@ def test_workers_with_the_same_transactional_id_fence_each_other() -> None:
         assert sorted(world.read(OTHER)) == expected(30)
 
 
+@pytest.mark.slow
 def test_a_stop_takes_effect_after_the_current_batch() -> None:
     with ProcessWorld() as world:
         world.fill(50)
@@ -504,6 +512,7 @@ def test_closing_the_log_flushes_producers_although_its_workers_failed() -> None
         assert world.read(OTHER) == [b"buffered"]
 
 
+@pytest.mark.slow
 def test_the_loop_reaches_its_end_although_the_first_end_offset_lookup_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -548,7 +557,7 @@ def never(record: Record) -> Any:
     raise ValueError("never")
 
 
-@pytest.mark.quick_cases("exactly-once")
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_a_dead_letter_keeps_any_timestamp_of_its_record(semantics: str) -> None:
     """Other clients may write timestamps in microseconds, timestamps before 1970, or no timestamp."""
@@ -565,6 +574,7 @@ def test_a_dead_letter_keeps_any_timestamp_of_its_record(semantics: str) -> None
         assert [each.timestamp_ms for each in world.records(f"{TOPIC}.dead")] == times
 
 
+@pytest.mark.slow
 def test_a_dead_letter_fits_although_the_limit_of_its_source_was_raised() -> None:
     with ProcessWorld() as world:
 
@@ -634,6 +644,7 @@ class Speechless(Exception):
         raise ValueError("no text")
 
 
+@pytest.mark.quick_cases("error1")
 @pytest.mark.parametrize("error", [Panic("index out of bounds"), Speechless()])
 def test_unusual_exceptions_make_dead_letters(error: BaseException) -> None:
     def fails(record: Record) -> Any:
@@ -649,7 +660,7 @@ def test_unusual_exceptions_make_dead_letters(error: BaseException) -> None:
 # -- mistakes in the user's program --------------------------------------------------------------------------
 
 
-@pytest.mark.slow_cases("none")
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_an_invalid_result_stops_the_loop_without_losing_records(order: str) -> None:
     with ProcessWorld() as world:

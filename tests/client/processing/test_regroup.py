@@ -161,6 +161,7 @@ def test_regrouped_records_keep_their_headers(world: World, settings: Any) -> No
     assert world.values() == ["7"]
 
 
+@pytest.mark.slow
 def test_without_event_time_records_keep_their_timestamps(world: World) -> None:
     def stamp(record: Record, state: KeyState) -> bytes:
         return b"%s at %d" % (count(record, state), record.timestamp_ms)
@@ -171,6 +172,7 @@ def test_without_event_time_records_keep_their_timestamps(world: World) -> None:
     assert world.values() == ["x1 at 5", "x2 at 7"]
 
 
+@pytest.mark.slow
 def test_a_regrouped_stream_joins_a_plain_table_with_other_partitions(world: World) -> None:
     world.create("prices", 3)
     world.write([(b"%d" % item, b"price", 0) for item in range(10)], "prices")
@@ -179,6 +181,7 @@ def test_a_regrouped_stream_joins_a_plain_table_with_other_partitions(world: Wor
     assert sorted(world.values()) == [f"{item}+price" for item in range(10)]
 
 
+@pytest.mark.slow
 def test_the_failure_of_one_stage_ends_the_pipeline_and_prevents_a_drain(world: World) -> None:
     world.write([(b"a", b"x", 0), (b"a", b"", 1)])
     names = regroup("in", lambda record: Output(b"%d" % record.value[0], b"k")), "out", "g"
@@ -279,6 +282,7 @@ def test_a_stopped_stage_that_was_idle_holds_the_join_back(world: World) -> None
     assert world.values() == ["x+x"]
 
 
+@pytest.mark.quick_cases("ab")
 @pytest.mark.parametrize("workers", ["a", "ab"])
 def test_in_a_replay_an_idle_partition_follows_the_others(world: World, workers: str) -> None:
     hourly = windows.tumbling("1h", lambda n, _: n + 1, 0, key=lambda *_: b"all")
@@ -311,6 +315,7 @@ def test_a_hand_built_stage_rejects_a_second_writer(world: World) -> None:
 # -- tables --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ["prices", regroup("prices")], ids=["plain", "regrouped"])
 def test_a_table_in_key_order_is_loaded_before_anything_is_joined(world: World, table: Any) -> None:
     world.create("prices", 2)
@@ -323,6 +328,7 @@ def test_a_table_in_key_order_is_loaded_before_anything_is_joined(world: World, 
     assert world.records("g.late") == []
 
 
+@pytest.mark.quick_cases("regrouped")
 @pytest.mark.parametrize("table", ["prices", regroup("prices")], ids=["plain", "regrouped"])
 def test_latest_skips_the_stream_but_not_the_table(world: World, table: Any) -> None:
     world.create("prices", 2)
@@ -353,6 +359,7 @@ def has_scattered_keys(world: World) -> bool:
     return any("raftlog.regroup" in remedy for _, remedy in scattered_keys([world.describe()], "default"))
 
 
+@pytest.mark.quick_cases("plain")
 @pytest.mark.parametrize("right", ["right", regroup("right")], ids=["plain", "regrouped"])
 def test_sources_with_different_partitioners_are_reported_until_they_are_regrouped(
     world: World, right: Any
@@ -367,6 +374,7 @@ def test_sources_with_different_partitioners_are_reported_until_they_are_regroup
     assert has_scattered_keys(world) == (right == "right") == (len(world.values()) < 100)
 
 
+@pytest.mark.quick_cases("2")
 @pytest.mark.parametrize("added", [0, 2])
 def test_a_source_that_has_gained_partitions_is_reported(world: World, added: int) -> None:
     rows = [(b"user-%d" % each, b"x", 0) for each in range(100)]

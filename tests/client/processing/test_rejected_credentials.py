@@ -29,6 +29,7 @@ def aws_error(code):
     return ServiceError({"ResponseMetadata": {"HTTPStatusCode": 400}, "Error": {"Code": code}})
 
 
+@pytest.mark.slow
 def test_an_expired_key_makes_no_dead_letters_in_a_function_that_skips_records():
     with World() as world:
         serve = world.down_for(30, http_error(HTTPStatus.UNAUTHORIZED))
@@ -38,6 +39,7 @@ def test_an_expired_key_makes_no_dead_letters_in_a_function_that_skips_records()
         assert (world.keys(), world.keys("in.dead")) == (list(range(0, 20, 2)), [])
 
 
+@pytest.mark.slow
 def test_one_forbidden_record_still_becomes_a_dead_letter():
     def function(record):
         if record.value == b"3":

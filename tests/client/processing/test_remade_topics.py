@@ -28,7 +28,7 @@ async def until_processed(processing: aio.Processing, count: int) -> None:
                 await processing.wait(0.1)
 
 
-@pytest.mark.quick_cases("exactly-once-partition", "at-least-once-none")
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_each_record_of_a_recreated_source_is_processed(order: str, semantics: str) -> None:
     """The source is replaced while the function works on records with the same offsets."""
@@ -57,7 +57,7 @@ def test_each_record_of_a_recreated_source_is_processed(order: str, semantics: s
         assert sorted(set(world.read()) - {b"old"}) == [b"new 0", b"new 1", b"new 2"]
 
 
-@pytest.mark.slow_cases("none")
+@pytest.mark.slow
 def test_a_deleted_topic_of_dead_letters_is_created_again(order: str) -> None:
     with TransactionWorld() as world:
 

@@ -51,6 +51,7 @@ def world():
         yield world
 
 
+@pytest.mark.quick_cases("batches and threads-raises", "key order-raises")
 @cases()
 def test_a_processor_that_starts_later_runs_each_retry_once(mode, kind):
     with Pipeline(mode) as pipeline:
@@ -65,6 +66,7 @@ def test_a_processor_that_starts_later_runs_each_retry_once(mode, kind):
             assert pipeline.values()[-2:] == ["2 5", "3 6"]
 
 
+@pytest.mark.slow
 @cases()
 def test_a_running_processor_retries_records_that_fail_again(mode, kind):
     with Pipeline(mode) as pipeline:
@@ -119,6 +121,7 @@ def test_at_most_once_runs_a_retry_once(world):
     assert numbers(world) == [1, 2]
 
 
+@pytest.mark.slow
 def test_the_function_gets_the_original_record(world):
     async def send(log):
         async with log.producer() as producer:
@@ -144,6 +147,7 @@ def test_a_group_selects_dead_letters(world):
     assert listed(world) == []
 
 
+@pytest.mark.quick_cases("True")
 @pytest.mark.parametrize("is_old", [False, True])
 def test_a_join_with_a_custom_dead_letter_topic(world, monkeypatch, is_old):
     if is_old:
@@ -160,6 +164,7 @@ def test_a_join_with_a_custom_dead_letter_topic(world, monkeypatch, is_old):
     assert numbers(world, "in") == [1, 2]
 
 
+@pytest.mark.slow
 def test_an_old_dead_letter_of_a_queue_mode_follows_an_existing_retry_topic(world, monkeypatch):
     monkeypatch.setattr(failure_report, "dead_letter", dead_letters.plain_dead_letter)
     world.process(broken, retries=0, order="none")
@@ -169,6 +174,7 @@ def test_an_old_dead_letter_of_a_queue_mode_follows_an_existing_retry_topic(worl
     assert numbers(world) == numbers(world, "in") == [1, 2]
 
 
+@pytest.mark.slow
 def test_a_retried_task_has_its_result_in_the_queue_of_the_retry_topic(world):
     world.process(broken, retries=0, order="none")
     first, second = (each.task for each in retry(world))
@@ -191,6 +197,7 @@ def test_a_retried_record_that_has_become_late_is_set_aside(world):
     assert (numbers(world), numbers(world, "g.late")) == ([2], [1])
 
 
+@pytest.mark.slow
 def test_a_timer_is_not_retried(world):
     def set_timer(record, state):
         state.value, state.timer_ms = 1, record.timestamp_ms + 5000
@@ -211,6 +218,7 @@ def test_a_timer_is_not_retried(world):
     assert listed(world) == []
 
 
+@pytest.mark.quick_cases("custom")
 @pytest.mark.parametrize("codec", [serde.json, serde.Serde(lambda n: b"%d" % n, int)], ids=["json", "custom"])
 def test_a_retried_window_is_written_once(world, codec):
     def run(key_of):
@@ -233,6 +241,7 @@ def test_a_retried_window_is_written_once(world, codec):
     assert listed(world) == []
 
 
+@pytest.mark.slow
 def test_the_timer_of_a_join_is_called_the_only_copy(world):
     world.ask(lambda log: log.create_topic("right", 1))
     join = joins.as_of(broken, how="left")
@@ -256,6 +265,7 @@ def test_the_timer_of_an_older_release_may_be_the_only_copy(world):
     assert "is the only copy of the result or of the left record, so keep it" in retry(world)[0].refusal
 
 
+@pytest.mark.quick_cases("no order")
 @pytest.mark.parametrize("mode", ["plain", "state", "no order"])
 def test_a_group_that_starts_over_processes_each_record_once(world, mode):
     world.process(broken, retries=0, **MODES[mode])
@@ -269,6 +279,7 @@ def test_a_group_that_starts_over_processes_each_record_once(world, mode):
     assert numbers(world) == [1, 2]
 
 
+@pytest.mark.quick_cases("plain")
 @pytest.mark.parametrize("mode", ["plain", "state"])
 def test_a_worker_survives_the_deletion_of_its_retry_topic(world, mode):
     world.process(broken, retries=0, **MODES[mode])
@@ -280,6 +291,7 @@ def test_a_worker_survives_the_deletion_of_its_retry_topic(world, mode):
     assert numbers(world) == [1, 2]
 
 
+@pytest.mark.slow
 def test_waiting_retries_count_as_lag(world):
     work = describe_work("in", "out", "g", echo, None, {})
     world.process(broken, retries=0)
@@ -295,6 +307,7 @@ def test_every_group_has_its_own_retry_prefix():
     assert max(map(len, names)) <= 249
 
 
+@pytest.mark.slow
 def test_headers_cannot_send_a_record_to_a_group_that_does_not_read_the_topic(world):
     origin = {"topic": b"in", "partition": b"0", "offset": b"0", "group": b"other", "kind": b"processor"}
 

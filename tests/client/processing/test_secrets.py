@@ -46,6 +46,7 @@ def call_service(_record):
     raise ValueError(f"400 for url: http://service.example/bad?key={SECRET}")
 
 
+@pytest.mark.slow
 def test_a_processor_shows_no_secret(caplog):
     with StateWorld() as world:
         world.add("a")

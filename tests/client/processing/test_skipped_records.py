@@ -64,6 +64,7 @@ def process(world, settings):
     return world.process_all(function_for(settings), **settings)
 
 
+@pytest.mark.slow
 @MODES
 def test_skipped_records_are_reported(world, settings, monkeypatch):
     write(world, 5)
@@ -101,6 +102,7 @@ def skip(world, count, settings):
     process(world, settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"order": "none"}], ids=["partition", "queue"])
 def test_an_acknowledgement_leaves_what_the_operator_has_not_seen(world, settings):
     write(world, 1)
@@ -121,6 +123,7 @@ def test_an_acknowledgement_leaves_what_the_operator_has_not_seen(world, setting
     assert "up to 2 records" in new.what
 
 
+@pytest.mark.slow
 def test_a_loss_is_stored_before_the_worker_commits_beyond_it(world, monkeypatch):
     async def never_report(*_):
         """The worker is as good as killed before its next report."""
@@ -147,6 +150,7 @@ def test_retention_stores_the_tasks_that_it_takes_from_a_queue(world, keeps):
     assert [each.records for each in world.survey()[0].losses] == ([] if keeps else [5])
 
 
+@pytest.mark.quick_cases("partition")
 @pytest.mark.parametrize("settings", [{}, {"order": "none"}], ids=["partition", "queue"])
 def test_below_feature_level_10_a_loss_is_reported_for_a_day(settings, monkeypatch):
     monkeypatch.setattr(MetadataState, "level_max", 9)
@@ -164,6 +168,7 @@ def test_below_feature_level_10_a_loss_is_reported_for_a_day(settings, monkeypat
         assert world.kinds() == []
 
 
+@pytest.mark.quick_cases("False-none")
 @MODES
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_a_deleted_transaction_marker_is_not_a_skipped_record(world, settings, is_stopped):
@@ -181,6 +186,7 @@ def test_a_deleted_transaction_marker_is_not_a_skipped_record(world, settings, i
     assert (stats.records_in, stats.skipped, world.kinds()) == (1, 0, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"state": State()}], ids=["plain", "state"])
 def test_a_skip_is_counted_once_even_if_no_record_follows(world, settings):
     write(world, 1)

@@ -114,6 +114,7 @@ def world() -> Iterator[StateWorld]:
 # -- state ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_state_survives_a_redeployment_with_another_function(world: StateWorld) -> None:
     def count_down(record: Record, state: KeyState) -> bytes:
         state.value = state.value - 1 or None
@@ -150,6 +151,7 @@ def test_loading_waits_for_a_former_owner_that_can_still_commit(world: StateWorl
     assert world.values() == ["a2"]
 
 
+@pytest.mark.slow
 def test_an_empty_value_is_not_a_missing_one(world: StateWorld) -> None:
     def remember(_: Record, state: KeyState) -> bytes:
         before, state.value = state.value, ""
@@ -224,6 +226,7 @@ def test_clock_timers_fire_after_a_restart_and_expire_keys(world: StateWorld) ->
 # -- event time ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick_cases("500")
 @pytest.mark.parametrize("batch_records", [1, 500])
 def test_windows_late_records_and_invalid_times(world: StateWorld, batch_records: int) -> None:
     times = [100, 1100, 950, 1200, 999, -5, 10**15, 2300]
@@ -272,6 +275,7 @@ def test_hopping_and_session_windows() -> None:
     assert apply(letters, [1, 2]) == [(b"k", 0, 1000, "xx")]
 
 
+@pytest.mark.slow
 def test_idle_advances_the_watermark_by_the_elapsed_time(world: StateWorld, caplog: Any) -> None:
     world.add("a", at=1000)
     world.start(windows.tumbling("10s", lambda n, _: n + 1, 0), event_time=EventTime(0, idle="2s"))
@@ -289,6 +293,7 @@ def test_waiting_timers_cause_one_warning(world: StateWorld, caplog: Any) -> Non
     assert caplog.text.count("set EventTime(idle=...)") == 1
 
 
+@pytest.mark.slow
 def test_a_join_takes_the_oldest_record_and_follows_the_slower_input(world: StateWorld) -> None:
     def note(record: Record, state: KeyState) -> bytes:
         return b"%d@%d" % (record.timestamp_ms, max(state.watermark_ms, 0))
@@ -304,6 +309,7 @@ def test_a_join_takes_the_oldest_record_and_follows_the_slower_input(world: Stat
         world.process(note, names=(["in", "orders"], "out", "h"), state=State())
 
 
+@pytest.mark.slow
 def test_forwarded_watermarks_make_regrouping_correct_and_survive_new_partitions() -> None:
     def regroup(until: str) -> None:
         time = EventTime(0, forward=True)
@@ -376,6 +382,7 @@ def mismatch(world: StateWorld, pattern: str) -> str:
     return caught.value.hint
 
 
+@pytest.mark.quick_cases("1-values1")
 @pytest.mark.parametrize(("choice", "values"), [(0, ["a3"]), (1, ["a1", "a2", "a3"])])
 def test_offsets_that_are_behind_the_state_are_handled(
     world: StateWorld, choice: int, values: list[str]
@@ -527,6 +534,7 @@ def test_a_pipeline_resumes_after_a_pause_that_outlasts_its_offsets() -> None:
         assert world.values() == ["a1", "a2", "a3"]
 
 
+@pytest.mark.quick_cases("reset")
 @pytest.mark.parametrize("cause", ["retention", "reset"])
 def test_records_that_are_gone_or_skipped_cause_a_warning(world: StateWorld, caplog: Any, cause: str) -> None:
     world.add("a")

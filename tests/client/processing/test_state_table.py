@@ -39,6 +39,7 @@ def store(world: StateWorld, *records: tuple[bytes, bytes | None]) -> None:
     world.write(((key, value, 0) for key, value in records), "g.state")
 
 
+@pytest.mark.slow
 def test_values_come_back_as_the_function_stored_them(world: StateWorld) -> None:
     def remember(record, state):
         state.value, state.timer_ms = {b"a": {1: b"x"}, b"zero": 0}.get(record.key), 2**50
@@ -72,6 +73,7 @@ def test_open_windows_appear_and_closed_ones_disappear(world: StateWorld) -> Non
     world.ask(follow)
 
 
+@pytest.mark.slow
 def test_sessions_with_a_serde(world: StateWorld) -> None:
     text = windows.session(
         "1s", lambda all_, each: all_ + each.value.decode(), "", str.__add__, serde=serde.string
@@ -83,6 +85,7 @@ def test_sessions_with_a_serde(world: StateWorld) -> None:
     }
 
 
+@pytest.mark.quick_cases("999 [[0,1000,2]]-options2-expected2")
 @pytest.mark.parametrize(
     ("entry", "options", "expected"),
     [
@@ -103,6 +106,7 @@ def test_state_in_the_format_of_release_1_1_can_be_read(
     assert look_up(world, **options) == {b"a": expected}
 
 
+@pytest.mark.slow
 def test_windows_stored_before_the_upgrade_can_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MetadataState, "level_max", 8)
     with StateWorld() as world:
@@ -112,6 +116,7 @@ def test_windows_stored_before_the_upgrade_can_be_read(monkeypatch: pytest.Monke
         assert look_up(world, windows=True)[b"a"] == [{"start": 1000, "end": 2000, "value": 2}]
 
 
+@pytest.mark.slow
 def test_lookups_fail_once_the_state_is_deleted(world: StateWorld) -> None:
     async def delete(log: aio.Log) -> None:
         async with log.state("g") as table:
@@ -141,6 +146,7 @@ def test_lookups_fail_once_a_rewind_has_replaced_the_state(world: StateWorld) ->
     world.ask(rewind)
 
 
+@pytest.mark.slow
 def test_only_whole_committed_transactions_are_visible(world: StateWorld) -> None:
     async def follow(log: aio.Log) -> None:
         async with log.state("g") as table, log.producer(transactional_id="worker") as producer:
@@ -176,6 +182,7 @@ def test_loading_waits_for_the_progress_record_that_compaction_has_moved(world: 
     world.ask(load)
 
 
+@pytest.mark.slow_cases("function1-settings1-False-windows=True")
 @pytest.mark.parametrize(
     ("function", "settings", "has_windows", "advice"),
     [

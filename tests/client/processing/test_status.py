@@ -140,7 +140,7 @@ def test_a_waiting_or_stuck_processor_is_shown_but_does_not_affect_readiness(wor
     assert world.kinds() == []
 
 
-@pytest.mark.quick_cases("partition")
+@pytest.mark.slow
 @ORDERS
 def test_a_real_outage_and_a_hung_call_are_reported(world, order):
     trouble = ["down"]
@@ -262,6 +262,7 @@ def test_a_killed_consumer_is_distinguished_from_one_that_has_left(world):
     assert "because its consumers were killed" in str(world.health())
 
 
+@pytest.mark.slow
 def test_old_timestamps_markers_and_aborted_records_do_not_look_like_a_stall(world):
     async def write():
         async with world.admin.producer(transactional_id="replay") as producer:
@@ -280,6 +281,7 @@ def test_old_timestamps_markers_and_aborted_records_do_not_look_like_a_stall(wor
     assert world.metric(catalogue.GROUP_STALLED) == {("stopped", GROUP): 0}
 
 
+@pytest.mark.slow
 def test_only_a_commit_that_moves_the_offset_is_progress(world):
     world.produce(0, 6, partitions=[0])
     stalls = []
@@ -290,7 +292,7 @@ def test_only_a_commit_that_moves_the_offset_is_progress(world):
     assert stalls == pytest.approx([30, 30, 30, 60], abs=1)
 
 
-@pytest.mark.quick_cases("None-partition", "failures-none")
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["partition", "none"])
 @pytest.mark.parametrize("custom", [None, "failures"])
 def test_dead_letters_are_counted_by_group_even_after_a_restart(world, order, custom):

@@ -141,6 +141,7 @@ def pool() -> Iterator[Pool]:
     pool.cluster.close()
 
 
+@pytest.mark.slow
 def test_a_burst_grows_the_pool_and_idleness_shrinks_it_without_flapping(pool: Pool, caplog: Any) -> None:
     caplog.set_level(logging.INFO, "raftlog.client")
     pool.lag = 10_000
@@ -301,6 +302,7 @@ def test_a_bounded_run_succeeds_if_others_take_over_from_a_worker_that_cannot_lo
 # -- the limit of replacements -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_workers_that_are_killed_now_and_then_during_an_outage_are_replaced_without_limit(pool):
     pool.lag, pool.records_per_s = 100, 0
     pool.start((1, 1))

@@ -40,6 +40,7 @@ def test_watermarks_and_late_records_are_shown(world, capsys, on_time, late, kin
     assert f"late records: {late} ({late} of {on_time + late} in the last five minutes)" in printed
 
 
+@pytest.mark.slow
 def test_a_drain_is_shown(world):
     world.run(world.start(COUNT, until="drain", event_time=ON_TIME).wait(), "driver")
     assert [

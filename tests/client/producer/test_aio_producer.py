@@ -68,6 +68,7 @@ def test_buffered_records_are_delivered_when_the_loop_ends(
     assert "not" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_producer_that_is_dropped_is_freed_while_its_log_is_open(world: RealWorld) -> None:
     (partition,) = world.cluster.topics[TOPIC]
 
@@ -105,7 +106,7 @@ def test_undeliverable_records_are_reported_when_the_loop_ends(
     assert "1 records are still in flight after 0 s" in caplog.text
 
 
-@pytest.mark.slow_cases("del producer")
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["del producer", "pass"])
 def test_loop_closed_without_shutdown_reports_undelivered_records(world: RealWorld, end: str) -> None:
     program = f"""

@@ -191,6 +191,7 @@ def test_late_response_from_an_abandoned_leader_is_ignored(world: SimWorld) -> N
     assert partition.values() == numbered(1)
 
 
+@pytest.mark.slow
 def test_outage_of_all_brokers_only_delays_delivery(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 

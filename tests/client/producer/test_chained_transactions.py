@@ -19,6 +19,7 @@ from raftlog.state.transactions import Phase
 from tests.client.transaction_kit import PARTITIONS, TOPIC, TXN, TransactionWorld, spy_on_calls, transact
 
 
+@pytest.mark.slow
 def test_back_to_back_transactions_send_only_their_end_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """No partition needs enlisting again, and the coordinator sends no markers, because the next records
     carry the commit.
@@ -49,7 +50,7 @@ def test_back_to_back_transactions_send_only_their_end_requests(monkeypatch: pyt
         assert world.read() == [b"%d" % number for number in range(12)] * PARTITIONS
 
 
-@pytest.mark.quick_cases("0.99", "1.001")
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_s", [0.0, 0.99, 1.0, 1.001, 30.0])
 def test_unused_next_transaction_is_aborted(wait_s: float) -> None:
     with TransactionWorld() as world:
@@ -111,6 +112,7 @@ def test_producer_fenced_before_its_commit_response_is_not_told_it_aborted(
         assert world.read() == [b"0"]
 
 
+@pytest.mark.slow
 def test_commit_can_be_retried_after_the_next_transaction_has_timed_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

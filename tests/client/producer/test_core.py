@@ -326,6 +326,7 @@ def test_invalid_settings_are_rejected(world: SimWorld) -> None:
 # -- identities ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_thousand_consecutive_producers_use_one_producer_id(world: SimWorld) -> None:
     partitions = world.cluster.create(TOPIC, 2)
 

@@ -44,6 +44,7 @@ async def wait(delivery: Delivery) -> None:
     await delivery
 
 
+@pytest.mark.quick_cases("batch")
 @pytest.mark.parametrize(
     "look",
     [

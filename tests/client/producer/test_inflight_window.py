@@ -184,6 +184,7 @@ class Leader:
         return OutOfOrderSequence("") if self.log else UnknownProducer("")
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["ok", "ok", "ok", "lost", "unsent", "busy", "late"]), max_size=60))
 def test_the_log_holds_each_batch_once_and_in_order_after_any_failure(fates: list[str]) -> None:
     window, leader, sent = begun(), Leader(), []

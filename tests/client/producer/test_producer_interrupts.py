@@ -86,7 +86,7 @@ def test_exception_at_any_step_leaves_the_producer_usable(world: RealWorld) -> N
     assert promised <= found.keys(), "every accepted record should be delivered"
 
 
-@pytest.mark.quick_cases("send")
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["send", "flush", "close"])
 def test_signal_handler_can_use_the_producer_that_it_interrupted(world: RealWorld, call: str) -> None:
     (partition,) = world.cluster.topics[TOPIC]

@@ -26,6 +26,7 @@ def world() -> Iterator[RealWorld]:
     made.close()
 
 
+@pytest.mark.slow
 def test_records_of_a_dropped_producer_are_delivered(world: RealWorld) -> None:
     """A function creates a Log and a producer, sends a record, and returns without closing either."""
     (partition,) = world.do(world.cluster.create, TOPIC)
@@ -147,7 +148,7 @@ def test_endless_iterables_do_not_exhaust_memory(world: RealWorld) -> None:
             producer.send(TOPIC, bytes(1 << 20))
 
 
-@pytest.mark.quick_cases("gevent")
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["gevent", "eventlet"])
 def test_monkey_patched_green_threads_are_rejected_immediately(world: RealWorld, by: str) -> None:
     program = f"""

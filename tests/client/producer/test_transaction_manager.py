@@ -51,6 +51,7 @@ async def give_up(producer: aio.Producer, deliveries: list[Delivery]) -> None:
         raise GivenUp
 
 
+@pytest.mark.slow
 def test_a_transaction_commits_at_the_end_of_with() -> None:
     with TransactionWorld() as world:
 
@@ -67,6 +68,7 @@ def test_a_transaction_commits_at_the_end_of_with() -> None:
         assert world.read(OTHER) == [b"0", b"1", b"2"]
 
 
+@pytest.mark.slow
 def test_exception_aborts_the_transaction_and_propagates() -> None:
     with TransactionWorld() as world:
 
@@ -126,6 +128,7 @@ def test_every_transaction_state_can_be_reached_and_left() -> None:
 # -- enlisting -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_several_partitions_are_enlisted_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     with TransactionWorld() as world:
         asked = spy_on_calls(world, monkeypatch)
@@ -146,6 +149,7 @@ def test_several_partitions_are_enlisted_at_once(monkeypatch: pytest.MonkeyPatch
         )
 
 
+@pytest.mark.slow
 def test_deleting_a_previously_used_topic_does_not_slow_the_next_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -167,6 +171,7 @@ def test_deleting_a_previously_used_topic_does_not_slow_the_next_transaction(
         assert world.read() == [b"0", b"1"] * PARTITIONS
 
 
+@pytest.mark.slow
 def test_mistake_12_nothing_is_sent_to_a_partition_that_is_not_enlisted_durably() -> None:
     """Redpanda issue 6019: the coordinator forgot which partitions were enlisted.
 
@@ -204,6 +209,7 @@ def test_mistake_12_nothing_is_sent_to_a_partition_that_is_not_enlisted_durably(
 # -- offsets of a group --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_offsets_are_committed_with_the_transaction_or_not_at_all() -> None:
     with TransactionWorld() as world:
         world.run(world.produce(OTHER, 10))
@@ -261,6 +267,7 @@ def test_consumer_expelled_from_its_group_commits_nothing() -> None:
 # -- fencing and timeouts ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("touched", [False, True])
 def test_new_producer_with_the_same_transactional_id_fences_the_previous_one(touched: bool) -> None:
     with TransactionWorld() as world:
@@ -289,6 +296,7 @@ def test_new_producer_with_the_same_transactional_id_fences_the_previous_one(tou
         assert world.read() == [b"1", b"2"] * PARTITIONS
 
 
+@pytest.mark.slow
 def test_a_transaction_that_is_open_for_too_long_is_aborted() -> None:
     with TransactionWorld() as world:
 
@@ -315,6 +323,7 @@ def test_a_transaction_that_is_open_for_too_long_is_aborted() -> None:
         assert world.read() == [b"1", b"2"] * PARTITIONS
 
 
+@pytest.mark.slow
 def test_each_transaction_is_aborted_within_a_second_of_its_timeout() -> None:
     """This also holds for a short timeout that begins after a long one. Afterwards the coordinator is
     idle.
@@ -339,7 +348,7 @@ def test_each_transaction_is_aborted_within_a_second_of_its_timeout() -> None:
         assert world.until_scan("long") > 5.0
 
 
-@pytest.mark.quick_cases("-10", "10")
+@pytest.mark.slow
 @pytest.mark.parametrize("early_ms", [-40, -10, 0, 10, 40])
 def test_race_between_timeout_and_commit_has_one_outcome(early_ms: int) -> None:
     """The timeout scan runs either just before or just after the commit."""
@@ -372,7 +381,7 @@ DELAYS_MS = (0, 2, 4, 6, 8, 11, 15, 20, 30)
 """Delays after the start of the first transaction, chosen to hit each of its steps and the time after it."""
 
 
-@pytest.mark.quick_cases(4)
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 def test_a_successor_continues_after_the_client_dies_at_any_step(delay_ms: int) -> None:
     with TransactionWorld(seed=delay_ms + 1) as world:
@@ -401,7 +410,7 @@ def test_a_successor_continues_after_the_client_dies_at_any_step(delay_ms: int) 
         assert numbers == [*range(len(numbers) - 1), 100]
 
 
-@pytest.mark.quick_cases("6")
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 def test_coordinator_crash_at_any_step_is_invisible_to_the_producer(delay_ms: int) -> None:
     with TransactionWorld(seed=delay_ms + 50) as world:
@@ -427,7 +436,7 @@ def test_coordinator_crash_at_any_step_is_invisible_to_the_producer(delay_ms: in
 # -- outcomes in doubt ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick_cases("answer lost")
+@pytest.mark.slow
 @pytest.mark.parametrize("heard", [True, False], ids=["answer lost", "request lost"])
 def test_commit_without_a_response_is_in_doubt_until_it_is_retried(heard: bool) -> None:
     """Pulsar issue 19744 (mistake 15): a completed transaction must be remembered, so that a retry of its
@@ -470,6 +479,7 @@ def test_commit_without_a_response_is_in_doubt_until_it_is_retried(heard: bool) 
         assert world.read() == [b"0", b"a", b"1"] * PARTITIONS
 
 
+@pytest.mark.slow
 def test_mistake_14_a_late_end_does_not_affect_the_next_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -495,6 +505,7 @@ def test_mistake_14_a_late_end_does_not_affect_the_next_transaction(
 # -- what fails a transaction --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_mistake_8_a_batch_in_doubt_is_not_sent_again_under_another_epoch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -531,6 +542,7 @@ def test_mistake_8_a_batch_in_doubt_is_not_sent_again_under_another_epoch(
         assert world.read(isolation="read_uncommitted").count(b"b") == 0
 
 
+@pytest.mark.slow
 def test_mistake_18_an_expired_batch_does_not_have_its_buffer_reused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Kafka issue 21065: an expired batch's buffer was reused while in flight, and a record appeared in
     another topic.
@@ -568,6 +580,7 @@ def test_mistake_18_an_expired_batch_does_not_have_its_buffer_reused(monkeypatch
         assert not [each for each in world.read(TOPIC, "read_uncommitted") if each.startswith(b"other")]
 
 
+@pytest.mark.slow
 def test_a_cancelled_commit_is_resolved_by_the_next_transaction() -> None:
     with TransactionWorld() as world:
         world.run(world.commit_once())
@@ -590,6 +603,7 @@ def test_a_cancelled_commit_is_resolved_by_the_next_transaction() -> None:
         assert world.read() == [b"0", b"1", b"2"] * PARTITIONS
 
 
+@pytest.mark.slow
 def test_closing_a_producer_aborts_its_open_transaction() -> None:
     with TransactionWorld() as world:
 
@@ -610,6 +624,7 @@ def test_closing_a_producer_aborts_its_open_transaction() -> None:
         assert world.read() == [b"1"] * PARTITIONS
 
 
+@pytest.mark.slow
 def test_each_transaction_keeps_the_producer_id_and_bumps_the_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each transaction has its own epoch (KIP-890), and its sequence numbers start at 0."""
     with TransactionWorld() as world:

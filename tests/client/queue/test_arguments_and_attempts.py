@@ -119,6 +119,7 @@ def test_the_reservation_of_an_id_expires():
     assert reservations.reserve(b"topic", 7, 2, RESERVATION_MS)
 
 
+@pytest.mark.slow
 def test_a_dropped_queue_is_freed_but_its_tasks_can_still_be_settled(world):
     async def use(log):
         queue = log.queue(TOPIC)
@@ -223,6 +224,7 @@ def test_a_new_leader_distinguishes_lost_workers_from_other_failures(world):
     assert seen == {b"raises": (1, False), b"slow": (1, False), b"kills": (1, True)}
 
 
+@pytest.mark.slow
 def test_the_delay_of_a_released_task_survives_a_change_of_leader(world):
     (task_id,) = world.put(b"x")
 
@@ -242,6 +244,7 @@ def test_the_delay_of_a_released_task_survives_a_change_of_leader(world):
     world.use(check)
 
 
+@pytest.mark.slow
 def test_a_retry_delay_of_more_than_an_hour_is_kept(world):
     async def use(queue):
         task_id = await queue.put(b"x")
@@ -252,6 +255,7 @@ def test_a_retry_delay_of_more_than_an_hour_is_kept(world):
     assert on_queue(world, use, retry_delay="6h") == pytest.approx(6 * 3600, abs=5)
 
 
+@pytest.mark.slow
 def test_after_retries_are_lowered_the_failure_reason_names_no_worker(world):
     (task_id,) = world.put(b"x")
 
@@ -269,6 +273,7 @@ def test_after_retries_are_lowered_the_failure_reason_names_no_worker(world):
     )
 
 
+@pytest.mark.slow
 def test_a_result_that_cannot_be_written_does_not_repeat_the_work(world):
     async def use(queue):
         task_id = await queue.put(b"x")
@@ -281,6 +286,7 @@ def test_a_result_that_cannot_be_written_does_not_repeat_the_work(world):
     assert (status.state, "must be bytes, got bool" in status.note) == ("failed", True)
 
 
+@pytest.mark.slow
 def test_each_new_kind_of_failure_and_each_last_attempt_has_a_traceback(world, caplog):
     async def use(queue):
         await queue.put_many([b"outage"] * 25 + [b"bug"])

@@ -73,6 +73,7 @@ def test_tasks_results_and_the_end_of_an_iteration(log: Log) -> None:
             queue.put(b"x")
 
 
+@pytest.mark.slow
 def test_threads_share_a_queue(log: Log) -> None:
     log.create_topic("threads", partitions=3)
     done: list[bytes] = []
@@ -300,6 +301,7 @@ def test_queue_error_is_raised_in_waiting_threads(log: Log, monkeypatch: pytest.
         monkeypatch.undo()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_a_function_that_exits_ends_neither_the_worker_nor_other_handles(log: Log, order: Any) -> None:
     """The function runs on its own thread, where ``sys.exit`` could go unnoticed or stop the shared I/O

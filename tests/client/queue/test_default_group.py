@@ -28,6 +28,7 @@ async def partitions_by_group(log):
     return {each.group: len(each.partitions) for each in await log.describe_queues(TOPIC)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["caller", "worker"])
 def test_a_caller_that_only_puts_leaves_no_second_queue(world, first):
     async def use(log):
@@ -45,6 +46,7 @@ def test_a_caller_that_only_puts_leaves_no_second_queue(world, first):
     assert world.use(use) == {"render": 3}
 
 
+@pytest.mark.slow
 def test_a_queue_that_was_named_or_used_stays_beside_another(world):
     async def use(log):
         await log.queue(TOPIC).put(b"x")
@@ -56,6 +58,7 @@ def test_a_queue_that_was_named_or_used_stays_beside_another(world):
     assert world.use(use) == {"later": 2, "scan": 2, "workers": 2}
 
 
+@pytest.mark.slow
 def test_a_caller_uses_the_default_group_once_it_exists(world):
     async def use(log):
         caller, audit = log.queue(TOPIC), log.queue(TOPIC, group="audit")
@@ -107,6 +110,7 @@ def test_a_caller_must_name_one_of_several_groups_to_get_an_outcome(world):
     world.use(use)
 
 
+@pytest.mark.slow
 def test_a_cancellation_outlasts_the_arrival_of_another_group(world):
     async def use(log):
         caller = log.queue(TOPIC)
@@ -135,7 +139,7 @@ def test_an_unused_default_queue_does_not_hide_the_results_of_another_group(worl
         assert world.use(use) == b"made"
 
 
-@pytest.mark.slow_cases("audit")
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["caller", "audit"])
 def test_an_established_default_group_gets_a_queue_in_added_partitions(world, first):
     async def use(log):

@@ -64,6 +64,7 @@ def test_a_paused_worker_keeps_only_its_started_tasks(world, seconds):
     assert not attempts(world)
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_paused_while_it_waits_keeps_nothing(world):
     ann, bob = [], []
     start(world, "ann", ann)
@@ -78,6 +79,7 @@ def test_a_worker_that_is_paused_while_it_waits_keeps_nothing(world):
     assert (ann, bob) == ([], [b"only"])
 
 
+@pytest.mark.slow
 def test_resumed_worker_continues_with_tasks_that_no_other_worker_took(world):
     done = []
     start(world, "ann", done, seconds=10)
@@ -116,6 +118,7 @@ async def put_one(world):
         await queue.put(b"only")
 
 
+@pytest.mark.slow
 def test_prefetched_tasks_of_a_killed_worker_do_not_lose_an_attempt(world):
     fill(world, 300)
     done = []
@@ -228,6 +231,7 @@ def test_task_from_a_newly_elected_leader_is_done_once():
         assert done == [b"once"]
 
 
+@pytest.mark.slow
 def test_task_that_is_slow_to_transfer_still_starts(world):
     done = []
     for name in ("ann", "bob"):

@@ -37,6 +37,7 @@ def log() -> Iterator[Log]:
         yield cluster.log
 
 
+@pytest.mark.quick_cases("large-prepared")
 @pytest.mark.parametrize(
     ("end", "moment"), [*((end, "at-once") for end in ENDS), ("large", "prepared"), ("dead", "begun")]
 )

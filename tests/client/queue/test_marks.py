@@ -147,6 +147,7 @@ def held(world):
     return list(leases["w"].offsets()) if "w" in leases else []
 
 
+@pytest.mark.slow
 def test_a_silent_worker_keeps_the_tasks_that_it_has_marked_as_started(world):
     take_and_mark(world, (0, []), (1, [0]), (2, [1]), (3, []))
     wait(world, 2)
@@ -155,6 +156,7 @@ def test_a_silent_worker_keeps_the_tasks_that_it_has_marked_as_started(world):
     assert (held(world), world.finished()) == ([2, 3], 2)
 
 
+@pytest.mark.slow
 def test_only_the_started_task_of_a_killed_worker_loses_an_attempt(world):
     take_and_mark(world, (0, []), (1, [0]))
     world.kill("silent")
@@ -198,6 +200,7 @@ def test_finished_task_whose_lease_was_lost_is_not_marked_as_done():
     assert [each.done for each in asyncio.run(run())] == [[(0, 0), (0, 2)]]
 
 
+@pytest.mark.slow
 def test_marks_of_another_user_do_not_count(world):
     take_and_mark(world)
     queues = world.cluster.brokers[world.leader()].queues

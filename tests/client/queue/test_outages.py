@@ -36,6 +36,7 @@ def test_a_worker_that_begins_during_an_outage_waits_for_its_end(world: QueueWor
     assert done == [b"a"]
 
 
+@pytest.mark.slow
 def test_a_timeout_or_a_close_ends_the_wait_for_the_brokers(world: QueueWorld) -> None:
     async def iterate(queue: object) -> list[object]:
         return [task async for task in queue]

@@ -89,6 +89,7 @@ def test_only_a_large_result_needs_a_transaction(world, transactions):
     assert outbox(world).size == 0
 
 
+@pytest.mark.slow
 def test_before_the_upgrade_results_are_written_in_transactions(monkeypatch, transactions):
     monkeypatch.setattr(MetadataState, "level_max", 6)
     with QueueWorld(3) as world:
@@ -160,6 +161,7 @@ def test_rejected_result_fails_only_its_own_task(world):
         results_of(world, [large])
 
 
+@pytest.mark.slow
 def test_status_distinguishes_all_outcomes(world):
     async def use(queue):
         ids = [await queue.put(value) for value in (b"done", b"nothing", b"failed", b"running")]
@@ -218,6 +220,7 @@ def test_progress_reaches_a_new_leader(world):
     )
 
 
+@pytest.mark.slow
 def test_a_result_that_has_expired_is_an_error(world):
     on_log(world, lambda log: log.create_topic(RESULTS, 1, config={"retention_ms": 20_000}))
 
@@ -238,6 +241,7 @@ def test_a_result_that_has_expired_is_an_error(world):
     assert on_queue(world, lambda queue: queue.inspect(old)).state == "finished"
 
 
+@pytest.mark.slow
 def test_no_results_topic_is_created_if_results_are_not_kept(world):
     async def use(queue):
         await queue.create()
@@ -282,6 +286,7 @@ def test_task_with_a_custom_id_is_enqueued_only_once(world):
     assert on_queue(world, use) == 0
 
 
+@pytest.mark.slow
 def test_custom_id_is_deduplicated_despite_added_partitions_or_another_key(world):
     for number in range(6):
         world.put(b"first", id=f"id-{number}")
@@ -291,6 +296,7 @@ def test_custom_id_is_deduplicated_despite_added_partitions_or_another_key(world
     assert [each.value for each in world.read(TOPIC)] == [b"first"] * 6
 
 
+@pytest.mark.slow
 def test_custom_id_is_remembered_while_its_task_waits():
     with QueueWorld(1, config=BrokerConfig(producer_expiry_ms=60_000)) as world:
         world.put(b"reminder", id="reminder", delay=86_400)
@@ -353,6 +359,7 @@ def test_rejected_results_do_not_block_other_tasks(monkeypatch):
         assert on_queue(world, use) == 0
 
 
+@pytest.mark.slow
 def test_results_are_found_in_partitions_that_were_added(world):
     async def use():
         async with world.log("main") as log, log.queue(TOPIC) as queue:

@@ -41,6 +41,7 @@ def now(world: QueueWorld) -> float:
     return world.loop.time()
 
 
+@pytest.mark.slow
 def test_many_tasks_are_done_once_by_several_workers(world: QueueWorld) -> None:
     values = [b"%d" % number for number in range(2_000)]
 
@@ -106,6 +107,7 @@ def test_short_tasks_do_not_wait_behind_a_long_one(world: QueueWorld) -> None:
     assert done.count(b"long") == 1
 
 
+@pytest.mark.slow
 def test_idle_worker_reports_its_last_outcome_immediately(world: QueueWorld) -> None:
     """If the worker delayed the acknowledgement until its next task arrived, that task would have to wait for
     the acknowledgement's disk write.
@@ -127,6 +129,7 @@ def test_idle_worker_reports_its_last_outcome_immediately(world: QueueWorld) -> 
         assert now(world) - done[-1] < outcomes.ACK_LINGER_S
 
 
+@pytest.mark.slow
 def test_task_of_a_killed_worker_is_redelivered_after_a_second(world: QueueWorld) -> None:
     world.put(b"a")
     begun: list[tuple[str, int, float]] = []
@@ -178,6 +181,7 @@ def test_a_task_that_fails_is_tried_again_and_becomes_a_dead_letter(world: Queue
     assert world.finished() == 1
 
 
+@pytest.mark.slow
 def test_a_task_that_kills_its_workers_ends_as_a_dead_letter(world: QueueWorld) -> None:
     world.put(b"deadly", b"fine", b"too")
     done: list[bytes] = []
@@ -206,6 +210,7 @@ def test_a_task_that_kills_its_workers_ends_as_a_dead_letter(world: QueueWorld) 
     assert (letter.value, dict(letter.headers)["dead.attempts"]) == (b"deadly", b"3")
 
 
+@pytest.mark.slow
 def test_a_task_that_may_have_killed_its_worker_is_marked_as_a_suspect(world: QueueWorld) -> None:
     world.put(b"risky")
     seen: list[tuple[int, bool]] = []
@@ -233,6 +238,7 @@ def test_a_task_that_may_have_killed_its_worker_is_marked_as_a_suspect(world: Qu
     assert seen == [(1, False), (2, True), (3, False)]
 
 
+@pytest.mark.slow
 def test_task_can_be_released_with_a_delay_or_sent_to_another_dead_letter_topic(world: QueueWorld) -> None:
     (task_id,) = world.put(b"a")
 
@@ -256,6 +262,7 @@ def test_task_can_be_released_with_a_delay_or_sent_to_another_dead_letter_topic(
     assert [letter.value for letter in world.read("elsewhere")] == [b"a"]
 
 
+@pytest.mark.slow
 def test_results_can_be_read_by_any_client(world: QueueWorld) -> None:
     ids = world.put(*(b"%d" % each for each in range(30)))
 
@@ -276,6 +283,7 @@ def test_results_can_be_read_by_any_client(world: QueueWorld) -> None:
     assert world.run(ask()) == results, "the results should still be readable later"
 
 
+@pytest.mark.slow
 def test_a_result_behind_an_open_transaction_is_waited_for(world: QueueWorld) -> None:
     """A worker that is killed while writing results leaves an open transaction until that times out."""
     ids = world.put(*(b"%d" % each for each in range(9)))
@@ -307,6 +315,7 @@ def test_a_result_behind_an_open_transaction_is_waited_for(world: QueueWorld) ->
     world.run(use())
 
 
+@pytest.mark.slow
 def test_worker_that_dies_in_a_transaction_does_not_block_the_queue(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -375,6 +384,7 @@ def test_batch_with_an_invalid_value_enqueues_nothing(world: QueueWorld) -> None
     assert world.read(TOPIC) == []
 
 
+@pytest.mark.slow
 def test_a_delayed_task_begins_later(world: QueueWorld) -> None:
     done: list[tuple[bytes, float]] = []
 
@@ -453,6 +463,7 @@ def test_a_transaction_finishes_a_task_and_writes_its_outputs(world: QueueWorld)
     assert world.finished() == 2
 
 
+@pytest.mark.slow
 def test_a_transaction_that_finishes_a_task_writes_its_result(world: QueueWorld) -> None:
     """The result is written as bytes, although the producer serializes its own records as JSON."""
     ids = world.put(b"a", b"b")
@@ -480,6 +491,7 @@ def test_a_transaction_that_finishes_a_task_writes_its_result(world: QueueWorld)
     world.run(use())
 
 
+@pytest.mark.slow
 def test_tasks_of_a_key_are_done_in_their_order(world: QueueWorld) -> None:
     running: dict[bytes, int] = {}
     done: dict[bytes, list[bytes]] = {}
@@ -526,6 +538,7 @@ def test_work_continues_when_leaders_change(world: QueueWorld) -> None:
     assert len(done) == 60, "each task should be processed exactly once"
 
 
+@pytest.mark.slow
 def test_worker_does_not_claim_a_task_that_it_has_released(world: QueueWorld) -> None:
     """A worker must leave a released task out when it tells the leader which tasks it holds.
 
@@ -607,6 +620,7 @@ def test_invalid_queue_operations_are_rejected(world: QueueWorld) -> None:
     world.run(misuse())
 
 
+@pytest.mark.slow
 def test_task_dropped_without_being_settled_is_retried(
     world: QueueWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -767,6 +781,7 @@ def test_deleted_topics_of_results_and_dead_letters_are_created_again(world: Que
     assert sorted(record.value for record in world.read(f"{TOPIC}.results")) == [b"", b"b"]
 
 
+@pytest.mark.slow
 def test_take_without_a_timeout_returns_the_available_tasks(world: QueueWorld) -> None:
     world.put(b"a")
 
@@ -779,7 +794,7 @@ def test_take_without_a_timeout_returns_the_available_tasks(world: QueueWorld) -
     assert world.run(take(), "ann") == [b"a"]
 
 
-@pytest.mark.quick_cases("5-5")
+@pytest.mark.slow
 @pytest.mark.parametrize(("replication", "wanted"), [(5, 5), (1, 3), ("auto", 3)])
 def test_results_and_dead_letters_have_as_many_replicas_as_their_queue(
     replication: int | str, wanted: int
@@ -800,6 +815,7 @@ def test_results_and_dead_letters_have_as_many_replicas_as_their_queue(
             assert len(partition.replicas) == wanted
 
 
+@pytest.mark.slow
 def test_the_queue_size_is_correct_while_leaders_change(world: QueueWorld) -> None:
     world.put(*(b"%d" % each for each in range(30)))
     leader = world.leader(0)
@@ -848,6 +864,7 @@ def test_many_tasks_are_released_in_several_requests(monkeypatch: pytest.MonkeyP
     assert 8 < max(told) <= 20
 
 
+@pytest.mark.slow
 def test_many_gaps_are_closed_in_several_requests(world: QueueWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outcomes, "RANGES_MAX", 7)
     count, told = 300, list[int]()
@@ -877,12 +894,14 @@ def test_many_gaps_are_closed_in_several_requests(world: QueueWorld, monkeypatch
     assert max(told) == 7
 
 
+@pytest.mark.slow
 def test_a_delay_may_have_a_unit(world):
     (task_id,) = world.put(b"later", delay="2h")
     status = world.use(lambda log: log.queue(TOPIC).inspect(task_id))
     assert status.due_in == pytest.approx(7200, abs=10)
 
 
+@pytest.mark.quick_cases("given0")
 @pytest.mark.parametrize("given", [("abc",), ({"a": 1},), (["a", "b"], "xy")])
 def test_single_string_is_not_treated_as_many_tasks(world, given):
     with pytest.raises(InvalidRecord, match="must be a list"):

@@ -34,7 +34,7 @@ def process(world: QueueWorld, name: str, fn: Any, *, until: Any = None, **setti
     return world.start(name, work())
 
 
-@pytest.mark.quick_cases("at-least-once")
+@pytest.mark.slow
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once", "at-most-once"])
 def test_more_workers_than_partitions_share_the_records(world: QueueWorld, semantics: str) -> None:
     world.put(*(b"%d" % each for each in range(60)))
@@ -107,6 +107,7 @@ def test_each_result_is_there_once_when_workers_are_killed(world: QueueWorld) ->
     assert sorted(each.value for each in world.read(OUT)) == sorted(b"%d" % each * 2 for each in range(count))
 
 
+@pytest.mark.slow
 def test_record_that_keeps_failing_becomes_a_dead_letter(world: QueueWorld) -> None:
     world.put(b"good", b"bad")
 
@@ -122,6 +123,7 @@ def test_record_that_keeps_failing_becomes_a_dead_letter(world: QueueWorld) -> N
     assert [each.value for each in world.read(f"{TOPIC}.dead")] == [b"bad"]
 
 
+@pytest.mark.quick_cases("at-least-once")
 @pytest.mark.parametrize("semantics", ["exactly-once", "at-least-once"])
 def test_results_and_failures_can_be_read_by_any_client(world: QueueWorld, semantics: str) -> None:
     ids = world.put(b"good", b"bad", b"quiet")

@@ -71,6 +71,7 @@ def test_late_settlement_does_not_finish_a_task_of_the_recreated_topic(
     assert what_is_left(world) == [b"new"]
 
 
+@pytest.mark.slow
 def test_worker_continues_with_the_recreated_topic(world: QueueWorld) -> None:
     """The worker learns of the deletion only after the topic has been recreated."""
     done: list[bytes] = []
@@ -97,7 +98,7 @@ def test_worker_gets_an_error_if_the_topic_is_not_recreated(world: QueueWorld) -
     world.run(use())
 
 
-@pytest.mark.slow_cases("a new process")
+@pytest.mark.slow
 @pytest.mark.parametrize("asker", ["who has put it", "a new process"])
 def test_old_task_id_matches_no_task_of_the_recreated_topic(world: QueueWorld, asker: str) -> None:
     async def use() -> None:
@@ -121,6 +122,7 @@ def test_old_task_id_matches_no_task_of_the_recreated_topic(world: QueueWorld, a
     world.run(use())
 
 
+@pytest.mark.slow
 def test_deleted_queue_starts_over_and_its_former_worker_has_no_effect(world: QueueWorld) -> None:
     """The worker is disconnected for long enough that the queue can be deleted. It then finishes a task that
     the new queue has delivered to another worker.

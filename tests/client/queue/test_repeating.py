@@ -52,6 +52,7 @@ def set_clocks(world, jump_ms):
         world.loop.adjust_clock(broker_name(broker_id), jump_ms=jump_ms)
 
 
+@pytest.mark.slow
 def test_workers_get_tasks_on_time_without_a_process_that_puts_them():
     with QueueWorld(3, partitions=2) as world:
         first_ms = repeat(world, every=timedelta(seconds=5), headers={"by": b"me"}).next_ms
@@ -97,6 +98,7 @@ def test_one_task_per_occurrence_while_leaders_are_killed_partitioned_and_restar
         assert_one_each(world, first_ms, 1000, (world.loop.wall_ms() - first_ms) // 1000)
 
 
+@pytest.mark.slow
 def test_new_leader_enqueues_an_occurrence_that_its_predecessor_only_announced():
     with QueueWorld(3) as world:
         first_ms = repeat(world, every=10).next_ms
@@ -129,6 +131,7 @@ def test_missed_occurrences_are_caught_up_as_each_schedule_specifies():
             world.cluster.kill_broker(0)
 
 
+@pytest.mark.slow
 def test_skewed_or_rewound_clocks_enqueue_nothing_twice():
     with QueueWorld(3) as world:
         first_ms = repeat(world, every=1).next_ms

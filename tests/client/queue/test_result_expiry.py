@@ -66,6 +66,7 @@ def pass_hours(world, hours):
     world.pass_days(hours / 24, step=4 * HOUR)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("why", ["delay", "no worker", "retry"])
 def test_none_is_returned_for_a_day_after_a_late_end(world, why, in_transaction):
@@ -87,6 +88,7 @@ def test_none_is_returned_for_a_day_after_a_late_end(world, why, in_transaction)
         result(world, task_id)
 
 
+@pytest.mark.slow
 def test_end_is_remembered_in_snapshots_and_after_a_restart(world):
     task_id = put(world, b"none")
     world.pass_days(3)
@@ -100,6 +102,7 @@ def test_end_is_remembered_in_snapshots_and_after_a_restart(world):
     assert result(world, task_id) is None
 
 
+@pytest.mark.slow
 def test_late_failure_expires_and_does_not_become_none(world):
     task_id = put(world, b"fail")
     world.pass_days(3)
@@ -116,6 +119,7 @@ def test_late_failure_expires_and_does_not_become_none(world):
         fresh_result(world, task_id)
 
 
+@pytest.mark.slow
 def test_longer_retention_also_keeps_none(world):
     world.run(world.log.alter_topic("q.results", config={"retention_ms": 4 * DAY_MS}))
     for _ in range(6):
@@ -148,6 +152,7 @@ def test_caller_that_was_suspended_does_not_take_an_expired_failure_for_none(wor
         waiting.result()
 
 
+@pytest.mark.slow
 def test_custom_id_lasts_as_long_as_the_result(world):
     put(world, b"value", id="prompt")
     work_off(world)

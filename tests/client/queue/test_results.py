@@ -55,6 +55,7 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[
     return calls
 
 
+@pytest.mark.slow
 def test_sequential_lookups_of_tasks_without_results_need_few_seeks(
     world: QueueWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,6 +10,7 @@ from raftlog.errors import ConfigError, TaskCancelled, UnknownQueue, UnknownTask
 from tests.client.queue.queue_world import TOPIC, QueueWorld
 
 
+@pytest.mark.slow
 def test_tasks_are_listed_and_described_in_each_state():
     async def use(log):
         async with log.queue(TOPIC, retries=1) as queue:
@@ -57,6 +58,7 @@ def test_tasks_are_listed_and_described_in_each_state():
         world.use(use)
 
 
+@pytest.mark.slow
 def test_tasks_show_as_delayed_before_any_worker_connects_even_in_new_partitions():
     async def use(log):
         async with log.queue(TOPIC) as queue:

@@ -78,6 +78,7 @@ def upgrade(world, monkeypatch):
 # -- settings ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_worker_replaces_the_settings_with_its_own_and_its_defaults(wide, caplog):
     async def use(log):
         assert await log.queue(TOPIC, order="key", retries=9).take(timeout=0) == []
@@ -94,6 +95,7 @@ def test_a_worker_replaces_the_settings_with_its_own_and_its_defaults(wide, capl
     assert [each.values() for each in stored(wide)] == [second] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stored_by", ["worker", "create"])
 def test_a_worker_that_names_no_settings_uses_the_stored_ones(wide, stored_by):
     async def use(log):
@@ -109,6 +111,7 @@ def test_a_worker_that_names_no_settings_uses_the_stored_ones(wide, stored_by):
     assert [(each.order, each.rate_limit, each.retries) for each in stored(wide)] == [("key", 5, 9)] * 3
 
 
+@pytest.mark.slow
 def test_a_worker_that_names_no_settings_adopts_later_ones_and_a_named_default_resets_them(world):
     async def use(log):
         plain, seen = log.queue(TOPIC), []
@@ -122,6 +125,7 @@ def test_a_worker_that_names_no_settings_adopts_later_ones_and_a_named_default_r
     assert world.use(use) == [9, 3]
 
 
+@pytest.mark.slow
 def test_callers_change_no_settings_and_are_warned_of_unused_ones(world, caplog):
     async def use(log):
         await log.queue(TOPIC, retries=9).take(timeout=0)
@@ -163,6 +167,7 @@ def test_a_running_worker_adopts_the_settings_of_a_newer_one(world, caplog):
     assert "another worker has changed the settings" in caplog.text
 
 
+@pytest.mark.slow
 def test_workers_that_start_together_agree_in_all_partitions_and_in_added_ones(wide):
     async def use(log):
         workers = [log.queue(TOPIC, retries=each) for each in range(4)]
@@ -195,6 +200,7 @@ def test_key_order_ends_with_the_workers_that_requested_it(world, monkeypatch, r
     assert world.use(use) == [b"urgent", b"news", b"news", b"news"]
 
 
+@pytest.mark.quick_cases("1.0")
 @pytest.mark.parametrize("rate", [None, 1.0])
 def test_waiting_tasks_follow_a_changed_key_rate(world, rate):
     async def use(log):
@@ -245,6 +251,7 @@ def test_a_running_worker_stores_its_settings_when_the_level_is_raised(monkeypat
         assert stored(world)[0].retries == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["create", "take"])
 def test_a_plain_handle_does_not_replace_the_settings_of_a_worker_from_before_the_upgrade(monkeypatch, call):
     async def use(log):
@@ -268,6 +275,7 @@ def test_a_plain_handle_does_not_replace_the_settings_of_a_worker_from_before_th
 # -- outcomes ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick_cases("by the leader")
 @pytest.mark.parametrize("size", [5, SMALL_RESULT_BYTES + 1], ids=["by the leader", "in a transaction"])
 def test_each_group_gets_its_own_outcome(world, size):
     async def use(log):
@@ -293,7 +301,7 @@ def test_each_group_gets_its_own_outcome(world, size):
     assert "compact" not in world.image.topics[RESULTS].config.get("cleanup_policy", "")
 
 
-@pytest.mark.quick_cases("reset")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["reset", "delete"])
 def test_an_outcome_is_forgotten_when_its_queue_is_reset_or_deleted(world, how):
     async def use(log):
@@ -312,6 +320,7 @@ def test_an_outcome_is_forgotten_when_its_queue_is_reset_or_deleted(world, how):
     assert world.use(use) == ("done", None)
 
 
+@pytest.mark.slow
 def test_a_task_that_a_reset_has_skipped_is_not_reported_as_done(world):
     async def use(log):
         queue = log.queue(TOPIC, retries=8)
@@ -325,6 +334,7 @@ def test_a_task_that_a_reset_has_skipped_is_not_reported_as_done(world):
     assert world.use(use) == ("finished", 8)
 
 
+@pytest.mark.slow
 def test_a_dead_letter_is_never_done_even_if_results_are_kept_later(world):
     async def use(log):
         caller = log.queue(TOPIC)
@@ -342,6 +352,7 @@ def test_a_dead_letter_is_never_done_even_if_results_are_kept_later(world):
     assert world.use(use) == ["finished", "done"]
 
 
+@pytest.mark.quick_cases("True")
 @pytest.mark.parametrize("new_leader", [False, True])
 def test_a_task_in_flight_is_not_done_when_results_begin_to_be_kept(world, new_leader):
     async def take():
@@ -364,6 +375,7 @@ def test_a_task_in_flight_is_not_done_when_results_begin_to_be_kept(world, new_l
     assert (held.value, world.use(use)) == (b"x", "finished")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_first", [True, False])
 def test_a_queue_does_not_report_tasks_before_its_start_as_done(world, is_first):
     async def use(log):
@@ -390,6 +402,7 @@ def test_a_task_whose_record_was_removed_before_it_ran_is_not_done():
     assert not before_level_8.unrecorded, "release 1.0 must still be able to read the snapshot"
 
 
+@pytest.mark.slow
 def test_results_of_release_1_0_are_read_but_not_by_a_later_group(world):
     async def use(log):
         await log.create_topic(RESULTS, config={"cleanup_policy": "compact,delete"})

@@ -55,6 +55,7 @@ def values(begun):
     return [value for _, value in begun]
 
 
+@pytest.mark.slow
 def test_delayed_tasks_are_not_sent_to_workers_until_due(world, monkeypatch):
     decoded, decode = [], Worker.receive
     monkeypatch.setattr(
@@ -73,6 +74,7 @@ def test_delayed_tasks_are_not_sent_to_workers_until_due(world, monkeypatch):
     assert world.replica(world.leader()).queues["workers"].counts[2] == 3_000
 
 
+@pytest.mark.slow
 def test_delay_follows_a_corrected_clock(world):
     for name in ("broker-0", "broker-1", "broker-2"):
         world.loop.set_clock(name, ahead_ms=-86_400_000)
@@ -85,6 +87,7 @@ def test_delay_follows_a_corrected_clock(world):
     world.until(lambda: bool(begun), 61)
 
 
+@pytest.mark.slow
 def test_backlog_of_one_key_does_not_block_other_keys(world, monkeypatch):
     monkeypatch.setattr(deliveries, "_READS_PER_SCAN_MAX", 1)
     put_many(world, [b"%0100d" % each for each in range(12_000)], keys=[b"big"] * 12_000)
@@ -95,6 +98,7 @@ def test_backlog_of_one_key_does_not_block_other_keys(world, monkeypatch):
     assert [int(each) for each in values(begun) if each != b"small"] == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_cancelled_task_is_removed_from_its_per_key_queue(world):
     ids = put_many(world, [b"0", b"1", b"2"], keys=[b"k"] * 3)
     begun = start_workers(world, 2, seconds=3.0, order="key")
@@ -110,6 +114,7 @@ def test_cancelled_task_is_removed_from_its_per_key_queue(world):
     assert begun[1][0] - begun[0][0] >= 3
 
 
+@pytest.mark.slow
 def test_higher_priorities_start_first_and_equal_ones_in_order(world):
     ordered = {"order": "priority"}
     put_many(world, [b"low-0", b"low-1"], ordered, priority=-5)
@@ -151,7 +156,7 @@ def most_within(begun, seconds):
     return max(sum(first <= each < first + seconds for each in times) for first in times)
 
 
-@pytest.mark.slow_cases("in all")
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [1, 50], ids=["in one partition", "in all"])
 def test_rate_limit_is_shared_by_all_partitions_and_workers(wide, keys):
     put_many(wide, [b"x"] * 100, keys=[b"%d" % (each % keys) for each in range(100)])
@@ -183,7 +188,7 @@ def test_higher_rate_limit_does_not_wait_for_the_permit_of_a_lower_one(world):
     world.until(lambda: len(fast) == 2, 3.0)
 
 
-@pytest.mark.quick_cases("none")
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["none", "key", "priority"])
 def test_each_key_has_its_own_rate_limit(world, order):
     put_many(world, [b"a"] * 6 + [b"b"] * 2 + [b"none"] * 5, keys=[b"a"] * 6 + [b"b"] * 2 + [None] * 5)
@@ -196,6 +201,7 @@ def test_each_key_has_its_own_rate_limit(world, order):
     assert max(time for time, value in begun if value == b"none") - begun[0][0] < 0.3
 
 
+@pytest.mark.slow
 def test_long_tasks_of_a_key_with_a_rate_run_side_by_side(world):
     put_many(world, [b"a"] * 3, keys=[b"a"] * 3)
     begun = start_workers(world, 3, seconds=60, key_rate_limit=1)
@@ -213,6 +219,7 @@ def test_per_key_rate_limit_alone_does_not_wait_for_delayed_or_running_tasks(wor
     assert values(begun) == [b"long", b"next"]
 
 
+@pytest.mark.slow
 def test_tasks_of_a_key_that_are_due_together_keep_its_rate(world):
     put_many(world, [b"%d" % each for each in range(8)], keys=[b"k"] * 8, delay=3)
     begun = start_workers(world, 3, key_rate_limit=2)
@@ -220,6 +227,7 @@ def test_tasks_of_a_key_that_are_due_together_keep_its_rate(world):
     assert all(0.48 < later - earlier < 0.6 for (earlier, _), (later, _) in pairwise(begun))
 
 
+@pytest.mark.slow
 def test_a_priority_counts_within_a_key_that_has_a_rate(world):
     ordered = {"order": "priority"}
     put_many(world, [b"low"], ordered, keys=[b"k"], priority=-1)
@@ -230,6 +238,7 @@ def test_a_priority_counts_within_a_key_that_has_a_rate(world):
     assert values(begun) == [b"urgent", b"plain", b"low"]
 
 
+@pytest.mark.slow
 def test_rate_limited_keys_are_not_scanned_one_by_one(world, monkeypatch):
     put_many(world, [b"x"] * 600, keys=[b"%d" % (each % 300) for each in range(600)])
     looks, begin = [], KeyOrder.begin
@@ -244,6 +253,7 @@ def test_rate_limited_keys_are_not_scanned_one_by_one(world, monkeypatch):
     assert len(looks) < 10
 
 
+@pytest.mark.slow
 def test_worker_that_polls_occasionally_still_reaches_a_low_rate_limit(world):
     put_many(world, [b"x"] * 20)
 

@@ -59,6 +59,7 @@ def test_retry_later_postpones_a_task_without_counting_an_attempt(world: QueueWo
     assert [round(each - times[0]) for each in times] == [0, 7, 14]
 
 
+@pytest.mark.slow
 def test_work_handles_results_failures_and_concurrency(world: QueueWorld) -> None:
     running, most = set(), 0
 

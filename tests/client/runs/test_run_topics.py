@@ -85,6 +85,7 @@ def test_expired_run_is_deleted_with_its_topic(world) -> None:
     assert [program(world, name, "load") for name in ("old", "stays", "young")] == [["new"], ["old"], ["old"]]
 
 
+@pytest.mark.slow
 def test_results_are_kept_while_the_run_is_used_and_then_expire_together(world) -> None:
     async def long():
         async with world.log("killed") as log, log.run("long", retention_ms=MINUTE_MS) as run:
@@ -150,6 +151,7 @@ def test_program_with_an_expired_transactional_id_does_not_overwrite_a_later_one
         assert program(world, "shared", "load") == ["newer"]
 
 
+@pytest.mark.slow
 def test_the_topic_of_an_open_run_is_deleted(world) -> None:
     async def driver():
         async with world.log() as log, log.run("open") as run, world.log() as other:
@@ -161,6 +163,7 @@ def test_the_topic_of_an_open_run_is_deleted(world) -> None:
     assert program(world, "open", "first", "second") == ["old", "old"]
 
 
+@pytest.mark.slow
 def test_a_run_has_only_its_own_results_and_each_once(world) -> None:
     async def many():
         async with world.log() as log, log.run("many") as run:

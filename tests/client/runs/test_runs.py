@@ -66,6 +66,7 @@ def drive(
     return world.run(driver(), node=node)
 
 
+@pytest.mark.slow
 def test_a_restarted_program_runs_only_the_remaining_steps(world: RunWorld) -> None:
     program = Program()
 
@@ -109,6 +110,7 @@ def test_runs_do_not_see_each_others_steps(world: RunWorld) -> None:
     assert world.run(driver()) == 2 * names
 
 
+@pytest.mark.slow
 def test_second_program_fences_the_first(world: RunWorld) -> None:
     program = Program()
     newer_has_begun = asyncio.Event()
@@ -239,6 +241,7 @@ def test_results_that_cannot_be_stored_or_read_raise(world: RunWorld) -> None:
         drive(world, lambda run: run.step("large", lambda: 1), serde=numbers)
 
 
+@pytest.mark.slow
 def test_foreign_records_in_the_topic_are_ignored(world: RunWorld) -> None:
     drive(world, lambda run: run.step("load", lambda: 1))
 
@@ -299,7 +302,7 @@ def arguments(**changes: Any) -> dict[str, Any]:
     return plain | {"connection": object(), "cycle": cycle, "rows": iter([1])} | changes
 
 
-@pytest.mark.quick_cases("changes0", "changes2")
+@pytest.mark.quick_cases("changes0")
 @pytest.mark.parametrize(
     "changes", [{"job": Job(date(2026, 1, 2))}, {"path": Path("b")}, {"limits": {"a": 1}}, {"more": 1}]
 )
@@ -319,12 +322,14 @@ def test_a_step_reports_that_its_arguments_have_changed(world: RunWorld, changes
     drive(world, resumed)
 
 
+@pytest.mark.slow
 def test_equal_arguments_and_objects_that_are_not_data_count_as_unchanged(world: RunWorld) -> None:
     drive(world, lambda run: run.step("load", lambda **_: "first", **arguments()))
     again = dict(reversed(arguments(limits={"b": 2, "a": 1}).items()))
     assert drive(world, lambda run: run.step("load", lambda **_: "second", **again)) == "first"
 
 
+@pytest.mark.slow
 def test_a_result_of_an_earlier_release_is_not_compared(world: RunWorld, monkeypatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr("raftlog.client.runs.aio_run.digest_of", lambda *_: b"")

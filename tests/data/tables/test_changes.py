@@ -28,6 +28,7 @@ def plain(changes: Changes) -> tuple[dict[int, str], list[int]]:
     )
 
 
+@pytest.mark.quick_cases("1")
 @pytest.mark.parametrize("seed", range(5))
 def test_last_row_of_a_key_wins(seed: int) -> None:
     random = Random(seed)

@@ -29,7 +29,7 @@ def one_block_each(batch: LocalDataset) -> LocalDataset:
     return LocalDataset(lambda: blocks, batch.context)
 
 
-@pytest.mark.quick_cases("None-iceberg", "one_block_each-delta")
+@pytest.mark.quick_cases("one_block_each-delta")
 @kinds("iceberg", "delta")
 @pytest.mark.parametrize("through", [None, one_block_each])
 def test_placeholder_keeps_the_previous_value(feed: Feed, through: Any) -> None:
@@ -112,6 +112,7 @@ def test_similar_values_are_not_placeholders(value: Any) -> None:
     assert not has_placeholders(pa.table({"it": [value]}))
 
 
+@pytest.mark.slow
 @kinds("iceberg", "delta")
 def test_nan_and_infinity_are_doubles(feed: Feed) -> None:
     feed.step(event("c", id=1, x=1.5), event("c", id=2, x="NaN"), **CHANGES)
@@ -119,6 +120,7 @@ def test_nan_and_infinity_are_doubles(feed: Feed) -> None:
     assert [repr(x) for _, x in feed.lake.rows("id", "x")] == ["-inf", "nan", "inf"]
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_changed_column_types_do_not_block_events(feed: Feed) -> None:
     for number, value in enumerate([10, "new", 10.5]):
@@ -132,6 +134,7 @@ def test_changed_column_types_do_not_block_events(feed: Feed) -> None:
     ]
 
 
+@pytest.mark.slow
 @kinds("delta")
 @pytest.mark.parametrize("key", ['{"id": %d}', '{"schema": {"type": "struct"}, "payload": {"id": %d}}'])
 def test_delete_without_before_has_the_key_of_its_record(feed: Feed, key: str) -> None:
@@ -144,6 +147,7 @@ def test_delete_without_before_has_the_key_of_its_record(feed: Feed, key: str) -
     assert feed.lake.rows("id") == [(2,)]
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_placeholder_in_unwrapped_events_keeps_only_its_own_column(feed: Feed) -> None:
     feed.step({"id": 1, "body": "big", "body__text": "old"}, key="id")
@@ -160,6 +164,7 @@ def test_source_table_may_have_more_columns_than_a_map_has_names(feed: Feed, is_
     assert feed.lake.table().to_pylist() == [row]
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_transformation_of_events_gets_no_extra_columns(feed: Feed) -> None:
     def check(events: pa.Table) -> pa.Table:
@@ -180,6 +185,7 @@ def test_delete_with_an_odd_record_key_is_a_dead_letter(feed: Feed, letters: lis
     assert (feed.lake.rows("id"), letters) == ([(2,)], [b'{"op": "d"}'])
 
 
+@pytest.mark.slow
 @kinds("iceberg", "delta")
 def test_null_that_may_be_an_unchanged_value_is_reported(
     feed: Feed, caplog: pytest.LogCaptureFixture

@@ -85,6 +85,7 @@ def lose_request(commit: Commit) -> None:
     raise OSError("reset")
 
 
+@pytest.mark.slow
 def test_rows_and_offsets_are_one_commit(uri: str) -> None:
     write(uri, 0, 10)
     write(uri, 10, 30)
@@ -197,6 +198,7 @@ def test_a_table_gains_columns(uri: str) -> None:
     assert DeltaTable(uri).version() == 1
 
 
+@pytest.mark.slow_cases("column2")
 @pytest.mark.parametrize(
     "column",
     [
@@ -216,6 +218,7 @@ def test_unsupported_column_is_rejected_immediately(uri: str, column: Any) -> No
     assert clock.now == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [lose_answer, lose_request])
 def test_changes_and_offsets_are_one_commit(uri: str, monkeypatch: pytest.MonkeyPatch, fault: Any) -> None:
     write(uri, 0, 5)
@@ -277,7 +280,7 @@ def die_after(commit: Commit) -> None:
     raise Killed
 
 
-@pytest.mark.quick_cases(0, 2)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_each_row_is_written_once(uri: str, hooks: list[Any], seed: int) -> None:
     """The pipeline is restarted whenever it dies. Meanwhile another pipeline writes, checkpoints are created,

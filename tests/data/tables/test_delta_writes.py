@@ -17,6 +17,7 @@ def write(feed: Feed, columns: dict[str, Any], **options: Any) -> None:
     feed.lake.write(LocalDataset.of(pa.table(columns)), create=True, **options)
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_upsert_leaves_one_row_for_a_duplicated_key(feed: Feed) -> None:
     write(feed, {"id": ["a", "a", "b", "c", "c"], "n": [1, 2, 3, 4, 4]})

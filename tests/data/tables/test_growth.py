@@ -131,6 +131,7 @@ def test_iceberg_expiry_deletes_only_the_files_that_nothing_uses(catalog: Any, t
     assert len(files_in(tmp_path, "*.parquet")) <= len(table.snapshots()) + 1
 
 
+@pytest.mark.slow
 def test_iceberg_keeps_recent_snapshots_and_all_without_consent(catalog: Any) -> None:
     for at in range(6):
         append(catalog, at, keep_s=None if at < 5 else 3600)
@@ -151,6 +152,7 @@ def test_iceberg_expiry_leaves_other_branches_and_shared_files_alone(catalog: An
     assert len(files_in(tmp_path, "snap-*.avro")) == 9
 
 
+@pytest.mark.slow
 def test_offsets_of_an_idle_pipeline_survive_iceberg_expiry(
     catalog: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -166,6 +168,7 @@ def test_offsets_of_an_idle_pipeline_survive_iceberg_expiry(
     assert not caplog.text
 
 
+@pytest.mark.slow
 def test_a_rollback_after_iceberg_expiry_rolls_the_offsets_back(catalog: Any) -> None:
     append(catalog, 100, "idle")
     for at in range(6):

@@ -53,6 +53,7 @@ def repeat_request(commit: Commit) -> Any:
     return commit()
 
 
+@pytest.mark.slow
 def test_rows_and_offsets_are_one_snapshot(catalog: HookedCatalog) -> None:
     write(catalog, 0, 10)
     write(catalog, 10, 30)
@@ -69,6 +70,7 @@ def test_rows_and_offsets_are_one_snapshot(catalog: HookedCatalog) -> None:
     assert kept == {"snapshot": snapshot.snapshot_id, "positions": positions, "rows": 30}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [0, 20, 40])
 def test_rows_must_start_at_the_tables_offsets(catalog: HookedCatalog, start: int) -> None:
     write(catalog, 0, 30)
@@ -78,6 +80,7 @@ def test_rows_must_start_at_the_tables_offsets(catalog: HookedCatalog, start: in
     assert numbers(catalog) == [*range(30)]
 
 
+@pytest.mark.slow
 def test_commit_without_rows_advances_the_offsets(catalog: HookedCatalog) -> None:
     write(catalog, 0, 5)
     table = table_in(catalog)
@@ -86,7 +89,7 @@ def test_commit_without_rows_advances_the_offsets(catalog: HookedCatalog) -> Non
     assert numbers(catalog) == [*range(5)]
 
 
-@pytest.mark.quick_cases("lose_answer")
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [lose_answer, lose_request, repeat_request])
 def test_catalog_faults_cause_no_loss_or_duplicates(catalog: HookedCatalog, fault: Any) -> None:
     write(catalog, 0, 10)
@@ -134,6 +137,7 @@ def test_a_commit_that_is_late_succeeds_once(catalog: HookedCatalog, first: bool
     assert position(catalog) == 20
 
 
+@pytest.mark.slow
 def test_only_one_of_two_programs_for_a_group_commits(catalog: HookedCatalog) -> None:
     """The second program commits during the first one's commit. The first is rejected, and then finds that
     its offsets are stale.
@@ -149,6 +153,7 @@ def test_only_one_of_two_programs_for_a_group_commits(catalog: HookedCatalog) ->
     assert numbers(catalog) == [*range(15)]
 
 
+@pytest.mark.slow
 def test_pipelines_of_other_names_both_commit(catalog: HookedCatalog) -> None:
     def overtake(commit: Commit) -> Any:
         write(catalog, 0, 15, group="other")
@@ -191,6 +196,7 @@ def test_rejected_commit_is_not_retried(catalog: HookedCatalog) -> None:
     assert len(catalog.hooks) == 1
 
 
+@pytest.mark.slow
 def test_recreated_topic_is_read_from_its_start(catalog: HookedCatalog) -> None:
     write(catalog, 0, 10)
     write(catalog, 0, 5, topic_id="0b" * 16)
@@ -202,6 +208,7 @@ def test_recreated_topic_is_read_from_its_start(catalog: HookedCatalog) -> None:
 # -- what others do to the table -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_offsets_survive_compaction_and_snapshot_expiry(catalog: HookedCatalog) -> None:
     for start in range(0, 30, 10):
         write(catalog, start, start + 10)
@@ -216,6 +223,7 @@ def test_offsets_survive_compaction_and_snapshot_expiry(catalog: HookedCatalog) 
     assert numbers(catalog) == [*range(40)]
 
 
+@pytest.mark.slow
 def test_lost_response_causes_no_duplicates_after_its_snapshot_expired(catalog: HookedCatalog) -> None:
     def lose(commit: Commit) -> Any:
         commit()
@@ -235,6 +243,7 @@ def roll_back(catalog: HookedCatalog, table: Table) -> None:
     catalog.load_table(NAME).manage_snapshots().rollback_to_snapshot(snapshot).commit()
 
 
+@pytest.mark.slow
 def test_a_table_that_is_rolled_back_gets_its_rows_again(catalog: HookedCatalog) -> None:
     write(catalog, 0, 10)
     table = catalog.load_table(NAME)
@@ -276,6 +285,7 @@ def test_recreated_column_gets_no_values_written_for_the_old_one(catalog: Hooked
         table.append(rows, step(0, 10))
 
 
+@pytest.mark.slow
 def test_a_table_gains_columns(catalog: HookedCatalog) -> None:
     write(catalog, 0, 2)
     table = table_in(catalog)
@@ -336,7 +346,7 @@ def test_concurrent_programs_write_each_row_once_per_group(tmp_path: Path) -> No
     assert numbers(make_catalog(tmp_path)) == sorted([*range(40)] * 2)
 
 
-@pytest.mark.quick_cases(0, 2, 5)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_each_row_is_written_once(tmp_path: Path, seed: int) -> None:
     """The pipeline is restarted whenever it dies. Meanwhile another pipeline writes, snapshots expire, and

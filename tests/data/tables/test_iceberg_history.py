@@ -71,6 +71,7 @@ def forget_metadata(catalog: HookedCatalog) -> None:
         Path(each.metadata_file.removeprefix("file://")).unlink()
 
 
+@pytest.mark.quick_cases("500")
 @pytest.mark.parametrize("partitions", [1, 500])
 def test_offsets_are_correct_after_rollback_compaction_and_expiry(
     catalog: HookedCatalog, partitions: int
@@ -87,6 +88,7 @@ def test_offsets_are_correct_after_rollback_compaction_and_expiry(
     assert numbers(catalog) == [*range(40)]
 
 
+@pytest.mark.slow
 def test_a_catalog_that_sends_only_the_newest_snapshot(catalog: HookedCatalog, monkeypatch: Any) -> None:
     roll_back(catalog, write_batches(catalog, 1)[0])
     write(catalog, 0, 1, group="other")
@@ -113,6 +115,7 @@ def test_inconclusive_history_causes_a_warning_or_an_error(
     assert position(catalog) == 30
 
 
+@pytest.mark.slow
 def test_a_snapshot_does_not_grow_with_the_partitions(catalog: HookedCatalog) -> None:
     set_properties(catalog, {"write.metadata.previous-versions-max": "2"})
     snapshots = write_batches(catalog, 500, count=5)
@@ -161,12 +164,14 @@ def test_rows_that_a_delete_file_names_do_not_come_back(catalog: HookedCatalog, 
     assert read_data_file(table, task, table.schema())["number"].to_pylist() == [0, 2, 4]
 
 
+@pytest.mark.slow
 def test_tables_own_metadata_retention_setting_is_respected(catalog: HookedCatalog) -> None:
     set_properties(catalog, {"write.metadata.delete-after-commit.enabled": "false"})
     write(catalog, 0, 1)
     assert catalog.load_table(NAME).properties["write.metadata.delete-after-commit.enabled"] == "false"
 
 
+@pytest.mark.slow
 def test_table_of_an_earlier_release_is_resumed(catalog: HookedCatalog) -> None:
     """The old format has all offsets in each snapshot summary, and no row count in the table property."""
     table = catalog.load_table(NAME)

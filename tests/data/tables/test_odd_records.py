@@ -39,7 +39,7 @@ def stored(feed: Feed) -> list[Any]:
     return without_nulls(feed.lake.table().sort_by("id").to_pylist(maps_as_pydicts="strict"))
 
 
-@pytest.mark.quick_cases("None-iceberg", "transformed-delta", "materialize-parquet")
+@pytest.mark.quick_cases("materialize-parquet")
 @kinds("iceberg", "delta", "parquet")
 @pytest.mark.parametrize("through", [None, transformed, LocalDataset.materialize])
 def test_values_of_another_type_go_to_sibling_columns(
@@ -69,6 +69,7 @@ def test_transformed_rows_keep_nan_and_widen_columns(feed: Feed, caplog: pytest.
     assert "'n__text', which the transformation must keep" in caplog.text
 
 
+@pytest.mark.slow
 @kinds("delta")
 @pytest.mark.parametrize("through", [None, transformed])
 def test_csv_cells_fill_numeric_columns_and_add_none(feed: Feed, through: Any) -> None:
@@ -78,6 +79,7 @@ def test_csv_cells_fill_numeric_columns_and_add_none(feed: Feed, through: Any) -
     assert feed.lake.rows("id", "price") == [(1, 12.5), (2, None)]
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_record_that_fits_the_table_is_not_a_dead_letter(feed: Feed, letters: list[bytes]) -> None:
     table = pa.schema({"id": pa.int64(), "zip": pa.string()})
@@ -86,6 +88,7 @@ def test_record_that_fits_the_table_is_not_a_dead_letter(feed: Feed, letters: li
     assert (stored(feed), letters) == ([{"id": 1, "zip": "53111"}, {"id": 2, "zip": "LS1"}], [b"{"])
 
 
+@pytest.mark.quick_cases("None-iceberg")
 @kinds("iceberg")
 @pytest.mark.parametrize("key", [None, "id"])
 def test_record_without_a_required_value_is_a_dead_letter(feed: Feed, letters: list[bytes], key: Any) -> None:
@@ -95,6 +98,7 @@ def test_record_without_a_required_value_is_a_dead_letter(feed: Feed, letters: l
     assert (stored(feed), letters) == ([{"id": 1}], [b'{"n": 1}', b'{"id": "a"}'])
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_record_without_a_key_stops_a_pipeline_without_dead_letters(feed: Feed) -> None:
     feed.step({"id": 1}, key="id")
@@ -102,6 +106,7 @@ def test_record_without_a_key_stops_a_pipeline_without_dead_letters(feed: Feed) 
         feed.step({"id": "a"}, key="id")
 
 
+@pytest.mark.slow
 @kinds("iceberg")
 def test_empty_values_do_not_determine_a_type(feed: Feed) -> None:
     feed.step({"id": 1, "a": [], "b": {}, "c": {"n": 1}})
@@ -123,6 +128,7 @@ def test_struct_keeps_its_names_beyond_the_limit_for_maps(feed: Feed, through: A
     assert feed.lake.table().schema.field("owns").type.field("home").type.names == ["city"]
 
 
+@pytest.mark.quick_cases("delta-first0-accept")
 @pytest.mark.parametrize(
     ("feed", "first", "name"),
     [
@@ -194,6 +200,7 @@ def test_deep_value_keeps_its_row(feed: Feed, nest: str) -> None:
     assert depth + found.count(nest[0]) == 60
 
 
+@pytest.mark.quick_cases("transformed-delta")
 @kinds("delta")
 @pytest.mark.parametrize("through", [None, transformed])
 def test_new_field_in_a_map_does_not_block_upserts(feed: Feed, through: Any) -> None:
@@ -203,7 +210,7 @@ def test_new_field_in_a_map_does_not_block_upserts(feed: Feed, through: Any) -> 
     assert json.loads(row["stock__text"]) == {"w1": {"state": "empty", "since": "May"}}
 
 
-@pytest.mark.quick_cases("json-iceberg")
+@pytest.mark.slow
 @kinds("iceberg")
 @pytest.mark.parametrize("schema", ["json", pa.schema({"id": pa.string(), "n": pa.int64()})])
 def test_strings_fit_a_uuid_column(feed: Feed, schema: Any) -> None:
@@ -223,6 +230,7 @@ def test_record_with_an_odd_delete_flag_is_a_dead_letter(feed: Feed, letters: li
     assert {*letters} == {b'{"id": 2, "gone": 0}', b'{"id": 1, "gone": "true"}'}
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_odd_key_next_to_a_tombstone_is_a_dead_letter(feed: Feed, letters: list[bytes]) -> None:
     feed.step({"id": 1}, {"id": 2}, reading=DEAD_LETTERS, key="id")
@@ -239,6 +247,7 @@ def test_field_with_the_name_of_a_partition_field_gets_an_alias(feed: Feed) -> N
     assert stored(feed) == [{"id": number, alias_of("id_bucket_4"): "a"} for number in (1, 2)]
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_string_column_takes_the_siblings_of_a_transformed_batch(feed: Feed) -> None:
     table = pa.schema({"id": pa.int64(), "zip": pa.string()})
@@ -247,6 +256,7 @@ def test_string_column_takes_the_siblings_of_a_transformed_batch(feed: Feed) -> 
     assert stored(feed) == [{"id": 1, "zip": "53111"}, {"id": 2, "zip": "LS1"}]
 
 
+@pytest.mark.quick_cases("delta")
 @kinds("iceberg", "delta")
 def test_required_nested_field_stays_required(feed: Feed) -> None:
     table = pa.schema({"id": pa.int64(), "a": pa.struct([pa.field("x", pa.int64(), nullable=False)])})

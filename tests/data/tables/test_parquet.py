@@ -136,6 +136,7 @@ def test_pipelines_have_folders_of_their_own(path: str, group: str) -> None:
     assert numbers(path) == sorted([*range(5), *range(10)])
 
 
+@pytest.mark.slow
 def test_readers_need_few_manifests(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parquet, "SUMMARY_EVERY", 4)
     for number in range(10):
@@ -151,6 +152,7 @@ def test_unsupported_folder_url_is_rejected() -> None:
         ParquetFolder("ftp://x/y")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_each_row_is_written_once(path: str, hooks: list[Any], seed: int) -> None:
     random, died = Random(seed), ArchiveRefused("which nothing in the program gets over")
@@ -197,6 +199,7 @@ def test_commit_succeeds_without_the_permission_to_delete(path: str, monkeypatch
     assert (position(path), "cannot remove the uncommitted files" in caplog.text) == (10, True)
 
 
+@pytest.mark.slow
 @kinds("parquet")
 def test_plain_read_has_no_duplicates_after_a_crash(feed: Feed, monkeypatch: pytest.MonkeyPatch) -> None:
     feed.send('{"id": 1}')

@@ -13,6 +13,7 @@ from raftlog.errors import ConfigError, InvalidRecord
 from tests.data.tables.local_kit import Feed, LocalDataset, kinds
 
 
+@pytest.mark.slow
 @kinds("iceberg", "delta")
 def test_rows_without_any_value_are_rows(feed: Feed) -> None:
     feed.send('{"b": null}', None)
@@ -41,6 +42,7 @@ def test_field_ids_from_another_table_are_ignored(feed: Feed) -> None:
     assert feed.lake.rows("a", "b") == [(10, 20)]
 
 
+@pytest.mark.quick_cases("names1-iceberg")
 @kinds("iceberg")
 @pytest.mark.parametrize("names", [[""], ["a b", "a_x20b"]])
 def test_a_name_that_files_cannot_have_does_not_spoil_the_table(feed: Feed, names: list[str]) -> None:
@@ -77,6 +79,7 @@ def test_rows_of_nulls_wait_for_their_table(feed: Feed) -> None:
     assert feed.lake.rows("id") == [(1,), (None,)]
 
 
+@pytest.mark.quick_cases('True-{"ids": [%s]}-parquet')
 @kinds("parquet")
 @pytest.mark.parametrize("value", ['{"id": %s}', '{"s": {"id": %s}}', '{"ids": [%s]}'])
 @pytest.mark.parametrize("exists", [False, True])
@@ -89,6 +92,7 @@ def test_integers_lose_no_digits_when_passed_through_numpy(feed: Feed, value: st
         feed.run(through=lambda batch: batch.map_batches(lambda same: same))
 
 
+@pytest.mark.slow
 @kinds("parquet")
 def test_large_doubles_may_be_made_of_integers(feed: Feed) -> None:
     feed.send('{"n": 1}', '{"n": null}')
@@ -108,6 +112,7 @@ def test_reread_record_may_become_a_dead_letter(feed: Feed, letters: list[bytes]
     assert sorted(letters) == [b'{"id": 1, "n": "many"}', b'{"id": 3, "n": "few"}']
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_new_column_causes_no_duplicate_dead_letters(feed: Feed, letters: list[bytes]) -> None:
     feed.send('{"id": "a"}', '{"id": 1, "new": 1}')
@@ -154,6 +159,7 @@ def test_mixed_type_field_stays_a_string_when_only_numbers_follow(feed: Feed) ->
     assert feed.lake.rows("id", "x") == [("1", "123456789012"), ("2", "0.5")]
 
 
+@pytest.mark.slow
 @kinds("delta")
 def test_warns_if_tombstones_would_not_match_the_key_column(
     feed: Feed, caplog: pytest.LogCaptureFixture

@@ -33,6 +33,7 @@ def write(feed: Feed, ds: Any, lake: Lake | None = None) -> WriteResult:
     )
 
 
+@pytest.mark.quick_cases("parquet")
 @kinds("iceberg", "delta", "parquet")
 def test_values_in_siblings_are_counted_in_every_write(feed: Feed) -> None:
     assert feed.step({"price": 10, "to": {"zip": 1}, "items": [{"n": 1}]}) == WriteResult()
@@ -57,6 +58,7 @@ def test_siblings_inside_a_map_are_counted(feed: Feed) -> None:
     assert feed.step({"m": {"a": {"n": "x"}, "b": {"n": 1}}}, create=table).sibling_values == {"m.n__text": 1}
 
 
+@pytest.mark.slow
 @kinds("delta", "parquet")
 def test_sibling_column_that_a_transformation_drops_is_reported(feed: Feed) -> None:
     def only_zip(batch: LocalDataset) -> LocalDataset:
@@ -107,6 +109,7 @@ def test_transformation_must_keep_the_tombstones(feed: Feed) -> None:
         )
 
 
+@pytest.mark.quick_cases("kind1-iceberg", "kind1-delta")
 @kinds("iceberg", "delta", "parquet")
 @pytest.mark.parametrize("kind", [pa.float32(), pa.float64()])
 def test_nan_and_null_stay_apart_in_numpy_batches(feed: Feed, kind: pa.DataType) -> None:

@@ -36,7 +36,7 @@ async def synced(random: Random | None = None) -> tuple[SimDisk, str, int, int]:
     return disk, path, file.size - (file.end - before), file.size
 
 
-@pytest.mark.quick_cases("killed")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["killed", "power cut"])
 def test_one_flipped_bit_leaves_every_replica_in_doubt(how: str) -> None:
     async def scenario() -> None:

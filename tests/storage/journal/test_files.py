@@ -21,6 +21,7 @@ def journal_files(disk: SimDisk) -> list[str]:
     return [p for p in disk.paths() if p.startswith("journal/")]
 
 
+@pytest.mark.slow
 def test_journal_files_are_released_and_used_again() -> None:
     async def main() -> None:
         disk = SimDisk()
@@ -41,6 +42,7 @@ def test_journal_files_are_released_and_used_again() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_an_idle_group_with_uncommitted_entries_does_not_pin_journal_files() -> None:
     """Uncommitted entries are copied to the newest journal file, so that older files can be dropped."""
 

@@ -57,6 +57,7 @@ DAMAGES: dict[str, Damage] = {
 }
 
 
+@pytest.mark.quick_cases("it is cut to nothing-True")
 @pytest.mark.parametrize("indexed", [True, False])
 @pytest.mark.parametrize("name", DAMAGES)
 def test_damage_is_repaired_to_the_same_bytes(name: str, indexed: bool) -> None:
@@ -96,6 +97,7 @@ def test_damage_is_repaired_to_the_same_bytes(name: str, indexed: bool) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_repair_time_does_not_depend_on_log_length() -> None:
     """The intact segments before and after the damage are not read again for each patch."""
 
@@ -217,6 +219,7 @@ def test_large_frames_that_the_journal_refers_to_are_repaired() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_repair_on_a_real_disk(tmp_path: Path) -> None:
     async def main() -> None:
         peer = await filled(SimDisk())
@@ -294,6 +297,7 @@ async def diverged(disk: SimDisk, upto: int) -> BrokerStore:
     return store
 
 
+@pytest.mark.slow
 def test_a_branch_that_was_never_committed_is_refused() -> None:
     async def main() -> None:
         disk, other, good = SimDisk(), SimDisk(), SimDisk()
@@ -411,7 +415,7 @@ def test_frames_that_do_not_continue_the_log_are_rejected() -> None:
 # -- a crash -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick_cases("a segment in the middle is missing")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["a segment in the middle is missing", "it rots at several places", "it is cut short"]
 )
@@ -455,6 +459,7 @@ def test_a_crash_in_the_middle_of_a_repair_is_harmless(name: str) -> None:
 # -- a damaged replica's entries in the journal --------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_journal_preserves_a_damaged_replicas_state_across_files() -> None:
     """Another replica fills many journal files. The damaged replica keeps its term, vote and entries, without
     preventing the removal of old files.

@@ -161,6 +161,7 @@ def test_verify_distinguishes_repairable_from_fatal_damage() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_damaged_replica_adopts_its_peers_log_start_if_its_log_continues_from_there() -> None:
     """The peers have dropped the damaged entries before they could be repaired. The replica keeps its term,
     its vote and the later entries, even if it crashes in the process.

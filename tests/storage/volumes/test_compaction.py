@@ -99,7 +99,7 @@ def test_the_newest_removed_tombstone_is_reported_unless_its_key_has_returned(ke
     run(main())
 
 
-@pytest.mark.quick_cases("0-in several runs", "0-in one run", "1-in several runs", "1-in one run")
+@pytest.mark.quick_cases("0-in one run")
 @pytest.mark.parametrize("keys", [10, 100_000], ids=["in several runs", "in one run"])
 @pytest.mark.parametrize("seed", range(8))
 def test_the_newest_value_of_each_key_stays(seed: int, keys: int) -> None:
@@ -172,6 +172,7 @@ def test_a_full_disk_aborts_compaction_and_leaves_no_files() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_compaction_can_be_cancelled_at_any_time() -> None:
     async def main() -> None:
         partition = await Partition.create(SimDisk(random.Random(1)))
@@ -213,6 +214,7 @@ def test_a_large_volume_with_nothing_to_remove_is_not_rewritten() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_compaction_delays_journal_syncs_only_briefly() -> None:
     """If compaction synced many megabytes at once, the journal's syncs would have to wait for all of them."""
 
@@ -231,6 +233,7 @@ def test_compaction_delays_journal_syncs_only_briefly() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_compaction_runs_in_a_child_process_on_a_real_disk(tmp_path: Path) -> None:
     async def main() -> None:
         config = replace(CONFIG, reserve_bytes=0)
@@ -244,6 +247,7 @@ def test_compaction_runs_in_a_child_process_on_a_real_disk(tmp_path: Path) -> No
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_the_next_start_removes_what_a_killed_broker_was_writing() -> None:
     async def main() -> None:
         partition = await Partition.create(SimDisk(random.Random(1)))

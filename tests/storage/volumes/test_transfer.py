@@ -63,6 +63,7 @@ def test_wrong_bytes_are_rejected_and_the_transfer_can_restart() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_transfer_delays_journal_syncs_only_briefly() -> None:
     async def main() -> None:
         content = random.Random(1).randbytes(20 << 20)
