@@ -14,8 +14,8 @@ from simulator.year.dead_letters import remove_dead_letters
 from simulator.year.site import HOUR_MS, RETENTION
 from simulator.year.workloads.workload import Workload
 
-_TOPIC: Final = "purchases"
-_REVENUE: Final = "revenue"
+_TOPIC: Final = "receipts"
+_REVENUE: Final = "takings"
 _AGGREGATES: Final = {
     "orders": agg.count(),
     "revenue": agg.sum("order.cents"),
