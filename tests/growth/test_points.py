@@ -34,7 +34,7 @@ def test_a_week_of_points_takes_the_same_objects_and_work_after_90_days():
 
 
 def measure(days):
-    """Return the work of a cluster that has a point for each hour of so many days."""
+    """Return the work of a cluster that has a point for each hour of ``days`` days."""
     site = Site(1)
     site.create(TOPIC)
     site.shut_down()
