@@ -33,8 +33,8 @@ EARLIER_RAY = "2.60.0"
 CURRENT = f"raftlog:{VERSION}"
 CURRENT_ON_EARLIER_RAY = f"raftlog:{VERSION}-ray{EARLIER_RAY}"
 EARLIER = f"raftlog:{EARLIER_VERSION}"
-FIRST_WITH_CHART = "raftlog:1.2.0-released"
-FIRST_CHART_COMMIT = "f24dd41e"
+FIRST_WITH_CHART = "raftlog:1.2.0"
+FIRST_CHART_COMMIT = RELEASES["1.2.0"]
 """Release 1.2.0, whose chart did all of its work in Helm's hooks."""
 
 _DOCKERFILE = "deploy/kuberay/Dockerfile"
@@ -139,8 +139,6 @@ def _build_pause() -> str:
 def _build_first_with_chart() -> str:
     """Build release 1.2 on the dependencies of the working tree's image, and return the image."""
     files = read_earlier_release(*_SOURCES, commit=FIRST_CHART_COMMIT)
-    # A head starts no broker of another version, which the test must cover whatever the tree's version is.
-    files["pyproject.toml"] = files["pyproject.toml"].replace(b'"1.2.0"', b'"1.2.0+released"', 1)
     (base,) = [image for image in _cached() if image.startswith("localhost/current-dependencies:")]
     with tempfile.TemporaryDirectory() as folder:
         write_files(Path(folder), files)
