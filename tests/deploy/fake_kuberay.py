@@ -6,6 +6,7 @@ images make the model fail: "unpullable", "invalid", "forbidden", and "no certif
 no broker starts.
 """
 
+import dataclasses
 import functools
 import inspect
 import itertools
@@ -37,7 +38,7 @@ def release(**changes):
     config = {"kafka_port": 9092} if changes.pop("kafka", True) else {}
     options = yaml.safe_dump({"config": config | changes.pop("config", {})})
     defaults = {"brokers": 3, "ray_version": "2.61.0", "head_state": "redis", "may_create": True}
-    defaults |= {"user": "admin", "digest": "first", "cluster_spec": {}}
+    defaults |= {"user": "admin", "digest": "first", "cluster_spec": {}, "worker_groups": {}}
     return reconcile.Release(**defaults | changes, name="raftlog", generates_password=True, options=options)
 
 
@@ -65,6 +66,7 @@ class World:
         self.objects = {}
         self.cluster = self.trial = None
         self.jobs = {}
+        self.rendered_groups = {}
         self.redis_template = self.redis_pod = "one"
         self.archive = None
         self.pods = {}
@@ -83,6 +85,7 @@ class World:
     # -- Helm
 
     def setup(self, wanted):
+        wanted = dataclasses.replace(wanted, worker_groups=self.rendered_groups)
         return reconcile.Setup(wanted, self, self, lambda: None)
 
     def helm(self, wanted, image="one", workers=()):
@@ -96,6 +99,7 @@ class World:
         template = {"metadata": {"annotations": annotations if image else {}}, "spec": {"image": image}}
         self.jobs.setdefault(f"raftlog-apply-{wanted.digest}", f"{next(self._numbers):05}")
         names = [*(f"broker-{number}" for number in range(wanted.brokers)), *workers]
+        self.rendered_groups = {name: [image, 1, 1] for name in names}
         if self.cluster is None:
             self.cluster = {"metadata": {"generation": 0}, "status": {}}
             self.running_ray = wanted.ray_version
@@ -104,7 +108,10 @@ class World:
         self.cluster["spec"] = {
             "rayVersion": wanted.ray_version,
             "headGroupSpec": {"template": template},
-            "workerGroupSpecs": [{"groupName": name, "template": template} for name in names],
+            "workerGroupSpecs": [
+                {"groupName": name, "template": template, "minReplicas": 1, "maxReplicas": 1}
+                for name in names
+            ],
         }
         if wanted.head_state != "none":
             self.cluster["spec"]["gcsFaultToleranceOptions"] = {"backend": wanted.head_state.split()[0]}

@@ -270,6 +270,19 @@ def test_no_pod_is_deleted_if_it_cannot_be_replaced(world, image, message):
     assert not world.deleted
 
 
+@pytest.mark.parametrize(
+    ("brokers", "image", "names"),
+    [(3, "two", "broker-0, broker-1, broker-2"), (4, "one", "broker-3"), (2, "one", "broker-2")],
+)
+def test_the_job_fails_if_argo_cd_has_kept_the_old_worker_groups(world, brokers, image, names):
+    wanted, groups = release(brokers=brokers, digest="second"), world.cluster["spec"]["workerGroupSpecs"]
+    world.apply_manifest(wanted, image)
+    world.cluster["spec"]["workerGroupSpecs"] = groups
+    with pytest.raises(reconcile.Failed, match=f"groups {names} differ .* RespectIgnoreDifferences"):
+        world.setup(wanted).apply()
+    assert not world.deleted
+
+
 def test_the_raycluster_stays_if_kuberay_would_reject_its_successor(world):
     spec = {"headGroupSpec": {"template": {"spec": {"image": "invalid"}}}}
     with pytest.raises(reconcile.Failed, match="has not accepted"):
@@ -337,3 +350,15 @@ def test_logins_are_required_before_a_pod_of_a_running_cluster_gets_the_kafka_po
     with pytest.raises(reconcile.Failed):
         world.helm(release(), "no certificate")
     assert world.is_login_required
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        (b'{"kind": "Status", "message": "pods \\"a\\" is forbidden"}', 'pods "a" is forbidden'),
+        (b"Unauthorized\n", "Unauthorized"),
+        (b"[]", "[]"),
+    ],
+)
+def test_an_error_response_is_shown_as_plain_text(body, expected):
+    assert apis._explanation(body) == expected

@@ -70,7 +70,7 @@ def request(method: str, url: str, token: str, body: Any = None, tls: ssl.SSLCon
             return json.load(response)
     except urllib.error.HTTPError as error:
         with error:
-            message = f"{method} {url}: {error.code} {error.read().decode(errors='replace').strip()}"
+            message = f"{method} {url}: {error.code} {_explanation(error.read())}"
         if error.code == 404 and method in ("GET", "DELETE"):
             return None
         if error.code >= 500 or error.code == 429:
@@ -78,6 +78,14 @@ def request(method: str, url: str, token: str, body: Any = None, tls: ssl.SSLCon
         raise Rejected(error.code, message) from None
     except (OSError, http.client.HTTPException) as error:
         raise Unavailable(f"{method} {url}: {error}") from None
+
+
+def _explanation(body: bytes) -> str:
+    """Return the message in an error response. Kubernetes wraps it in JSON, and Ray sends plain text."""
+    try:
+        return str(json.loads(body)["message"])
+    except (ValueError, KeyError, TypeError):
+        return body.decode(errors="replace").strip()
 
 
 class Kubernetes:

@@ -91,6 +91,20 @@ class RayCluster:
         workers = {each["groupName"]: each["template"] for each in spec.get("workerGroupSpecs", [])}
         return {HEAD_GROUP: spec["headGroupSpec"]["template"], **workers}
 
+    def check_worker_groups(self, wanted: dict[str, list[Any]]) -> None:
+        """Check that the tool that has applied the new digest has also applied the new worker groups."""
+        found = {}
+        for group in self.get()["spec"].get("workerGroupSpecs", []):
+            revision = group["template"].get("metadata", {}).get("annotations", {}).get(REVISION)
+            found[group["groupName"]] = [revision, group.get("minReplicas"), group.get("maxReplicas")]
+        if names := sorted(name for name in found | wanted if found.get(name) != wanted.get(name)):
+            # If Argo CD is to preserve one field of a list in a custom resource, it preserves the whole list.
+            raise Failed(
+                f"the RayCluster's worker groups {', '.join(names)} differ from the chart's values: change "
+                "them only through the values, and with Argo CD, remove the sync option "
+                "RespectIgnoreDifferences, which keeps all worker groups as they are"
+            )
+
     def delete(self) -> None:
         """Delete the RayCluster and wait for its pods. KubeRay's finalizer needs Redis until then."""
         self._kubernetes.call("DELETE", self._path)

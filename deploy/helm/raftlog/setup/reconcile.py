@@ -77,6 +77,7 @@ class Setup:
         self._check_image()
         self._create_state()
         state.create_secrets()
+        cluster.check_worker_groups(release.worker_groups)
         cluster.wait_until_accepted()
         cluster.check_templates()
         if release.head_state == "redis":

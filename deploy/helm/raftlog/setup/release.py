@@ -25,6 +25,8 @@ class Release:
     may_create: bool
     user: str
     generates_password: bool
+    worker_groups: dict[str, list[Any]]
+    """The pod revision, minReplicas and maxReplicas of each worker group, including the brokers' groups."""
     options: str
     cluster_spec: dict[str, Any] | None = None
     """The new spec of the RayCluster. Only the hooks get it, because they run before it is applied."""

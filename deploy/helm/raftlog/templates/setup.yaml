@@ -72,8 +72,13 @@ data:
     may_create: {{ $.Values.createCluster }}
     user: {{ $.Values.user.name | default "" | quote }}
     generates_password: {{ empty $.Values.user.existingSecret }}
+    {{- $spec := include "raftlog.clusterSpec" $ | fromYaml }}
+    worker_groups:
+      {{- range $spec.workerGroupSpecs }}
+      {{ .groupName | quote }}: {{ list (get .template.metadata.annotations "raftlog/revision") .minReplicas .maxReplicas | toJson }}
+      {{- end }}
     {{- if $isHook }}
-    cluster_spec: {{ include "raftlog.clusterSpec" $ | fromYaml | toJson }}
+    cluster_spec: {{ toJson $spec }}
     {{- end }}
   {{- range $path, $_ := $.Files.Glob "setup/*.py" }}
   {{ base $path }}: |
