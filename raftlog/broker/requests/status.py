@@ -31,7 +31,7 @@ def broker_row(broker: Broker) -> BrokerRow:
     incarnation, host, port = broker.address
     known = broker.image.brokers.get(broker.broker_id)
     state = "alive" if known is None else _state(known)
-    kafka = broker.leaders.kafka_server(broker.broker_id)
+    kafka = _kafka_server(broker, broker.broker_id)
     place = broker.place
     return BrokerRow(
         broker.broker_id,
@@ -56,7 +56,7 @@ def broker_rows(broker: Broker) -> list[BrokerRow]:
             continue
         incarnation, host, port = broker.peers.addresses.get(broker_id, (0, "", 0))
         state = _state(known) if broker.contacts.is_alive(broker_id) else "lost"
-        kafka = broker.leaders.kafka_server(broker_id)
+        kafka = _kafka_server(broker, broker_id)
         pod, group = broker.gossip.pods.get(broker_id, ("", ""))
         rows.append(
             BrokerRow(
@@ -80,6 +80,12 @@ def shown_settings(broker: Broker) -> dict[str, Any]:
     if settings.get("archive"):
         settings["archive"] = redact_address(settings["archive"])
     return settings
+
+
+def _kafka_server(broker: Broker, broker_id: int) -> str:
+    # Nobody announces that a Kafka port has closed. During a rolling restart without the port, a restarted
+    # broker therefore learns the old addresses from the other brokers, including its own.
+    return "" if broker.config.kafka_port is None else broker.leaders.kafka_server(broker_id)
 
 
 def _state(known: RegisteredBroker) -> str:

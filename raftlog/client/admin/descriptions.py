@@ -574,7 +574,7 @@ def describe_brokers(
                 totals={} if status is None else status.totals,
                 storage_fault="" if status is None else status.storage_fault,
                 free_bytes=None if status is None or status.free_bytes < 0 else status.free_bytes,
-                kafka=shown.kafka or row.kafka,
+                kafka=shown.kafka,
                 certificate_expires_ms=None if status is None else status.certificate_expires_ms or None,
                 archive_fault="" if status is None else status.archive_fault,
                 unsaved_s=None if status is None or status.unsaved_s < 0 else status.unsaved_s,
