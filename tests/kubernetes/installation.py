@@ -9,7 +9,7 @@ import base64
 import contextlib
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import yaml
@@ -52,11 +52,14 @@ def sync(objects: list[dict]) -> None:
     """Apply rendered objects without Helm and without pruning, and wait for their Job if they have one."""
     kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", input=yaml.safe_dump_all(objects))
     for name in [each["metadata"]["name"] for each in objects if each["kind"] == "Job"]:
-        query = ("get", "job", name, "--output=jsonpath={.status.conditions[*].type}")
-        ended = until(
-            f"the Job {name} ends", lambda q=query: {"Complete", "Failed"} & set(kubectl(*q).split())
-        )
-        assert ended == {"Complete"}, setup_log()
+        assert wait_for_job(name), setup_log()
+
+
+def wait_for_job(name: str) -> bool:
+    """Wait until a Job has ended, and return whether it has succeeded."""
+    query = ("get", "job", name, "--output=jsonpath={.status.conditions[*].type}")
+    ended = until(f"the Job {name} ends", lambda: {"Complete", "Failed"} & set(kubectl(*query).split()))
+    return ended == {"Complete"}
 
 
 def setup_log() -> str:
@@ -157,7 +160,12 @@ def wait_until_healthy(count: int = 3) -> None:
 
 @contextlib.contextmanager
 def step(
-    description: str, *, brokers: int = 3, has_outage: bool = False, moves_replicas: bool = False
+    description: str,
+    *,
+    brokers: int = 3,
+    has_outage: bool = False,
+    moves_replicas: bool = False,
+    kinds: Sequence[str] = producers.KINDS,
 ) -> Iterator[None]:
     """Check that the cluster becomes healthy after the block, and has every acknowledged record once.
 
@@ -166,17 +174,18 @@ def step(
         brokers: The number of brokers afterwards.
         has_outage: Whether the manual allows writes to fail during this step.
         moves_replicas: Whether replicas may be copied. Otherwise, all must stay on their volumes.
+        kinds: The producers that must be able to write. The records of the others are checked too.
     """
     print(f"\n{time.strftime('%X')} {description}", flush=True)
     began, replicas = time.time(), volumes.replicas()
     yield
     wait_until_healthy(brokers)
-    producers.wait_for_progress()
+    producers.wait_for_progress(kinds)
     acknowledged = producers.check_records()
     replaced = replicas - volumes.replicas()
     assert moves_replicas or not replaced, f"replicas were moved or copied: {replaced}"
     print(f"    {time.time() - began:.0f} s; all {acknowledged} acknowledged records are in the log once")
-    for kind in producers.KINDS:
+    for kind in kinds:
         outcomes = producers.outcomes(kind, since=began)
         failed = [each for each in outcomes if each.error]
         slowest = max(each.seconds for each in outcomes if not each.error)

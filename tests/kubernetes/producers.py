@@ -57,7 +57,7 @@ def are_running() -> bool:
     return sum(pod.is_running for pod in pods("app=producer")) == len(KINDS)
 
 
-def wait_for_progress() -> None:
+def wait_for_progress(kinds: Sequence[str] = KINDS) -> None:
     """Wait until each producer has sent a new record to every partition, and has had it acknowledged."""
     now = time.time()
 
@@ -65,10 +65,10 @@ def wait_for_progress() -> None:
         assert not any(_FOLDER.glob("*.ended")), "a producer has ended; see its pod's log"
         return all(
             len({each.partition for each in outcomes(kind, since=now) if not each.error}) == PARTITIONS
-            for kind in KINDS
+            for kind in kinds
         )
 
-    until("both producers write to every partition", have_progressed, every_s=0.5)
+    until("the producers write to every partition", have_progressed, every_s=0.5)
 
 
 def outcomes(kind: str, since: float = 0.0) -> list[Outcome]:

@@ -52,7 +52,7 @@ def test_rejected_values_delete_no_pod(installed_hardened):
             helm(
                 "upgrade", **hardened.VALUES, brokers={"securityContext": {"allowPrivilegeEscalation": True}}
             )
-        assert "violates PodSecurity" in installation.setup_log()
+        assert 'violates PodSecurity "restricted' in installation.setup_log()
         helm("upgrade", **hardened.VALUES)
     assert uids(pods(RAY_PODS)) == before
 
@@ -110,11 +110,10 @@ def test_empty_volume_arrives_first_and_values_change_without_hooks(installed_ha
         installation.sync(objects)
     assert cluster_id() == before
 
-    # This change stops the Kafka producer, so it cannot be a step.
-    installation.sync(installation.render(**values, kafka={"enabled": False}))
+    with step("objects that are applied without hooks close the Kafka port", brokers=4, kinds=["native"]):
+        installation.sync(installation.render(**values, kafka={"enabled": False}))
     assert [each["kafka"] for each in brokers()] == [""] * 4
     assert len(get("jobs", "--selector=raftlog/phase=apply")) == 1
-    producers.check_records()
 
 
 def test_upgrade_from_the_chart_of_1_2_and_back(nothing_installed, tmp_path):

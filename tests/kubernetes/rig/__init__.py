@@ -6,6 +6,7 @@ The rig has no route out, and changes neither the machine's kernel settings nor 
 - ``images`` builds the container images.
 - ``machines`` starts and stops the control plane and the nodes, with the scripts in ``files``.
 - ``kubectl`` reads and changes the objects in Kubernetes.
+- ``argo_cd`` runs Argo CD, for the scenario that needs it.
 """
 
 from __future__ import annotations

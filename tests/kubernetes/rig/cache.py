@@ -27,6 +27,8 @@ CRDS = CACHE / "crds"
 DEBIAN = CACHE / "rootfs"
 PYTHON = CACHE / "python"
 KAFKA_CLIENT = CACHE / "kafka-client"
+ARGO_CD = CACHE / "argo-cd"
+ARGO_CD_CRDS = ARGO_CD / "crds"
 
 CONDA_PACKAGES = {
     "kubernetes-server": "1.34.3",
@@ -36,6 +38,9 @@ CONDA_PACKAGES = {
     "coredns": "1.8.4",
 }
 OPERATOR_MODULE = "github.com/ray-project/kuberay/ray-operator@v1.7.0"
+# Argo CD renders charts with Helm 3. The package argocd-cli has the one binary of all of Argo CD's programs.
+ARGO_CD_PACKAGES = {"argocd-cli": "3.4.3", "kubernetes-helm": "3.19.0", "redis-server": "7.4.7"}
+_ARGO_CD_MODULE = f"github.com/argoproj/argo-cd/v3@v{ARGO_CD_PACKAGES['argocd-cli']}"
 _DEBIAN_PACKAGE_OF = {
     "buildah": "buildah",
     "conntrack": "conntrack",
@@ -107,8 +112,9 @@ def locked(name: str) -> Iterator[None]:
 def install_programs() -> None:
     """Install whatever the cache lacks."""
     with locked("programs"):
-        _install_kubernetes()
+        _install_packages(CONDA, CONDA_PACKAGES, "Kubernetes and Helm")
         _install_operator()
+        _install_argo_cd()
         if not DEBIAN.exists():
             packages = "wget,ca-certificates,procps,sudo,tzdata,netbase,redis-server"
             with _creating(DEBIAN, "Debian's base system, for the images") as draft:
@@ -123,13 +129,20 @@ def install_programs() -> None:
                 run(uv, "pip", "install", *options, "-c", ROOT / "constraints.txt", "confluent-kafka")
 
 
-def _install_kubernetes() -> None:
-    if not all(
-        any(CONDA.glob(f"conda-meta/{name}-{version}-*.json")) for name, version in CONDA_PACKAGES.items()
-    ):
-        say("installing Kubernetes and Helm from conda-forge")
-        shutil.rmtree(CONDA, ignore_errors=True)
-        _micromamba(CONDA, *(f"{name}={version}" for name, version in CONDA_PACKAGES.items()))
+def _install_packages(prefix: Path, packages: dict[str, str], description: str) -> None:
+    if not all(any(prefix.glob(f"conda-meta/{name}-{version}-*.json")) for name, version in packages.items()):
+        say(f"installing {description} from conda-forge")
+        shutil.rmtree(prefix, ignore_errors=True)
+        _micromamba(prefix, *(f"{name}={version}" for name, version in packages.items()))
+
+
+def _install_argo_cd() -> None:
+    _install_packages(ARGO_CD, ARGO_CD_PACKAGES, "Argo CD")
+    if not ARGO_CD_CRDS.exists():
+        with _creating(ARGO_CD_CRDS, "Argo CD's custom resource definitions") as draft:
+            draft.mkdir()
+            for definition in _download_module(_ARGO_CD_MODULE).glob("manifests/crds/*-crd.yaml"):
+                shutil.copyfile(definition, draft / definition.name)
 
 
 def _install_operator() -> None:
@@ -142,12 +155,17 @@ def _install_operator() -> None:
     say("building KubeRay's operator, which takes several minutes")
     environment = os.environ | {"GOBIN": str(OPERATOR.parent), "CGO_ENABLED": "0"}
     run("go", "install", OPERATOR_MODULE, env=environment, cwd=CACHE)
-    module = Path(json.loads(run("go", "mod", "download", "-json", OPERATOR_MODULE, cwd=CACHE))["Dir"])
+    module = _download_module(OPERATOR_MODULE)
     shutil.rmtree(CRDS, ignore_errors=True)
     CRDS.mkdir()
     for definition in module.glob("config/crd/bases/*.yaml"):
         shutil.copyfile(definition, CRDS / definition.name)
     stamp.write_text(OPERATOR_MODULE)
+
+
+def _download_module(module: str) -> Path:
+    """Download a Go module, and return the folder with its files."""
+    return Path(json.loads(run("go", "mod", "download", "-json", module, cwd=CACHE))["Dir"])
 
 
 def _micromamba(prefix: Path, *arguments: str) -> None:
