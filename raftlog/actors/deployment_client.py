@@ -10,7 +10,7 @@ from typing import Any, Final
 import ray
 from ray.exceptions import GetTimeoutError, RayActorError, RayTaskError
 
-from raftlog.actors import launch
+from raftlog.actors import discovery, ray_connection
 from raftlog.actors.options import Actor
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program, check_copies
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
@@ -130,7 +130,7 @@ class SupervisorClient:
                 is None in that case.
             about: The deployment that must exist.
         """
-        launch.attach_ray()
+        ray_connection.attach_ray()
         deadline = time.monotonic() + timeout
         while True:
             remaining_s = max(deadline - time.monotonic(), _POLL_S)
@@ -160,7 +160,7 @@ class SupervisorClient:
 
     def _find(self, creates: bool, timeout: float) -> Actor | None:
         """Return the supervisor, or None if the cluster has no deployments and ``creates`` is false."""
-        metadata = launch.metadata_actor(self.cluster)
+        metadata = discovery.metadata_actor(self.cluster)
         try:
             call = metadata.bootstrap.remote(supervisor="create" if creates else "find")
             return ray.get(call, timeout=timeout)

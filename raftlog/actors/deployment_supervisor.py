@@ -27,8 +27,8 @@ class DeploymentSupervisor:
     """
 
     def __init__(self, bootstrap: Bootstrap, settings: dict[str, Any]) -> None:
-        # The implementation is a client of the cluster, and clients import the metadata actor, which imports
-        # this module. Loading it by name keeps that cycle out of every process but this one.
+        # The implementation uses ``raftlog.aio``, which can start a cluster, and that code imports this
+        # module. Loading it by name keeps that cycle out of every process but this one.
         host = importlib.import_module("raftlog.actors.deployment_host")
         self._cluster_id = bootstrap.cluster_id
         self._supervisor, self._tasks = host.start_supervisor(bootstrap, settings)

@@ -1,4 +1,7 @@
-"""Starts, finds and stops clusters: implements ``raftlog.start``, ``connect`` and ``shutdown``."""
+"""Starts and stops clusters: implements ``raftlog.start`` and ``shutdown``.
+
+The functions of ``discovery`` can be imported from here too, as the examples of earlier releases do.
+"""
 
 from __future__ import annotations
 
@@ -7,25 +10,26 @@ import logging
 import time
 import uuid
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import ray
 from ray.exceptions import (
     ActorDiedError,
-    ActorUnavailableError,
     GetTimeoutError,
-    RayActorError,
     RayError,
-    RayTaskError,
 )
 
 from raftlog.actors import awaited_clusters
+from raftlog.actors.discovery import broker_actor as broker_actor
+from raftlog.actors.discovery import call_actor as call_actor
+from raftlog.actors.discovery import find as find
+from raftlog.actors.discovery import metadata_actor as metadata_actor
 from raftlog.actors.label_selectors import check_selector
 from raftlog.actors.metadata import MetadataActor
 from raftlog.actors.options import NAMESPACE, Actor, metadata_name, metadata_options
 from raftlog.actors.origin import Origin
-from raftlog.actors.ray_connection import attach_or_start_ray, last_line, started_own_ray
+from raftlog.actors.ray_connection import attach_or_start_ray, started_own_ray
 from raftlog.actors.ray_connection import attach_ray as attach_ray
 from raftlog.actors.ray_connection import ray_address as ray_address
 from raftlog.actors.start_directory import choose_directory
@@ -386,53 +390,6 @@ def _log_origin(name: str, origin: Origin) -> None:
         logger.warning("cluster %r: %s", name, warning)
 
 
-def find(name: str = "default", timeout: float = 30.0) -> Bootstrap:
-    """Find a running cluster, and return the information needed to connect to it. This never starts Ray.
-
-    Raises:
-        NotRunning: Ray or the cluster is not running, or the cluster did not respond within ``timeout``
-            seconds.
-    """
-    attach_ray()
-    with waiting_for(f"the metadata actor of cluster {name!r}"):
-        return _find(name, timeout)
-
-
-def _find(name: str, timeout: float) -> Bootstrap:
-    deadline = time.monotonic() + timeout
-    while True:
-        _check_attached_to_ray()
-        actor = metadata_actor(name)
-        remaining_s = deadline - time.monotonic()
-        try:
-            bootstrap: Bootstrap = call_actor(
-                actor, "bootstrap", timeout=max(min(remaining_s, _CALL_TIMEOUT_S), _POLL_S)
-            )
-            return bootstrap
-        except RaftlogError as error:
-            is_shut_down = error.details.get("is_shut_down", False)
-            if not (is_shut_down or FailedAttempt.of(error) is FailedAttempt.AUTOMATIC):
-                raise
-            raise NotRunning(
-                error.message if is_shut_down else f"cluster {name!r} is waiting to start: {error.message}",
-                hint=error.hint or "it starts by itself as soon as that is resolved",
-                is_waiting=True,
-                is_shut_down=is_shut_down,
-            ) from None
-        except (RayActorError, GetTimeoutError) as error:
-            if remaining_s <= 0:
-                is_slow = isinstance(error, GetTimeoutError)
-                raise NotRunning(
-                    f"the metadata actor of cluster {name!r} did not respond within {timeout:g} s"
-                    + ("" if is_slow else f" ({last_line(error)})"),
-                    hint="the actor exists, but is slow or is still starting the cluster: try again, or "
-                    "check its log on Ray's head node"
-                    if is_slow
-                    else "Ray will restart the actor: try again, or check Ray's head node",
-                ) from error
-            time.sleep(_POLL_S)  # Ray may be restarting the actor
-
-
 def stop(name: str = "default", force: bool = False, ignore: tuple[str, ...] = ()) -> None:
     """Stop a cluster's brokers and its metadata actor. The data is kept, unless the cluster is ephemeral.
 
@@ -520,68 +477,6 @@ def plan(name: str, begin: bool) -> list[PlannedMove]:
     with waiting_for(f"the controller of cluster {name!r}"):
         moves: list[PlannedMove] = call_actor(metadata_actor(name), "plan", begin, timeout=START_TIMEOUT_S)
     return moves
-
-
-def broker_actor(name: str, broker_id: int) -> Actor:
-    """Return the actor that hosts a broker.
-
-    Raises:
-        NotRunning: The broker is not running.
-    """
-    from raftlog.actors.broker import find_broker
-
-    actor = find_broker(name, broker_id)
-    if actor is None:
-        raise NotRunning(f"broker {broker_id} of cluster {name!r} is not running")
-    return actor
-
-
-def metadata_actor(name: str) -> Actor:
-    """Return the metadata actor of a cluster.
-
-    Raises:
-        NotRunning: No cluster with this name is running.
-    """
-    try:
-        return ray.get_actor(metadata_name(name), namespace=NAMESPACE)
-    except ValueError:
-        raise NotRunning(f"no raftlog cluster {name!r} on this Ray cluster", is_absent=True) from None
-
-
-def _check_attached_to_ray() -> None:
-    """Raise NotRunning unless this process is attached to Ray.
-
-    Without this check, a Ray call from a background thread would attach the process automatically. If the
-    user has left one Ray cluster to join another, that would reconnect the process to the old cluster.
-    """
-    if not ray.is_initialized():
-        raise NotRunning("this process is no longer connected to its Ray cluster")
-
-
-def call_actor(actor: Actor, method: str, *args: object, timeout: float) -> Any:
-    """Call a method of the metadata actor, and re-raise raftlog's errors without Ray's wrapper.
-
-    The call is retried while Ray restarts the actor. This is safe because all of the actor's methods are
-    idempotent.
-    """
-    deadline = time.monotonic() + timeout
-    while True:
-        _check_attached_to_ray()
-        call = getattr(actor, method).remote(*args)
-        try:
-            return ray.get(call, timeout=max(deadline - time.monotonic(), 0.1))
-        except GetTimeoutError:
-            call.future()  # Ray prints the traceback of a failed call whose result is never requested.
-            raise
-        except ActorUnavailableError:
-            if time.monotonic() >= deadline:
-                raise
-            time.sleep(_POLL_S)
-        except RayTaskError as error:
-            cause = error.cause
-            if isinstance(cause, RaftlogError):
-                raise cause from None
-            raise
 
 
 def wait_until_name_is_free(name: str) -> None:

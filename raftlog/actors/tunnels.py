@@ -13,8 +13,8 @@ import ray
 from ray.exceptions import RayError
 
 from raftlog.actors.broker import find_broker, running_brokers
-from raftlog.actors.launch import attach_ray
 from raftlog.actors.options import Actor
+from raftlog.actors.ray_connection import attach_ray
 from raftlog.client.cluster.connections import Address
 from raftlog.errors import ConnectionLost
 from raftlog.net.network import StreamProtocol, ignore_exception

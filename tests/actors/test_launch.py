@@ -20,7 +20,7 @@ import ray
 from ray._private import services
 
 import raftlog
-from raftlog.actors import launch, ray_connection, waiting
+from raftlog.actors import discovery, launch, ray_connection, waiting
 from raftlog.actors.metadata import MetadataActor
 from raftlog.cli import session
 from raftlog.cli.advice import format_error_for_shell
@@ -275,10 +275,10 @@ def test_a_slow_metadata_actor_is_not_mistaken_for_a_missing_one(monkeypatch: py
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "get_actor", MagicMock())
     monkeypatch.setattr(
-        launch, "call_actor", MagicMock(side_effect=ray.exceptions.GetTimeoutError("not ready"))
+        discovery, "call_actor", MagicMock(side_effect=ray.exceptions.GetTimeoutError("not ready"))
     )
     with pytest.raises(NotRunning) as caught:
-        launch.find("c", timeout=0)
+        discovery.find("c", timeout=0)
     assert "is slow" in format_error_for_shell(caught.value)
     assert "raftlog start" not in format_error_for_shell(caught.value)
     assert not caught.value.details.get("is_absent")

@@ -172,8 +172,8 @@ def test_only_a_client_with_ray_and_without_a_login_gets_a_reader(cluster, monke
 def test_reader_neither_rejoins_ray_nor_reads_another_cluster(cluster, monkeypatch):
     found = cluster.bootstrap
     client = SimpleNamespace(SupervisorClient=lambda _: FakeReader([CRASHED]))
-    launch = SimpleNamespace(find=lambda *_: found)
-    monkeypatch.setitem(sys.modules, "raftlog.actors", SimpleNamespace(launch=launch))
+    discovery = SimpleNamespace(find=lambda *_: found)
+    monkeypatch.setitem(sys.modules, "raftlog.actors", SimpleNamespace(discovery=discovery))
     monkeypatch.setitem(sys.modules, "raftlog.actors.deployment_client", client)
     monkeypatch.setattr(process_client, "attach", None)
     monkeypatch.setattr(process_client, "is_attached", lambda: True)

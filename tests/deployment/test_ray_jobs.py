@@ -242,7 +242,7 @@ def test_a_command_waits_for_a_supervisor_that_is_slow_to_start(monkeypatch, cau
     def find(*_):
         raise RayTaskError("bootstrap", "", cause)
 
-    monkeypatch.setattr(deployment_client.launch, "attach_ray", lambda: None)
+    monkeypatch.setattr(deployment_client.ray_connection, "attach_ray", lambda: None)
     monkeypatch.setattr(
         deployment_client, "time", SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append)
     )

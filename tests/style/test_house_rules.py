@@ -30,6 +30,7 @@ PUBLIC = (
     "record/*.py",
     "testing/*.py",
     "cli/*.py",
+    "actors/discovery.py",
     "actors/launch.py",
     "storage/verify.py",
 )

@@ -39,11 +39,11 @@ class DeploymentReader:
         elif not process_client.is_attached():
             # The calls below would attach again, although the program has chosen to leave Ray.
             raise NotRunning("this process is no longer connected to its Ray cluster")
-        from raftlog.actors import launch
+        from raftlog.actors import discovery
         from raftlog.actors.deployment_client import SupervisorClient
 
         name = self._bootstrap.name
-        if launch.find(name, timeout).cluster_id != self._bootstrap.cluster_id:
+        if discovery.find(name, timeout).cluster_id != self._bootstrap.cluster_id:
             raise NotRunning(f"the name {name!r} now belongs to a different cluster")
         return SupervisorClient(name).statuses(timeout)
 

@@ -231,9 +231,9 @@ def refresh_through_ray(bootstrap: Bootstrap) -> Callable[[], Awaitable[Bootstra
         try:
             if attach_late is not None:
                 attach_late()
-            from raftlog.actors import launch
+            from raftlog.actors import discovery
 
-            found = launch.find(bootstrap.name, REFRESH_TIMEOUT_S)
+            found = discovery.find(bootstrap.name, REFRESH_TIMEOUT_S)
         except NotRunning:
             return bootstrap
         if found.cluster_id != bootstrap.cluster_id:

@@ -1,0 +1,132 @@
+"""Finds a running cluster and its actors, and calls them.
+
+Every client may need this module, so it must not import ``launch`` or anything else that starts a cluster.
+That code is itself a client, and importing it here would close a cycle through most of the client's modules.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+import ray
+from ray.exceptions import ActorUnavailableError, GetTimeoutError, RayActorError, RayTaskError
+
+from raftlog.actors.options import NAMESPACE, Actor, metadata_name
+from raftlog.actors.ray_connection import attach_ray, last_line
+from raftlog.actors.start_status import FailedAttempt
+from raftlog.actors.waiting import waiting_for
+from raftlog.client.cluster.cluster_client import Bootstrap
+from raftlog.errors import NotRunning, RaftlogError
+
+_CALL_TIMEOUT_S: Final = 5.0
+_POLL_S: Final = 0.1
+
+
+def find(name: str = "default", timeout: float = 30.0) -> Bootstrap:
+    """Find a running cluster, and return the information needed to connect to it. This never starts Ray.
+
+    Raises:
+        NotRunning: Ray or the cluster is not running, or the cluster did not respond within ``timeout``
+            seconds.
+    """
+    attach_ray()
+    with waiting_for(f"the metadata actor of cluster {name!r}"):
+        return _find(name, timeout)
+
+
+def _find(name: str, timeout: float) -> Bootstrap:
+    deadline = time.monotonic() + timeout
+    while True:
+        _check_attached_to_ray()
+        actor = metadata_actor(name)
+        remaining_s = deadline - time.monotonic()
+        try:
+            bootstrap: Bootstrap = call_actor(
+                actor, "bootstrap", timeout=max(min(remaining_s, _CALL_TIMEOUT_S), _POLL_S)
+            )
+            return bootstrap
+        except RaftlogError as error:
+            is_shut_down = error.details.get("is_shut_down", False)
+            if not (is_shut_down or FailedAttempt.of(error) is FailedAttempt.AUTOMATIC):
+                raise
+            raise NotRunning(
+                error.message if is_shut_down else f"cluster {name!r} is waiting to start: {error.message}",
+                hint=error.hint or "it starts by itself as soon as that is resolved",
+                is_waiting=True,
+                is_shut_down=is_shut_down,
+            ) from None
+        except (RayActorError, GetTimeoutError) as error:
+            if remaining_s <= 0:
+                is_slow = isinstance(error, GetTimeoutError)
+                raise NotRunning(
+                    f"the metadata actor of cluster {name!r} did not respond within {timeout:g} s"
+                    + ("" if is_slow else f" ({last_line(error)})"),
+                    hint="the actor exists, but is slow or is still starting the cluster: try again, or "
+                    "check its log on Ray's head node"
+                    if is_slow
+                    else "Ray will restart the actor: try again, or check Ray's head node",
+                ) from error
+            time.sleep(_POLL_S)  # Ray may be restarting the actor
+
+
+def broker_actor(name: str, broker_id: int) -> Actor:
+    """Return the actor that hosts a broker.
+
+    Raises:
+        NotRunning: The broker is not running.
+    """
+    from raftlog.actors.broker import find_broker
+
+    actor = find_broker(name, broker_id)
+    if actor is None:
+        raise NotRunning(f"broker {broker_id} of cluster {name!r} is not running")
+    return actor
+
+
+def metadata_actor(name: str) -> Actor:
+    """Return the metadata actor of a cluster.
+
+    Raises:
+        NotRunning: No cluster with this name is running.
+    """
+    try:
+        return ray.get_actor(metadata_name(name), namespace=NAMESPACE)
+    except ValueError:
+        raise NotRunning(f"no raftlog cluster {name!r} on this Ray cluster", is_absent=True) from None
+
+
+def _check_attached_to_ray() -> None:
+    """Raise NotRunning unless this process is attached to Ray.
+
+    Without this check, a Ray call from a background thread would attach the process automatically. If the
+    user has left one Ray cluster to join another, that would reconnect the process to the old cluster.
+    """
+    if not ray.is_initialized():
+        raise NotRunning("this process is no longer connected to its Ray cluster")
+
+
+def call_actor(actor: Actor, method: str, *args: object, timeout: float) -> Any:
+    """Call a method of the metadata actor, and re-raise raftlog's errors without Ray's wrapper.
+
+    The call is retried while Ray restarts the actor. This is safe because all of the actor's methods are
+    idempotent.
+    """
+    deadline = time.monotonic() + timeout
+    while True:
+        _check_attached_to_ray()
+        call = getattr(actor, method).remote(*args)
+        try:
+            return ray.get(call, timeout=max(deadline - time.monotonic(), 0.1))
+        except GetTimeoutError:
+            call.future()  # Ray prints the traceback of a failed call whose result is never requested.
+            raise
+        except ActorUnavailableError:
+            if time.monotonic() >= deadline:
+                raise
+            time.sleep(_POLL_S)
+        except RayTaskError as error:
+            cause = error.cause
+            if isinstance(cause, RaftlogError):
+                raise cause from None
+            raise
