@@ -21,11 +21,12 @@ from ray.exceptions import ActorUnavailableError, RayActorError, RayTaskError, R
 
 from raftlog.actors.options import Actor, processor_options
 from raftlog.client.processing.caller import Caller, NeedsMainThread
-from raftlog.client.processing.gating import gated_outcome, look_up_topics, topics_of
+from raftlog.client.processing.gating import gated_outcome, topics_of
 from raftlog.client.processing.meter import Backlog, measure_backlog, renew_offsets, showing_progress
 from raftlog.client.processing.outcome import STOP_S, Processing
 from raftlog.client.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
 from raftlog.client.processing.sync_processing import ThreadProcessing
+from raftlog.client.processing.topic_lookup import look_up_topics
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.deployment.gate import GatedLoop
 from raftlog.errors import Closed, RequestTimeout

@@ -47,11 +47,12 @@ from raftlog.client.consumer.offsets import (
     to_topic_partition,
 )
 from raftlog.client.log import Log
+from raftlog.client.processing.counted_retries import DELAY_MAX_S
 from raftlog.client.processing.dead_letters import DeadLetterTopics, dead_letter_topic_for, plain_dead_letter
-from raftlog.client.processing.failure_policy import DELAY_MAX_S
 from raftlog.client.processing.state_table import window_results
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.routes import too_large
+from raftlog.client.producer.sync_producer import Producer
 from raftlog.client.queue.dead_letter_admin import DeadLetter, LetterOutcome
 from raftlog.client.queue.running import FLUSH_GRACE_S
 from raftlog.client.queue.sync_work import WorkThreads
@@ -78,9 +79,10 @@ from raftlog.net.rpc_transactions import OpenTransactionsRequest
 if TYPE_CHECKING:
     from raftlog import aio
     from raftlog.client.consumer.sync_consumer import Consumer
-    from raftlog.client.producer.sync_producer import Producer
 
-__all__ = ["window_results",   # noqa: RUF022 - by subject
+__all__ = [  # noqa: RUF022 - by subject
+    # handles and keyed state
+    "Log", "Producer", "window_results",
     # connections and metadata
     "client_of", "cluster_of", "connect", "io_thread", "Bootstrap", "ClusterClient", "ProcessClient",
     "RpcConnection", "PartitionView", "TopicView", "partition_of", "Backoff", "retry", "ignore_exception",

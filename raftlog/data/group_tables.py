@@ -37,8 +37,7 @@ from raftlog.record.table_findings import (
 )
 
 if TYPE_CHECKING:
-    from raftlog import Log
-    from raftlog.client.extension import TombstoneWatch
+    from raftlog.client.extension import Log, TombstoneWatch
     from raftlog.data.spans import Offsets
     from raftlog.data.write_result import WriteResult
 

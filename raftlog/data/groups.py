@@ -22,8 +22,7 @@ from raftlog.client.extension import LOOKUP_TIMEOUT_S, PartitionName, client_of,
 from raftlog.errors import UnstableOffsets
 
 if TYPE_CHECKING:
-    from raftlog import Log
-    from raftlog.client.extension import GroupOffset
+    from raftlog.client.extension import GroupOffset, Log
 
 logger = logging.getLogger("raftlog.data")
 

@@ -26,7 +26,7 @@ from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 
 if TYPE_CHECKING:
-    from raftlog import Log
+    from raftlog.client.extension import Log
     from raftlog.data.spans import Offsets
 
 logger = logging.getLogger("raftlog.data")

@@ -35,8 +35,7 @@ from raftlog.record.types import TopicPartition
 from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
-    from raftlog import Log
-    from raftlog.client.extension import ClusterClient
+    from raftlog.client.extension import ClusterClient, Log
 
 SAMPLE_BYTES: Final = 256 * 1024
 COMPACTED_SAMPLES: Final = 4

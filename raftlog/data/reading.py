@@ -47,8 +47,7 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.types import TopicPartition
 
 if TYPE_CHECKING:
-    from raftlog import Log
-    from raftlog.client.extension import RpcConnection
+    from raftlog.client.extension import Log, RpcConnection
 
 FETCH_BYTES: Final = 4 * 1024 * 1024
 FETCH_BYTES_MIN: Final = 64 * 1024

@@ -76,8 +76,7 @@ from raftlog.util.names import validate_topic_name
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from raftlog import Log, Producer
-    from raftlog.client.extension import Bootstrap, Identity, TopicView
+    from raftlog.client.extension import Bootstrap, Identity, Log, Producer, TopicView
     from raftlog.schemas.schema_arguments import KeySchema, Schema
 
 logger = logging.getLogger("raftlog.data")

@@ -33,8 +33,7 @@ from raftlog.record.columns import SCHEMA
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from raftlog import Log
-    from raftlog.client.extension import Bootstrap
+    from raftlog.client.extension import Bootstrap, Log
     from raftlog.data.typed import OnError, TypedValues
     from raftlog.record.types import TopicPartition
     from raftlog.schemas.schema_arguments import KeySchema, Schema

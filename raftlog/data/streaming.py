@@ -49,7 +49,7 @@ from raftlog.deployment.gate import is_deployed
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
-    from raftlog import Log
+    from raftlog.client.extension import Log
     from raftlog.data.typed import OnError
     from raftlog.schemas.schema_arguments import KeySchema, Schema
 

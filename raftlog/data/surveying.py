@@ -17,8 +17,7 @@ from raftlog.schemas.framing import without_ids
 from raftlog.schemas.shapes import Objects
 
 if TYPE_CHECKING:
-    from raftlog import Log
-    from raftlog.client.extension import Bootstrap
+    from raftlog.client.extension import Bootstrap, Log
 
 Seen: TypeAlias = Mapping[str, Objects]
 """Summaries of the JSON objects seen so far, from which schemas are inferred. The dict has an entry "value"

@@ -30,7 +30,7 @@ from raftlog.record.types import Record
 from raftlog.schemas.json_rows import Unfit
 
 if TYPE_CHECKING:
-    from raftlog import Log
+    from raftlog.client.extension import Log
     from raftlog.data.spans import Span
 
 _COLUMNS: Final = ("key", "value", "headers", "timestamp")

@@ -13,12 +13,12 @@ from typing import Any, Final
 from raftlog.client.processing.caller import is_async, is_callable_class
 from raftlog.client.processing.state.named_windows import BATCH_RECORDS, NamedWindows
 from raftlog.client.processing.state.operator import Operator
+from raftlog.client.processing.state.window_operators import Window
 from raftlog.client.processing.work import Work
 from raftlog.config import FAILURES_MAX, ProcessConfig
 from raftlog.errors import ConfigError
 from raftlog.record.state_records import pipeline_of_stage
 from raftlog.util.names import validate_topic_name
-from raftlog.windows import Window
 
 log = logging.getLogger("raftlog.client")
 

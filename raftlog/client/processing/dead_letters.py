@@ -36,6 +36,10 @@ EXTRA_BYTES: Final = 16 << 10
 """Allowance for the headers that make a dead letter larger than its original record."""
 PROCESSOR_HEADER: Final = "dead.kind", b"processor"
 """Marks a dead letter of ``log.process``, which is retried in its group only. Release 1.1 omits it."""
+TIMER_OFFSET: Final = -1
+"""The offset of the record that stands for a timer, in an item and in a dead letter."""
+TIMER_HEADER: Final = "dead.timer"
+"""Says in the dead letter of a timer whether it is that of a "function", a "window" or a "join"."""
 _FIRST_ADDED_HEADER: Final = "dead.topic"
 _LEFT_OUT: Final = "dead.left_out"
 _AUTO_REPLICAS: Final = 3

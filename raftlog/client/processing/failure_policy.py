@@ -28,13 +28,11 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from raftlog.client.cluster.retry import BACKOFF, Backoff
+from raftlog.client.processing.counted_retries import retry_delay_s
 from raftlog.client.processing.evidence import LONE_RECORDS_MAX, NETWORK_WAIT_S, Failure, History, Success
 from raftlog.client.processing.item import Item
-from raftlog.client.processing.runner import retry_signal
 from raftlog.client.processing.work import Work
 
-DELAY_MAX_S: Final = 3600.0
-"""The backoff that starts at ``retry_delay`` stops doubling at this value, unless it starts higher."""
 PAUSE_MAX_S: Final = 5.0
 """The longest default backoff, and thus about the time in which a worker notices the end of an outage."""
 LONE_S: Final = 8.0
@@ -71,27 +69,6 @@ _CALLS_LOST_PER_RECOVERY: Final = 4
 """Each success allows one more call at once, and each transient failure this many fewer. Under a rate limit,
 the number settles where about a fifth of the calls fail, and rare failures cost no throughput.
 """
-
-
-def retry_delay_s(first_s: float, failures: int) -> float:
-    """Return the backoff after a record's or task's n-th failure, given the setting ``retry_delay``."""
-    return min(first_s * 2.0 ** min(failures - 1, 1000), max(first_s, DELAY_MAX_S))
-
-
-class TaskRuling(NamedTuple):
-    """What happens to a task of a queue whose function has raised."""
-
-    delay_s: float | None
-    """The time until the task is delivered again, or None if it becomes a dead letter."""
-    is_counted: bool
-    """Whether the attempt uses up one of the task's retries."""
-
-
-def judge_task(error: BaseException, failures: int, retries: int, first_delay_s: float) -> TaskRuling:
-    """Decide on a task that has just failed, and had failed ``failures`` times before."""
-    if (signal := retry_signal(error)) is not None:
-        return TaskRuling(signal.delay, is_counted=False)
-    return TaskRuling(None if failures >= retries else retry_delay_s(first_delay_s, failures + 1), True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,26 +1,17 @@
-"""Connects ``log.process`` and ``queue.work`` to the gate of a deployment (``raftlog.deployment.gate``)."""
+"""Connects ``log.process`` to the gate of a deployment (``raftlog.deployment.gate``)."""
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import logging
-from collections.abc import Callable, Iterable
-from typing import Final
+from collections.abc import Callable
 
-from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.processing.meter import Meter
 from raftlog.client.processing.outcome import outcome
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.deployment import gate
 from raftlog.deployment.gate import GatedLoop, Progress
 from raftlog.deployment.protocol import LoopId
-from raftlog.errors import RaftlogError
-
-log = logging.getLogger("raftlog.client")
-
-_RETRY_S: Final = 0.5
 
 
 def join_gate(
@@ -61,30 +52,6 @@ def topics_of(work: Work) -> tuple[str, ...]:
     """Return the topics that must exist before a processor can start. It creates internal topics itself."""
     names = work.source if work.sink is None else (*work.source, work.sink)
     return tuple(name for name in names if name not in work.internal_topics)
-
-
-async def look_up_topics(
-    cluster: ClusterClient, topics: Iterable[str], is_stopped: Callable[[], bool]
-) -> None:
-    """Check that the topics exist, and wait for the brokers if they are unreachable.
-
-    This is all that a loop may do before the gate. Opening its source would join the group or replace the
-    queue's settings, and so disturb the version that is still running.
-
-    Raises:
-        UnknownTopic, PermissionDenied, Closed.
-    """
-    for name in topics:
-        while not is_stopped():
-            try:
-                await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
-            except RaftlogError as error:
-                if not error.retriable:
-                    raise
-                log.info("cannot look up topic %s yet, and will retry: %s", name, error)
-                await asyncio.sleep(_RETRY_S)
-            else:
-                break
 
 
 def gated_outcome(

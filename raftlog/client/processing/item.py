@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
+from raftlog.client.processing.dead_letters import TIMER_OFFSET
 from raftlog.client.processing.work import Output
 from raftlog.record.types import Record
 
 RecordT = TypeVar("RecordT", bound=Record)
-
-TIMER_OFFSET: Final = -1
-"""The offset of the record that stands for a timer, in an item and in a dead letter."""
-TIMER_HEADER: Final = "dead.timer"
-"""Says in the dead letter of a timer whether it is that of a "function", a "window" or a "join"."""
 
 
 class Item(msgspec.Struct, Generic[RecordT], eq=False, gc=False):

@@ -10,8 +10,9 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from raftlog.client.processing.dead_letters import TIMER_HEADER
 from raftlog.client.processing.evidence import blame, recheck
-from raftlog.client.processing.item import TIMER_HEADER, stored_record
+from raftlog.client.processing.item import stored_record
 from raftlog.client.processing.output_check import (
     FailedResult,
     InvalidReturnValue,

@@ -34,7 +34,7 @@ from raftlog.client.processing.caller import Caller
 from raftlog.client.processing.calls import Calls
 from raftlog.client.processing.dead_letters import DeadLetterTopics
 from raftlog.client.processing.failure_report import LOGGED_DEAD_LETTERS_MAX, WAITING_AFTER_S, reason_of
-from raftlog.client.processing.gating import join_gate, look_up_topics, topics_of
+from raftlog.client.processing.gating import join_gate, topics_of
 from raftlog.client.processing.internal_topics import Trimmer
 from raftlog.client.processing.item import Item
 from raftlog.client.processing.meter import Meter, measure_backlog
@@ -45,6 +45,7 @@ from raftlog.client.processing.source import POLL_S, MakeSource, RejectedOutput
 from raftlog.client.processing.stage_start import check_destinations, write_start
 from raftlog.client.processing.state.source import StateSource
 from raftlog.client.processing.status_reporter import reporting_status
+from raftlog.client.processing.topic_lookup import look_up_topics
 from raftlog.client.processing.work import ProcessStats, Work
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.deployment.gate import GatedLoop

@@ -15,9 +15,11 @@ from weakref import WeakKeyDictionary
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
-from raftlog.client.processing.dead_letters import dead_letter_headers, original_record
-from raftlog.client.processing.item import TIMER_HEADER, TIMER_OFFSET
-from raftlog.client.processing.state.partition import RETRIED_SLOT, TimerRecord
+from raftlog.client.processing.dead_letters import (
+    TIMER_OFFSET,
+    dead_letter_headers,
+    original_record,
+)
 from raftlog.client.processing.work import Output
 from raftlog.record.state_records import pipeline_of_stage
 from raftlog.record.types import Record
@@ -26,7 +28,7 @@ from raftlog.util.names import name_with_suffix
 RETRY_TOPIC_PREFIX: Final = "raftlog.retry."
 """A prefix, because names such as ``billing.retry`` are common among the topics of applications."""
 _GROUP_CHARS_MAX: Final = 100
-_WINDOW_KEY_HEADER: Final = "dead.window_key"
+WINDOW_KEY_HEADER: Final = "dead.window_key"
 
 _listings: WeakKeyDictionary[ClusterClient, tuple[int, set[str]]] = WeakKeyDictionary()
 """The retry topics and internal topics that each client may see, with the metadata's version."""
@@ -80,18 +82,8 @@ def retry_of(letter: Record, topic: str, partition: int) -> Output:
     if timer_kind_of(letter) == "window":
         # A worker of release 1.2 would add this copy to a window as if it were an input record. It rejects a
         # record without a key instead, so the key travels in a header.
-        key, headers = None, ((_WINDOW_KEY_HEADER, key), *headers)
+        key, headers = None, ((WINDOW_KEY_HEADER, key), *headers)
     return Output(letter.value, key, topic, headers, partition, letter.timestamp_ms)
-
-
-def retried_window(stored: Record, source: str) -> TimerRecord | None:
-    """Return the timer that writes a retried window, or None for any other record of a retry topic."""
-    if timer_kind_of(stored) != "window":
-        return None
-    key, headers = dict(stored.headers).get(_WINDOW_KEY_HEADER), ((TIMER_HEADER, b"window"),)
-    return TimerRecord(
-        source, stored.partition, TIMER_OFFSET, stored.timestamp_ms, key, stored.value, headers, RETRIED_SLOT
-    )
 
 
 def retried_record(stored: Record, source: str) -> Record:

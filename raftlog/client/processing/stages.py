@@ -18,6 +18,7 @@ from raftlog.client.processing.arguments import describe_work
 from raftlog.client.processing.state.function import CopyRecord
 from raftlog.client.processing.state.named_windows import NamedWindows
 from raftlog.client.processing.state.operator import Operator
+from raftlog.client.processing.state.window_operators import Window
 from raftlog.client.processing.work import COUNTERS, ProcessStats, Stage, Work
 from raftlog.config import ProcessConfig
 from raftlog.errors import ConfigError, InvalidTopic
@@ -31,7 +32,6 @@ from raftlog.record.state_records import (
 from raftlog.regrouping import Regrouped, Source, sources_of
 from raftlog.stateful import EventTime
 from raftlog.util.names import validate_topic_name
-from raftlog.windows import Window
 
 _SHARED: Final = frozenset(
     {"semantics", "retries", "retry_delay", "time_limit", "on_error", "dead_letters", "failures_max"}

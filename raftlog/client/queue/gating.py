@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from raftlog.client.processing.gating import look_up_topics
+from raftlog.client.processing.topic_lookup import look_up_topics
 from raftlog.client.queue.core import QueueCore
 from raftlog.deployment import gate
 from raftlog.deployment.gate import GatedLoop, Progress

@@ -17,10 +17,10 @@ from typing import Any, Final
 import msgspec
 
 from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.processing.counted_retries import judge_task, retry_delay_s
 from raftlog.client.processing.dead_letters import (
     format_error,
 )
-from raftlog.client.processing.failure_policy import judge_task, retry_delay_s
 from raftlog.client.processing.work import Output
 from raftlog.client.producer.transaction_manager import FinishedTasks
 from raftlog.client.queue.context import QueueContext

@@ -13,9 +13,11 @@ from contextlib import AsyncExitStack, aclosing
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.processing.calls import Calls
+from raftlog.client.processing.dead_letters import TIMER_HEADER, TIMER_OFFSET
 from raftlog.client.processing.item import Item
-from raftlog.client.processing.retries import retried_record, retried_window
+from raftlog.client.processing.retries import WINDOW_KEY_HEADER, retried_record, timer_kind_of
 from raftlog.client.processing.source import RejectedOutput
+from raftlog.client.processing.state.partition import RETRIED_SLOT, TimerRecord
 from raftlog.client.processing.state.source import StateSource
 from raftlog.client.processing.work import Work
 from raftlog.client.producer.aio_producer import Producer
@@ -27,6 +29,16 @@ from raftlog.errors import UnknownTopic
 from raftlog.net.rpc_queues import NO_WORKER
 from raftlog.record.runs import Runs
 from raftlog.record.types import Record, TopicPartition
+
+
+def retried_window(stored: Record, source: str) -> TimerRecord | None:
+    """Return the timer that writes a retried window, or None for any other record of a retry topic."""
+    if timer_kind_of(stored) != "window":
+        return None
+    key, headers = dict(stored.headers).get(WINDOW_KEY_HEADER), ((TIMER_HEADER, b"window"),)
+    return TimerRecord(
+        source, stored.partition, TIMER_OFFSET, stored.timestamp_ms, key, stored.value, headers, RETRIED_SLOT
+    )
 
 
 class StateRetries:

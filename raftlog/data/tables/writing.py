@@ -52,7 +52,7 @@ from raftlog.telemetry.visible import shell_command
 if TYPE_CHECKING:
     import ray.data
 
-    from raftlog import Log
+    from raftlog.client.extension import Log
     from raftlog.data.sink import Commit
 
 logger = logging.getLogger("raftlog.data")

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
+from raftlog.client.processing.dead_letters import TIMER_HEADER
 from raftlog.client.processing.evidence import blame, recheck
-from raftlog.client.processing.item import TIMER_HEADER
 from raftlog.client.processing.output import Converter
 from raftlog.client.processing.runner import Raised, retry_signal
 from raftlog.client.processing.state.closing import Closer

@@ -12,8 +12,9 @@ from typing import Any, Final
 from msgspec import UNSET
 
 from raftlog.client.processing.calls import Calls
+from raftlog.client.processing.dead_letters import TIMER_OFFSET
 from raftlog.client.processing.evidence import Code, Success
-from raftlog.client.processing.item import TIMER_OFFSET, Item
+from raftlog.client.processing.item import Item
 from raftlog.client.processing.output_check import Inconclusive
 from raftlog.client.processing.state.call import StateCall
 from raftlog.client.processing.state.operator import Effect

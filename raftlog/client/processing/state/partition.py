@@ -8,7 +8,7 @@ from typing import Final, NamedTuple, Protocol
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from raftlog.client.processing.item import TIMER_OFFSET
+from raftlog.client.processing.dead_letters import TIMER_OFFSET
 from raftlog.client.processing.state.inputs import Input, combined
 from raftlog.client.processing.state.layout import NEW_FORMAT, InputProgress, Progress
 from raftlog.client.processing.state.store import Store

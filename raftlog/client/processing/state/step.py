@@ -21,8 +21,9 @@ from typing import Any, Final
 import msgspec
 
 from raftlog.client.processing.call_watch import CallWatch
+from raftlog.client.processing.dead_letters import TIMER_HEADER, TIMER_OFFSET
 from raftlog.client.processing.evidence import Code, Success
-from raftlog.client.processing.item import TIMER_HEADER, TIMER_OFFSET, Item
+from raftlog.client.processing.item import Item
 from raftlog.client.processing.runner import Convert, Raised, unconverted
 from raftlog.client.processing.state.call import StateCall
 from raftlog.client.processing.state.closing import Closed, Closer
