@@ -89,6 +89,11 @@ def test_the_imports_of_each_releases_examples_still_work(version: str, tmp_path
         exec(statement, {})
 
 
+def test_an_earlier_release_cannot_import_from_the_working_tree(tmp_path: Path) -> None:
+    program = "from importlib.util import find_spec; print(find_spec('raftlog.regrouping'))"
+    assert run_with(code_of(RELEASES["1.2.0"], tmp_path), program).strip() == b"None"
+
+
 def test_launch_keeps_the_functions_of_the_last_release(last_release: Path) -> None:
     launch = importlib.import_module("raftlog.actors.launch")
     names = names_defined_in(last_release / "raftlog/actors/launch.py")
