@@ -19,7 +19,7 @@ from contenders.base import free_ports
 import raftlog
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
 
 CLUSTER = "bench"
 BROKERS = 3

@@ -27,7 +27,7 @@ from _report import arguments, console, write
 from _rounds import Metrics, alternate
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
 
 INTERVAL_S: Final = 0.002
 WRITE_TIMEOUT_S: Final = 30.0

@@ -41,7 +41,7 @@ from contenders.on_nats import NatsServers, connected, run
 from raftlog.errors import UnknownTopic
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
 
 QUEUE: Final = "tasks"
 PARTITIONS: Final = 6

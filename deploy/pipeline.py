@@ -12,7 +12,7 @@ import argparse
 import json
 
 import raftlog
-from raftlog.client.log import Log
+from raftlog import Log
 
 
 def to_invoice(record: raftlog.Record) -> bytes:

@@ -48,8 +48,8 @@ from raftlog.actors.launch import broker_actor, metadata_actor
 from raftlog.errors import RaftlogError
 
 if TYPE_CHECKING:
+    from raftlog import Log
     from raftlog.client.admin.descriptions import GroupDescription
-    from raftlog.client.log import Log
     from raftlog.record.types import Record
 
 CLUSTER = "exactly-once-demo"

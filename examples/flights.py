@@ -54,7 +54,7 @@ from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.verify import VerifyReport, verify
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
     from raftlog.record.types import Record
 
 CLUSTER = "flights-demo"

@@ -44,7 +44,7 @@ from raftlog.errors import RaftlogError
 if TYPE_CHECKING:
     import pandas as pd
 
-    from raftlog.client.log import Log
+    from raftlog import Log
 
 CLUSTER: Final = "flights-table-demo"
 TOPIC: Final = "flights"

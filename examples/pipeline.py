@@ -36,7 +36,7 @@ from flights_data import enriched_by_pandas, read_flights, read_names, to_record
 from flights_enriched import Enricher, Tally, compare
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
 
 CLUSTER = "pipeline-demo"
 SOURCE, TARGET, GROUP = "flights", "flights-enriched", "enrich"

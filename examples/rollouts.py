@@ -31,7 +31,7 @@ from flights import start_ray
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-    from raftlog.client.log import Log
+    from raftlog import Log
     from raftlog.record.types import Record
 
 CLUSTER = "rollouts-demo"

@@ -36,7 +36,7 @@ import raftlog
 from raftlog.actors.launch import metadata_actor
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
     from raftlog.record.types import Record
 
 CLUSTER: Final = "total-loss-demo"

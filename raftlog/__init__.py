@@ -18,8 +18,9 @@
 This module is the public API, and ``raftlog.aio`` is its asyncio counterpart. Public names are imported
 lazily on first use, so ``import raftlog`` is fast and does not import Ray.
 
-To read the source, start with ``client`` for producers and consumers, ``broker`` for the server side of their
-requests, and ``raft`` for replication. Each package's docstring says which module to read first.
+To read the source, start with ``client`` for producers and consumers, ``queues`` and ``processing`` for what
+builds on them, ``broker`` for the server side of their requests, and ``raft`` for replication. Each package's
+docstring says which module to read first.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from ray.data import Dataset
 
     from raftlog import agg, aio, backups, config, errors, joins, schemas, serde, serve, testing, windows
+    from raftlog.api.log import Log
     from raftlog.client.admin.client_certificates import ClientCertificateDescription
     from raftlog.client.admin.descriptions import (
         BrokerDescription,
@@ -62,18 +64,11 @@ if TYPE_CHECKING:
     from raftlog.client.admin.transactions import OpenTransaction, TransactionDescription
     from raftlog.client.consumer.sync_consumer import Consumer
     from raftlog.client.consumer.sync_table import Table
-    from raftlog.client.log import Log
-    from raftlog.client.processing.outcome import Processing
-    from raftlog.client.processing.retry_later import RetryLater
-    from raftlog.client.processing.work import Output, ProcessStats
     from raftlog.client.producer.delivery import BatchDelivery, Delivery
     from raftlog.client.producer.sync_producer import Producer, Transaction
-    from raftlog.client.queue.dead_letter_admin import DeadLetter, LetterOutcome
-    from raftlog.client.queue.sync_queue import Queue
-    from raftlog.client.queue.task import Task, TaskStatus
-    from raftlog.client.queue.task_admin import TaskDetails
-    from raftlog.client.restoring.results import RestoredTopic, RewoundGroup
     from raftlog.client.runs.sync_run import Run
+    from raftlog.client.work.retry_later import RetryLater
+    from raftlog.client.work.work import Output, ProcessStats
     from raftlog.config import BrokerConfig
     from raftlog.console import start as console
     from raftlog.data.sink import Commit
@@ -86,8 +81,14 @@ if TYPE_CHECKING:
     from raftlog.deployment.api import Deployment
     from raftlog.environment import Transport
     from raftlog.errors import RaftlogError
+    from raftlog.processing.outcome import Processing
+    from raftlog.queues.dead_letter_admin import DeadLetter, LetterOutcome
+    from raftlog.queues.sync_queue import Queue
+    from raftlog.queues.task import Task, TaskStatus
+    from raftlog.queues.task_admin import TaskDetails
     from raftlog.record.types import BatchRange, Record, RecordMetadata, TopicPartition
     from raftlog.regrouping import Regrouped, regroup
+    from raftlog.restoring.results import RestoredTopic, RewoundGroup
     from raftlog.schemas.schema_arguments import ArrowSchema, KeySchema, Schema
     from raftlog.stateful import EventTime, KeyState, State
 
@@ -179,7 +180,7 @@ __all__ = [
 
 install_moved_module_finder()
 if os.environ.get("RAFTLOG_DEPLOYMENT"):
-    importlib.import_module("raftlog.deployment.gate").watch_program()
+    importlib.import_module("raftlog.client.work.gate").watch_program()
 
 _MODULE_BY_NAME = {
     "BatchDelivery": "raftlog.client.producer.delivery",
@@ -188,7 +189,7 @@ _MODULE_BY_NAME = {
     "ClientCertificateDescription": "raftlog.client.admin.client_certificates",
     "ClusterDescription": "raftlog.client.admin.descriptions",
     "Consumer": "raftlog.client.consumer.sync_consumer",
-    "DeadLetter": "raftlog.client.queue.dead_letter_admin",
+    "DeadLetter": "raftlog.queues.dead_letter_admin",
     "DeadLetterCount": "raftlog.client.admin.descriptions",
     "Delivery": "raftlog.client.producer.delivery",
     "Deployment": "raftlog.deployment.api",
@@ -198,24 +199,24 @@ _MODULE_BY_NAME = {
     "GroupOffsetDescription": "raftlog.client.admin.descriptions",
     "Health": "raftlog.client.admin.health",
     "KeyState": "raftlog.stateful",
-    "LetterOutcome": "raftlog.client.queue.dead_letter_admin",
-    "Log": "raftlog.client.log",
+    "LetterOutcome": "raftlog.queues.dead_letter_admin",
+    "Log": "raftlog.api.log",
     "LossDescription": "raftlog.client.admin.losses",
     "MemberDescription": "raftlog.client.admin.descriptions",
     "OpenTransaction": "raftlog.client.admin.transactions",
-    "Output": "raftlog.client.processing.work",
+    "Output": "raftlog.client.work.work",
     "PartitionDescription": "raftlog.client.admin.descriptions",
     "Problem": "raftlog.client.admin.health",
-    "ProcessStats": "raftlog.client.processing.work",
-    "Processing": "raftlog.client.processing.outcome",
+    "ProcessStats": "raftlog.client.work.work",
+    "Processing": "raftlog.processing.outcome",
     "ProcessorDescription": "raftlog.client.admin.descriptions",
     "Producer": "raftlog.client.producer.sync_producer",
-    "Queue": "raftlog.client.queue.sync_queue",
+    "Queue": "raftlog.queues.sync_queue",
     "QueueDescription": "raftlog.client.admin.queues",
     "QueuePartitionDescription": "raftlog.client.admin.queues",
     "QuotaDescription": "raftlog.client.admin.security",
     "RaftlogError": "raftlog.errors",
-    "RetryLater": "raftlog.client.processing.retry_later",
+    "RetryLater": "raftlog.client.work.retry_later",
     "Record": "raftlog.record.types",
     "RecordMetadata": "raftlog.record.types",
     "Regrouped": "raftlog.regrouping",
@@ -225,11 +226,11 @@ _MODULE_BY_NAME = {
     "SecurityDescription": "raftlog.client.admin.security",
     "State": "raftlog.stateful",
     "Table": "raftlog.client.consumer.sync_table",
-    "Task": "raftlog.client.queue.task",
-    "TaskDetails": "raftlog.client.queue.task_admin",
-    "TaskStatus": "raftlog.client.queue.task",
-    "RestoredTopic": "raftlog.client.restoring.results",
-    "RewoundGroup": "raftlog.client.restoring.results",
+    "Task": "raftlog.queues.task",
+    "TaskDetails": "raftlog.queues.task_admin",
+    "TaskStatus": "raftlog.queues.task",
+    "RestoredTopic": "raftlog.restoring.results",
+    "RewoundGroup": "raftlog.restoring.results",
     "TopicDescription": "raftlog.client.admin.descriptions",
     "TopicPartition": "raftlog.record.types",
     "Transaction": "raftlog.client.producer.sync_producer",
@@ -335,7 +336,7 @@ def start(
         AlreadyRunning: ``new``, ``cut`` or ``move_archive`` was given, but a cluster with this name is
             running.
     """
-    from raftlog.client import connect as clusters
+    from raftlog.api import connect as clusters
     from raftlog.client.cluster.start_options import StartOptions
 
     options = StartOptions(
@@ -404,7 +405,7 @@ def connect(
         ConnectionLost: no broker responds, by either transport (with "auto") or at any address (with
             ``servers``).
     """
-    from raftlog.client import connect as clusters
+    from raftlog.api import connect as clusters
 
     return clusters.connect(name, timeout, transport, servers, user, password, token, ca_file)
 
@@ -420,7 +421,7 @@ def shutdown(name: str = "default", force: bool = False) -> None:
         NotRunning: there is no such cluster.
         ClusterInUse: other processes are producing or consuming. The message names them.
     """
-    from raftlog.client import connect as clusters
+    from raftlog.api import connect as clusters
 
     clusters.shutdown(name, force)
 
@@ -529,7 +530,7 @@ def ready() -> None:
     Call this before a loop of your own. ``log.process``, ``queue.work`` and :func:`stream` do not need it.
     Outside a deployment, this function does nothing.
     """
-    from raftlog.deployment import gate
+    from raftlog.client.work import gate
 
     gate.ready()
 

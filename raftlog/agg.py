@@ -10,9 +10,9 @@ becomes a dead letter. See docs/AGGREGATES.md.
 
 from __future__ import annotations
 
-from raftlog.client.processing.state import aggregates
-from raftlog.client.processing.state.aggregates import Aggregate
 from raftlog.errors import ConfigError
+from raftlog.processing.state import aggregates
+from raftlog.processing.state.aggregates import Aggregate
 
 __all__ = ["Aggregate", "count", "distinct", "first", "last", "max", "mean", "min", "quantile", "sum"]
 

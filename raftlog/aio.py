@@ -27,7 +27,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, Self, Unpack
 
-from raftlog.client import connect as clusters
+from raftlog.api import connect as clusters
 from raftlog.client.admin.groups import GroupMethods
 from raftlog.client.admin.points import PointMethods
 from raftlog.client.admin.queues import WORKERS, QueueMethods
@@ -42,19 +42,8 @@ from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.cluster.transports import transport_of
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.aio_table import Table
-from raftlog.client.processing.aio_processing import AioProcessing as Processing
-from raftlog.client.processing.arguments import warn_if_actor_options
-from raftlog.client.processing.pipeline import AioPipelineProcessing
-from raftlog.client.processing.stages import PlannedStage, plan_stages
-from raftlog.client.processing.state_table import AioStateTable, StateFormat
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.client.producer.core import ProducerCore
-from raftlog.client.queue.aio_queue import Queue
-from raftlog.client.queue.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
-from raftlog.client.queue.schedule_runs import run_schedule
-from raftlog.client.queue.task_admin import TaskAdmin, TaskDetails, Unfinished
-from raftlog.client.queue.task_source import source_for
-from raftlog.client.restoring.methods import RestoreMethods
 from raftlog.client.runs import RETENTION_MS
 from raftlog.client.runs.aio_run import Run
 from raftlog.client.settings import (
@@ -67,8 +56,19 @@ from raftlog.client.settings import (
 from raftlog.config import BrokerConfig, ConsumerConfig, ProducerConfig, QueueConfig
 from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
+from raftlog.processing.aio_processing import AioProcessing as Processing
+from raftlog.processing.arguments import warn_if_actor_options
+from raftlog.processing.pipeline import AioPipelineProcessing
+from raftlog.processing.sources.task_source import source_for
+from raftlog.processing.stages import PlannedStage, plan_stages
+from raftlog.processing.state_table import AioStateTable, StateFormat
+from raftlog.queues.aio_queue import Queue
+from raftlog.queues.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
+from raftlog.queues.schedule_runs import run_schedule
+from raftlog.queues.task_admin import TaskAdmin, TaskDetails, Unfinished
 from raftlog.record.value_types import ReadT, ValueT
 from raftlog.regrouping import Source
+from raftlog.restoring.methods import RestoreMethods
 from raftlog.serde import Serde, json
 from raftlog.util.names import flatten_topic_names, validate_topic_name
 from raftlog.util.units import Size, Span, seconds_of

@@ -38,9 +38,9 @@ from raftlog.record.partitioner import PartitionerName
 from raftlog.record.types import TopicPartition
 from raftlog.serde import Deserializer, Serializer, deserializer_of, serializer_of
 from raftlog.stateful import EventTime, State
-from raftlog.telemetry.visible import redact_address
 from raftlog.util import units
 from raftlog.util.names import ADDRESS, ID_LENGTH_MAX, parse_servers, validate_topic_name
+from raftlog.util.visible import redact_address
 
 __all__ = [
     "DAY_MS",

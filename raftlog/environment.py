@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeAlias, get_args
 import platformdirs
 
 from raftlog.errors import ConfigError
-from raftlog.telemetry.visible import redact_address
+from raftlog.util.visible import redact_address
 
 Transport: TypeAlias = Literal["streams", "actor", "auto"]
 LogFormat: TypeAlias = Literal["text", "logfmt", "json"]

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Literal
 
-from raftlog.client.processing.joins import AsOfJoin, IntervalJoin, Join
+from raftlog.processing.joins import AsOfJoin, IntervalJoin, Join
 from raftlog.record.types import Record
 from raftlog.stateful import span_ms
 from raftlog.util.units import Span

@@ -16,11 +16,11 @@ from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from raftlog import serde as serdes
-from raftlog.client.processing.state.aggregate_set import AggregateSet
-from raftlog.client.processing.state.aggregates import Aggregate
-from raftlog.client.processing.state.named_windows import NamedFixedWindows, NamedSessionWindows
-from raftlog.client.processing.state.window_operators import Add, FixedWindows, Rekey, SessionWindows, Window
 from raftlog.errors import ConfigError
+from raftlog.processing.state.aggregate_set import AggregateSet
+from raftlog.processing.state.aggregates import Aggregate
+from raftlog.processing.state.named_windows import NamedFixedWindows, NamedSessionWindows
+from raftlog.processing.state.window_operators import Add, FixedWindows, Rekey, SessionWindows, Window
 from raftlog.stateful import span_ms
 from raftlog.util.units import Span
 

@@ -18,9 +18,9 @@ import msgspec
 
 from raftlog.archive import cuts, log_salvage, point_settings
 from raftlog.broker.replication import message_codec
-from raftlog.client.processing import joins
 from raftlog.net import handshake, rpc
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
+from raftlog.processing import joins
 from raftlog.raft.types import AppendRequest, HardState
 from raftlog.record.volume import Volume
 from raftlog.state import groups, metadata_commands, partition, transactions

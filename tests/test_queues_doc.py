@@ -12,10 +12,9 @@ import pytest
 from typer.testing import CliRunner
 
 import raftlog
-from raftlog import aio
+from raftlog import Log, aio
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
-from raftlog.client.log import Log
 from raftlog.errors import TaskFailed
 from raftlog.testing.local_cluster import LocalCluster
 from tools import manual

@@ -25,7 +25,7 @@ import msgspec
 from raftlog.environment import Environment, default_state_dir
 from raftlog.errors import DamagedData, DataNotFound
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
-from raftlog.telemetry.visible import redact_address, shell_command
+from raftlog.util.visible import redact_address, shell_command
 
 logger = logging.getLogger("raftlog.actors")
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.deployment.protocol import VARIABLE, Instruction, ProgramReport
+from raftlog.client.work.protocol import VARIABLE, Instruction, ProgramReport
 
 _TIMEOUT_S: Final = 5.0
 

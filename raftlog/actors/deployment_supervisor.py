@@ -14,8 +14,8 @@ import ray
 
 if TYPE_CHECKING:
     from raftlog.client.cluster.cluster_client import Bootstrap
+    from raftlog.client.work.protocol import ProgramReport
     from raftlog.deployment.declaration import Package, Program
-    from raftlog.deployment.protocol import ProgramReport
 
 
 class DeploymentSupervisor:

@@ -1,7 +1,7 @@
 """Runs the workers of ``log.process`` as Ray actors in one consumer group.
 
 Each actor runs the same loop that a single process would run. A thread in the caller's process runs the
-:class:`~raftlog.client.processing.supervisor.Supervisor`, which replaces actors and resizes the pool. The
+:class:`~raftlog.processing.supervisor.Supervisor`, which replaces actors and resizes the pool. The
 actors belong to the job that started them.
 """
 
@@ -20,20 +20,20 @@ import ray
 from ray.exceptions import ActorUnavailableError, RayActorError, RayTaskError, RuntimeEnvSetupError
 
 from raftlog.actors.options import Actor, processor_options
-from raftlog.client.processing.caller import Caller, NeedsMainThread
-from raftlog.client.processing.gating import gated_outcome, topics_of
-from raftlog.client.processing.meter import Backlog, measure_backlog, renew_offsets, showing_progress
-from raftlog.client.processing.outcome import STOP_S, Processing
-from raftlog.client.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
-from raftlog.client.processing.sync_processing import ThreadProcessing
-from raftlog.client.processing.topic_lookup import look_up_topics
-from raftlog.client.processing.work import ProcessStats, Work
-from raftlog.deployment.gate import GatedLoop
+from raftlog.client.work.gate import GatedLoop
+from raftlog.client.work.topic_lookup import look_up_topics
+from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import Closed, RequestTimeout
 from raftlog.net.network import ignore_exception
+from raftlog.processing.caller import Caller, NeedsMainThread
+from raftlog.processing.gating import gated_outcome, topics_of
+from raftlog.processing.meter import Backlog, measure_backlog, renew_offsets, showing_progress
+from raftlog.processing.outcome import STOP_S, Processing
+from raftlog.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
+from raftlog.processing.sync_processing import ThreadProcessing
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog.api.log import Log
 
 GRACE_S: Final = 5.0
 """How long the supervisor's thread may take to kill its actors."""
@@ -45,7 +45,7 @@ _DIED: Final = "the worker's process crashed, was killed (for example for lack o
 
 
 class ProcessorHost:
-    """Implements the actor of one worker. See :class:`~raftlog.client.processing.supervisor.Worker`."""
+    """Implements the actor of one worker. See :class:`~raftlog.processing.supervisor.Worker`."""
 
     def __init__(self, log: Log, work: Work, function: Callable[..., Any]) -> None:
         self._log = log
@@ -117,7 +117,7 @@ ProcessorActor: Any = ray.remote(ProcessorHost)
 
 
 class ActorWorker:
-    """A :class:`~raftlog.client.processing.supervisor.Worker` that is a Ray actor."""
+    """A :class:`~raftlog.processing.supervisor.Worker` that is a Ray actor."""
 
     def __init__(self, options: dict[str, Any], log: Log, work: Work, function: Callable[..., Any]) -> None:
         _check_ray()

@@ -30,9 +30,9 @@ from raftlog.actors.job_output import remove_output, rotate_output
 from raftlog.actors.job_settings import entrypoint_of, runtime_env_of
 from raftlog.actors.own_dashboard import forget_other_clusters
 from raftlog.actors.ray_internals import ray_private
+from raftlog.client.work.protocol import VARIABLE, JobIdentity
 from raftlog.deployment.declaration import Package, Program
 from raftlog.deployment.observed import NOT_STARTED, Job
-from raftlog.deployment.protocol import VARIABLE, JobIdentity
 from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
 
 T = TypeVar("T")

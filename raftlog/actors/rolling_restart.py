@@ -28,13 +28,13 @@ from raftlog.actors.options import Actor, restart_lock_options
 from raftlog.actors.ray_connection import last_line
 from raftlog.actors.start_records import dropped_options_warning
 from raftlog.actors.waiting import waiting_for
+from raftlog.api.log import Log
 from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.health import look_at
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.client.log import Log
 from raftlog.errors import Busy, ConfigError, NotRunning, RaftlogError, RequestTimeout
-from raftlog.telemetry.visible import redact_address, shell_command
+from raftlog.util.visible import redact_address, shell_command
 
 _POLL_S: Final = 0.5
 _DESCRIBE_TIMEOUT_S: Final = 10.0

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from ray.runtime_env import RuntimeEnv
 
 from raftlog.errors import ConfigError
-from raftlog.telemetry.visible import redact_error
 from raftlog.util.names import did_you_mean
+from raftlog.util.visible import redact_error
 
 
 class ResolvedRuntimeEnv(NamedTuple):

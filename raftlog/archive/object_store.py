@@ -43,7 +43,7 @@ from raftlog.archive.store_errors import (
 )
 from raftlog.errors import ArchiveUnavailable, ConfigError, RaftlogError
 from raftlog.record.frame import Buffer
-from raftlog.telemetry.visible import redact_address
+from raftlog.util.visible import redact_address
 
 _KINDS: Final[dict[str, Any]] = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}
 _READ_IDLE_TIMEOUT: Final = "30s"

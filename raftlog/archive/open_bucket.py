@@ -9,7 +9,7 @@ from urllib.parse import unquote, urlsplit
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.folder_bucket import FolderBucket
 from raftlog.errors import ConfigError
-from raftlog.telemetry.visible import has_password, redact_address
+from raftlog.util.visible import has_password, redact_address
 
 NO_ARCHIVE: Final = "none"
 """Used in place of a URL to say that the cluster has no archive."""

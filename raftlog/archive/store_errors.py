@@ -19,7 +19,7 @@ from obstore.exceptions import (
 )
 
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
-from raftlog.telemetry.visible import redact_error
+from raftlog.util.visible import redact_error
 
 CONFLICT: Final = 409
 RANGE_NOT_SATISFIABLE: Final = 416

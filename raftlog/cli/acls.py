@@ -13,8 +13,8 @@ from raftlog.cli.session import ClusterOption, JsonOption, connected, console, p
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
+    from raftlog.api.log import Log
     from raftlog.client.admin.security import SecurityDescription
-    from raftlog.client.log import Log
     from raftlog.security.acls import Acl
 
 app = typer.Typer(

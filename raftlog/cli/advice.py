@@ -7,7 +7,7 @@ from typing import Final
 
 from raftlog import errors
 from raftlog.errors import RaftlogError
-from raftlog.telemetry.visible import shell_command
+from raftlog.util.visible import shell_command
 
 _SHELL_HINTS: Final[dict[type[RaftlogError], str]] = {
     errors.UnknownTopic: "create it with `raftlog topics create`; `raftlog topics list` shows all topics",

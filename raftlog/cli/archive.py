@@ -31,7 +31,7 @@ from raftlog.errors import (
     NotRunning,
     RequestTimeout,
 )
-from raftlog.telemetry.visible import redact_address, shell_command
+from raftlog.util.visible import redact_address, shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

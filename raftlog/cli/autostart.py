@@ -37,8 +37,8 @@ def autostart(
     """
     if create != (nodes is not None):
         raise typer.BadParameter("--create and --nodes must be given together")
+    from raftlog.api.connect import checked_options
     from raftlog.client.cluster.start_options import StartOptions
-    from raftlog.client.connect import checked_options
 
     options = checked_options(StartOptions(name=cluster, options_file=options_file))
     session.session(ctx)  # Reserves stdout for the result.

@@ -21,9 +21,9 @@ from raftlog.errors import ConfigError
 from raftlog.util.units import format_rounded_size
 
 if TYPE_CHECKING:
+    from raftlog.api.log import Log
     from raftlog.client.admin.descriptions import ClusterDescription, TopicDescription
     from raftlog.client.admin.health import Problem
-    from raftlog.client.log import Log
 
 
 def start(

@@ -18,7 +18,7 @@ import typer
 from raftlog.cli.session import connected, silence_library_stderr, stdout
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog.api.log import Log
 
 _SHELL_SAFE_NAME: Final = re.compile(r"[\w@/.][\w@/.+-]*")
 """Matches names that have no shell metacharacters. Only such names are offered as completions.

@@ -33,9 +33,9 @@ from raftlog.record.search import PATTERN_HELP
 from raftlog.util.names import did_you_mean
 
 if TYPE_CHECKING:
+    from raftlog.api.log import Log
     from raftlog.client.admin.descriptions import PartitionDescription
     from raftlog.client.consumer.sync_consumer import Consumer
-    from raftlog.client.log import Log
     from raftlog.record.types import Record, TopicPartition
 
 POLL_S: Final = 0.2
@@ -313,7 +313,7 @@ def _seek_offset(log: Log, consumer: Consumer, place: TopicPartition, offset: in
 
 def _only_look(consumer: Consumer) -> None:
     """Turn off the warning about removed tombstones, because the command does not resume an earlier read."""
-    from raftlog.client.extension import ignore_missed_tombstones  # imported lazily, because it is slow
+    from raftlog.api.extension import ignore_missed_tombstones  # imported lazily, because it is slow
 
     ignore_missed_tombstones(consumer)
 

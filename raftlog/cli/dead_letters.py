@@ -15,10 +15,10 @@ from raftlog.cli.queues import FromOption, TopicArgument, YesOption, report_fail
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
 from raftlog.cli.tables import Table
 from raftlog.cli.times import say_time
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
-    from raftlog.client.queue.dead_letter_admin import LetterOutcome
+    from raftlog.queues.dead_letter_admin import LetterOutcome
 
 app = typer.Typer(
     help="List, show, retry and remove tasks that have failed permanently.", no_args_is_help=True

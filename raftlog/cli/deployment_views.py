@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 from raftlog.cli.tables import Table
 from raftlog.cli.times import say_time
 from raftlog.deployment import wording
-from raftlog.telemetry.visible import visible
 from raftlog.util.units import format_rounded_duration, format_rounded_size
+from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
     from raftlog.deployment.status import DeploymentStatus, LoopStatus

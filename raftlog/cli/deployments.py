@@ -25,7 +25,7 @@ from raftlog.cli.session import (
     write_out,
 )
 from raftlog.errors import ConfigError
-from raftlog.telemetry.visible import redact_error, visible
+from raftlog.util.visible import redact_error, visible
 
 if TYPE_CHECKING:
     from raftlog.deployment.api import Deployment

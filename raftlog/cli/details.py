@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from raftlog.cli.session import say, write_out
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 LimitOption = Annotated[int, typer.Option("--limit", "-n", metavar="N", min=1, help="List at most N items.")]
 AfterOption = Annotated[

@@ -18,8 +18,8 @@ from raftlog.cli.session import ClusterOption, JsonOption, connected, console, p
 from raftlog.cli.tables import Table
 from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, parse_time, say_time
 from raftlog.errors import ConfigError, UnknownGroup
-from raftlog.telemetry.visible import visible
 from raftlog.util.units import format_rounded_duration
+from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import GroupDescription

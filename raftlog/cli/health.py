@@ -18,11 +18,11 @@ from raftlog.cli.session import (
     waiting_for,
     write_out,
 )
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
+    from raftlog.api.log import Log
     from raftlog.client.admin.health import Health
-    from raftlog.client.log import Log
 
 WAITING_FOR_BROKERS: Final = "all brokers to respond"
 EXIT_FAILING: Final = 3

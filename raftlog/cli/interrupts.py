@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final, NoReturn
 
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 GRACE_S: Final = 1.3
 """How many seconds a command has to exit by itself after a signal."""

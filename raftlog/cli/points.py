@@ -34,11 +34,11 @@ from raftlog.errors import (
 from raftlog.util.units import format_duration, format_rounded_size, parse_span
 
 if TYPE_CHECKING:
+    from raftlog.api.log import Log
     from raftlog.archive.bucket import Bucket
     from raftlog.archive.point import Point
     from raftlog.client.admin.descriptions import ClusterDescription
     from raftlog.client.cluster.start_options import StartOptions
-    from raftlog.client.log import Log
 
 _URL_HELP = "URL of the archive. The default is the cluster's own archive."
 ArchiveOption = Annotated[str | None, typer.Option(envvar="RAFTLOG_ARCHIVE", metavar="URL", help=_URL_HELP)]

@@ -38,10 +38,10 @@ from raftlog.errors import (
     UnknownPartition,
 )
 from raftlog.record.partitioner import murmur2
-from raftlog.telemetry.visible import shell_command
+from raftlog.util.visible import shell_command
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog.api.log import Log
     from raftlog.client.producer.sync_producer import Producer
 
 _KEYS_CHECKED: Final = 1_000

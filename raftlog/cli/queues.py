@@ -14,14 +14,14 @@ from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
-from raftlog.telemetry.visible import visible
 from raftlog.util.units import format_duration, format_rounded_duration
+from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
     from raftlog import Output, Record
+    from raftlog.api.log import Log
     from raftlog.client.admin.queues import QueueDescription
-    from raftlog.client.log import Log
-    from raftlog.client.queue.dead_letter_admin import LetterOutcome
+    from raftlog.queues.dead_letter_admin import LetterOutcome
 
 app = typer.Typer(
     help="List, describe, reset and delete task queues, and requeue dead letters.", no_args_is_help=True
@@ -229,7 +229,7 @@ def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:
     function reads them with a consumer group, and copies them back to their topic. The group's committed
     offsets remain valid after the cluster is upgraded.
     """
-    from raftlog.client.processing.dead_letters import dead_letter_topic_for, revived
+    from raftlog.client.work.dead_letters import dead_letter_topic_for, revived
     from raftlog.record.task_records import dead_letter_admin_group
 
     def unless_timer(letter: Record) -> Output | None:

@@ -14,12 +14,12 @@ from typing import Final, NamedTuple
 
 import typer
 
+from raftlog.api.log import Log
 from raftlog.cli.advice import format_error_for_shell
 from raftlog.cli.session import responds, session
 from raftlog.client.admin.readiness import is_of_this_machine
 from raftlog.client.cluster.connections import Bootstrap
 from raftlog.client.cluster.options_file import configured_data_dir
-from raftlog.client.log import Log
 from raftlog.environment import Environment
 from raftlog.errors import DamagedData, IncompatibleVersion, NotRunning
 from raftlog.storage.identity import IDENTITY_PATH, Identity, parse_identity

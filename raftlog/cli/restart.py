@@ -53,8 +53,8 @@ def restart(
     options file, the file replaces the cluster's options. Without one, the cluster keeps the options that
     you do not give. If a broker does not start with the new options, the previous ones are restored.
     """
+    from raftlog.api.connect import checked_options
     from raftlog.client.cluster.start_options import StartOptions
-    from raftlog.client.connect import checked_options
 
     flags: dict[str, Any] = {
         "brokers": brokers,

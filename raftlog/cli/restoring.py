@@ -11,12 +11,12 @@ import typer
 from raftlog.cli.session import say, waiting_for
 from raftlog.cli.times import say_time
 from raftlog.errors import RaftlogError
-from raftlog.telemetry.visible import shell_command, visible
 from raftlog.util.units import format_setting
+from raftlog.util.visible import shell_command, visible
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
-    from raftlog.client.restoring.results import RestoredTopic, RewoundGroup
+    from raftlog.api.log import Log
+    from raftlog.restoring.results import RestoredTopic, RewoundGroup
 
 _PROGRESS_S: Final = 3.0
 _LOOKUP_S: Final = 5.0
@@ -49,7 +49,7 @@ def _show(lines: Iterable[str], warnings: Iterable[str] = ()) -> None:
 
 def restore_topic(log: Log, topic: str, point: str | None, name: str | None, *, yes: bool) -> None:
     """Show the plan for restoring a topic, ask unless ``yes`` is set, and restore it."""
-    from raftlog.client.restoring.topic import TopicRestore
+    from raftlog.restoring.topic import TopicRestore
 
     client = log._connected()
     with waiting_for(_PLANNING):
@@ -80,7 +80,7 @@ def _topic_plan(plan: RestoredTopic) -> Iterator[str]:
 
 def rewind_group(log: Log, group: str, point: str, *, yes: bool) -> None:
     """Show the plan for taking a group back to a point, ask unless ``yes`` is set, and rewind it."""
-    from raftlog.client.restoring.pipeline import PipelineRewind
+    from raftlog.restoring.pipeline import PipelineRewind
 
     client = log._connected()
     with waiting_for(_PLANNING):

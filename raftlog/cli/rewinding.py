@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Final, Literal
 import msgspec
 
 from raftlog.client.admin.stages import stages_in
-from raftlog.client.processing.state.layout import PROGRESS_KEY, STATE_SUFFIX, Progress, is_watermark
 from raftlog.errors import ConfigError, GroupNotEmpty, UnknownGroup
+from raftlog.processing.state.layout import PROGRESS_KEY, STATE_SUFFIX, Progress, is_watermark
 from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of
 from raftlog.record.types import TopicPartition
 from raftlog.stateful import FOREVER
-from raftlog.telemetry.visible import shell_command
 from raftlog.util.names import name_with_suffix
+from raftlog.util.visible import shell_command
 
 if TYPE_CHECKING:
+    from raftlog.api.log import Log
     from raftlog.client.admin.groups import ResetTo
-    from raftlog.client.log import Log
 
 _AUTO_REPLICAS: Final = 3
 

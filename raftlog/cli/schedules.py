@@ -15,8 +15,8 @@ from raftlog.cli.session import ClusterOption, JsonOption, connected, console, p
 from raftlog.cli.tables import Table
 from raftlog.cli.times import say_time
 from raftlog.errors import ConfigError
-from raftlog.telemetry.visible import visible
 from raftlog.util.units import format_duration, parse_span
+from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
     from raftlog.client.admin.schedules import Missed

@@ -18,15 +18,15 @@ import typer
 from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import terminate, warn_if_interrupted
 from raftlog.errors import ConfigError, NotRunning, RaftlogError
-from raftlog.telemetry.visible import redact_address, visible
+from raftlog.util.visible import redact_address, visible
 
 if TYPE_CHECKING:
     from rich.console import Console
 
     from raftlog.actors.deployment_client import SupervisorClient
+    from raftlog.api.log import Log
     from raftlog.client.cluster.connections import Bootstrap
     from raftlog.client.cluster.start_options import StartOptions
-    from raftlog.client.log import Log
 
 CONNECT_TIMEOUT_S = 10.0
 """How long a command waits for a cluster to respond."""
@@ -192,7 +192,7 @@ def _connect(name: str) -> Log:
             f"Password for {environment.user}", hide_input=True, err=True
         )
     if environment.servers:
-        from raftlog.client.connect import warn_of_unused_name
+        from raftlog.api.connect import warn_of_unused_name
 
         warn_of_unused_name(name, environment)
         return raftlog.connect(timeout=CONNECT_TIMEOUT_S)
@@ -214,9 +214,9 @@ def _connect_from_cache(name: str) -> Log | None:
     """Connect to the cluster's cached addresses, without Ray. Return None if none are cached or none
     respond.
     """
+    from raftlog.api.log import Log
     from raftlog.cli import connection_cache
     from raftlog.client.cluster import process_client
-    from raftlog.client.log import Log
 
     bootstrap = None if process_client.is_attached() else connection_cache.recall(name)
     if bootstrap is None or not responds(bootstrap):
@@ -228,8 +228,8 @@ def _connect_from_cache(name: str) -> Log | None:
 
 def responds(bootstrap: Bootstrap) -> bool:
     """Return whether a broker promptly responds at these addresses, which may be outdated."""
+    from raftlog.api.connect import reach
     from raftlog.client.cluster.io_thread import io_thread
-    from raftlog.client.connect import reach
 
     try:
         io_thread().call(reach(bootstrap, RECALL_TIMEOUT_S))
@@ -253,8 +253,8 @@ def _plan(name: str, begin: bool) -> list[Any]:
 
 
 def _start(options: StartOptions) -> Log:
+    from raftlog.api import connect as clusters
     from raftlog.cli import connection_cache
-    from raftlog.client import connect as clusters
 
     _attach()
     with warn_if_interrupted(lambda: "the cluster may be partly started; check with `raftlog status`"):

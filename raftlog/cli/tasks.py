@@ -16,7 +16,7 @@ from raftlog.cli.times import say_time
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
-    from raftlog.client.queue.task_admin import TaskDetails, Unfinished
+    from raftlog.queues.task_admin import TaskDetails, Unfinished
 
 app = typer.Typer(help="List, show, retry and remove individual tasks.", no_args_is_help=True)
 

@@ -22,7 +22,7 @@ from raftlog.cli.session import (
 )
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError, PermissionDenied
-from raftlog.telemetry.visible import shell_command
+from raftlog.util.visible import shell_command
 
 app = typer.Typer(
     help="List, add and remove users who log in with a password, and change their passwords.",

@@ -22,7 +22,7 @@ from raftlog.cli.session import ClusterOption, connected, print_error, stdout
 from raftlog.errors import ConfigError, RaftlogError, RequestTimeout
 
 if TYPE_CHECKING:
-    from raftlog.client.queue.sync_queue import Queue
+    from raftlog.queues.sync_queue import Queue
 
 _SETTINGS_PANEL: Final = "Settings of the queue"
 _INTERRUPTED: Final = 130
@@ -114,8 +114,8 @@ def work(
     the queue. If you pass any of them, they and the defaults of the rest replace the stored settings.
     """
     stop_watching_signals()
-    from raftlog.client.queue.running import check_work
     from raftlog.config import QueueConfig
+    from raftlog.queues.running import check_work
 
     given = {name: ctx.params[name] for name in QueueConfig.model_fields}
     settings = {name: value for name, value in given.items() if value is not None}
@@ -219,7 +219,7 @@ def _exit_immediately(queue: Queue, code: int) -> NoReturn:
     import logging
     import threading
 
-    from raftlog.deployment.gate import report_exit
+    from raftlog.client.work.gate import report_exit
 
     try:
         closing = threading.Thread(target=queue.close, daemon=True)

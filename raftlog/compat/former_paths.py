@@ -2,6 +2,9 @@
 
 Processes that exchange objects may run different releases. The classes of such objects are therefore pickled
 under their original module path, which all releases know (:func:`pickled_under_original_path`).
+
+When you move a released module, add it to :data:`MOVED`, and decorate its public classes, its exceptions and
+whatever else is pickled. ``tests/compat/test_moved_code.py`` lists what you have missed.
 """
 
 from __future__ import annotations
@@ -14,19 +17,69 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Final, TypeVar
 
+
+def _moved_between(former: str, current: str, names: str) -> dict[str, str]:
+    """Return the entries of :data:`MOVED` for modules that have kept their names in another package."""
+    return {f"{former}.{name}": f"{current}.{name}" for name in names.split()}
+
+
 MOVED: Final = {
     "raftlog.actors.hands": "raftlog.actors.broker_processes",
     "raftlog.broker.founding": "raftlog.broker.bootstrap.founding",
     "raftlog.broker.joining": "raftlog.broker.bootstrap.joining",
     "raftlog.client.connections": "raftlog.client.cluster.connections",
     "raftlog.client.descriptions": "raftlog.client.admin.descriptions",
-    "raftlog.client.process": "raftlog.client.processing.work",
-    "raftlog.client.queue.blocking": "raftlog.client.queue.sync_queue",
+    "raftlog.client.process": "raftlog.client.work.work",
+    "raftlog.client.queue.blocking": "raftlog.queues.sync_queue",
     "raftlog.client.sync.table": "raftlog.client.consumer.sync_table",
     "raftlog.client.transaction_admin": "raftlog.client.admin.transactions",
+    # The paths of release 1.2.
+    **_moved_between("raftlog.client", "raftlog.api", "connect extension log"),
+    **_moved_between(
+        "raftlog.client.processing", "raftlog.client.work", "dead_letters retries retry_later runner work"
+    ),
+    **_moved_between(
+        "raftlog.client.processing",
+        "raftlog.processing",
+        "aio_processing arguments autoscaler batch_call call_outcomes call_queue call_watch caller calls "
+        "crash_counts failure_policy failure_report gating group_reader item joins meter outcome output "
+        "output_check process_loop rate_limit replacements running_calls sending source state_table "
+        "status_reporter supervisor sync_processing transaction_budget trials",
+    ),
+    **_moved_between("raftlog.client.processing", "raftlog.processing.sources", "partition_source"),
+    **_moved_between(
+        "raftlog.client.processing.state",
+        "raftlog.processing.state",
+        "advice call commit drain failures function inputs layout operator ownership partition report "
+        "source step store topic values verdicts window_blocks window_bounds window_operators",
+    ),
+    **_moved_between(
+        "raftlog.client.queue",
+        "raftlog.processing.sources",
+        "order_change retry_topics retrying_source state_retries task_results task_source",
+    ),
+    **_moved_between(
+        "raftlog.client.queue",
+        "raftlog.queues",
+        "aio_queue aio_work browsing context core custom_ids dead_letter_admin dead_letter_routes "
+        "default_group encoding fetcher gating leases lookup open_tasks outcome_records outcomes receiver "
+        "results running schedule_runs settling start_marks start_reports state_queries stop_signals "
+        "sync_queue sync_work task task_admin task_ids worker",
+    ),
+    **_moved_between("raftlog.deployment", "raftlog.client.work", "gate protocol"),
+    **_moved_between("raftlog.telemetry", "raftlog.util", "visible"),
 }
-"""Maps the original path of each moved module to its current path."""
-_REMOVED_PACKAGES: Final = frozenset({"raftlog.client.sync"})
+"""Maps each former path of a released module to its current path. If a module has moved twice, its original
+path comes first.
+"""
+_REMOVED_PACKAGES: Final = frozenset(
+    {
+        "raftlog.client.processing",
+        "raftlog.client.processing.state",
+        "raftlog.client.queue",
+        "raftlog.client.sync",
+    }
+)
 """Packages that no longer exist. The import hook still resolves them, so that the moved modules can be
 imported under their original paths inside these packages.
 """
@@ -39,7 +92,11 @@ def pickled_under_original_path(target: T) -> T:
 
     The module must call :func:`register_original_path` as its last statement.
     """
+    first_line = vars(target).get("__firstlineno__")
     target.__module__ = _original_path(target.__module__)
+    if first_line is not None:
+        # Python 3.13 and later delete this attribute when the module changes, and ``inspect`` needs it.
+        target.__firstlineno__ = first_line  # type: ignore[attr-defined]
     return target
 
 

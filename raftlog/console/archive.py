@@ -13,7 +13,7 @@ from aiohttp import web
 from raftlog.client.admin.health import archive_problems, knows_cut, unsaved_s
 from raftlog.console.site import SITE, json_response
 from raftlog.errors import ConnectionLost
-from raftlog.telemetry.visible import redact_address
+from raftlog.util.visible import redact_address
 
 routes = web.RouteTableDef()
 

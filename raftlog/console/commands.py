@@ -6,10 +6,10 @@ import os
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
-from raftlog.telemetry.visible import shell_word
+from raftlog.util.visible import shell_word
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import Bootstrap
+    from raftlog.api.extension import Bootstrap
 
 Option: TypeAlias = tuple[str, object]
 """A command-line option as (name, value). True gives a bare flag, and None or False omits the option."""

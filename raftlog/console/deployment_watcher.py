@@ -12,7 +12,7 @@ from raftlog.client.admin.deployment_problems import deployment_problems
 from raftlog.client.admin.health import Problem
 from raftlog.console.response_cache import ResponseCache
 from raftlog.errors import DeploymentsUnavailable, RaftlogError
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
     from raftlog.client.admin.deployment_reader import DeploymentReader

@@ -11,9 +11,9 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from raftlog.api.extension import cluster_of
 from raftlog.client.admin.descriptions import GroupDescription, GroupOffsetDescription
 from raftlog.client.admin.groups import GroupAdmin, ResetTo
-from raftlog.client.extension import cluster_of
 from raftlog.console.listing import OFFSET_MAX, int_param, paginate
 from raftlog.console.sampler import Sampler
 from raftlog.console.series import POINTS_MAX, Series

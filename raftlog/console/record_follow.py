@@ -8,7 +8,7 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Final
 
-from raftlog.client.extension import (
+from raftlog.api.extension import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
     AssignedPartition,

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftlog.client.extension import Aborted, is_hidden, window_results
+from raftlog.api.extension import Aborted, is_hidden, window_results
 from raftlog.errors import CorruptBatch
 from raftlog.record.batch import BatchHeader, Compression
 from raftlog.record.codec import decode_batch, uncompressed

@@ -20,7 +20,7 @@ from functools import partial
 from heapq import heapify, heappop, heapreplace
 from typing import Final
 
-from raftlog.client.extension import (
+from raftlog.api.extension import (
     LOOKUP_TIMEOUT_S,
     OFFSET_EARLIEST,
     OFFSET_LATEST,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
-from raftlog.client.extension import READ_UNCOMMITTED, OffsetFinder, cluster_of, partition_of, window_results
+from raftlog.api.extension import READ_UNCOMMITTED, OffsetFinder, cluster_of, partition_of, window_results
 from raftlog.console.listing import bool_param, int_param, parse_number
 from raftlog.console.record_follow import follow
 from raftlog.console.record_rows import DETAIL_BYTES, record_at, to_display_data
@@ -28,7 +28,7 @@ from raftlog.record.search import Filter, Pattern, encode_pattern, parse_pattern
 from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import PartitionView, TopicView
+    from raftlog.api.extension import PartitionView, TopicView
     from raftlog.console.record_rows import Row
     from raftlog.record.types import Record
 

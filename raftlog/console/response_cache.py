@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from raftlog.client.extension import ignore_exception
+from raftlog.api.extension import ignore_exception
 
 T = TypeVar("T")
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from raftlog.api.extension import GROUPS_TOPIC, cluster_of
 from raftlog.client.admin.deployment_problems import CODE_TOPIC
 from raftlog.client.admin.descriptions import DeadLetterCount, Reader, readers_by_topic
 from raftlog.client.admin.groups import GroupAdmin, Span
@@ -17,7 +18,6 @@ from raftlog.client.admin.health import Health, Problem, judge, survey_readers, 
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.client.admin.rates import Rates, broker_rates, partition_rates
 from raftlog.client.admin.topics import Admin
-from raftlog.client.extension import GROUPS_TOPIC, cluster_of
 from raftlog.console.series import Series
 from raftlog.errors import RaftlogError
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX

@@ -18,7 +18,7 @@ from raftlog.console.site import SITE, json_response
 from raftlog.errors import RequestTimeout
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import DeadLetter, TaskDetails, Unfinished
+    from raftlog.api.extension import DeadLetter, TaskDetails, Unfinished
 
 routes = web.RouteTableDef()
 

@@ -14,19 +14,19 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import CUTS
-from raftlog.archive.point import PointName
-from raftlog.archive.points import resolve_point
-from raftlog.archive.topics import ArchivedPartition, ArchivedTopics, list_clusters
-from raftlog.archive.volumes import ArchivedVolume, find_time_in
-from raftlog.client.extension import (
+from raftlog.api.extension import (
     LOOKUP_TIMEOUT_S,
     OFFSET_EARLIEST,
     UNKNOWN_TERM,
     ArchivedVolumesRequest,
     end_of,
 )
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.cuts import CUTS
+from raftlog.archive.point import PointName
+from raftlog.archive.points import resolve_point
+from raftlog.archive.topics import ArchivedPartition, ArchivedTopics, list_clusters
+from raftlog.archive.volumes import ArchivedVolume, find_time_in
 from raftlog.config import TopicConfig
 from raftlog.data.archived import bucket_at
 from raftlog.data.gaps import split_at_gaps
@@ -38,7 +38,7 @@ from raftlog.record.frame import Buffer
 from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import ClusterClient
+    from raftlog.api.extension import ClusterClient
     from raftlog.record.volume import Volume
 
 logger = logging.getLogger("raftlog.data")

@@ -18,12 +18,12 @@ from random import Random
 from time import monotonic
 from typing import Any, Final, NamedTuple, TypeVar
 
+from raftlog.api.extension import Backoff, io_thread, retry
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import ObjectRange
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
 from raftlog.archive.volumes import Aborted, ArchivedVolume, GranuleRange
-from raftlog.client.extension import Backoff, io_thread, retry
 from raftlog.data.spans import Span
 from raftlog.errors import (
     ArchiveRefused,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import pyarrow.compute as pc
 
-from raftlog.client.extension import RECORD_OVERHEAD, too_large
+from raftlog.api.extension import RECORD_OVERHEAD, too_large
 from raftlog.data.naming import TOMBSTONE_COLUMN, column_for
 from raftlog.data.typed import keys_of, values_of
 from raftlog.errors import ConfigError, InvalidRecord, UnknownPartition

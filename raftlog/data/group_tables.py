@@ -23,8 +23,8 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
+from raftlog.api.extension import client_of
 from raftlog.client.admin.losses import store_loss
-from raftlog.client.extension import client_of
 from raftlog.data.groups import committed_rows
 from raftlog.record.table_findings import (
     KINDS,
@@ -37,7 +37,7 @@ from raftlog.record.table_findings import (
 )
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import Log, TombstoneWatch
+    from raftlog.api.extension import Log, TombstoneWatch
     from raftlog.data.spans import Offsets
     from raftlog.data.write_result import WriteResult
 

@@ -17,12 +17,12 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from raftlog.api.extension import LOOKUP_TIMEOUT_S, PartitionName, client_of, keep_group
 from raftlog.client.admin.groups import GroupAdmin
-from raftlog.client.extension import LOOKUP_TIMEOUT_S, PartitionName, client_of, keep_group
 from raftlog.errors import UnstableOffsets
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import GroupOffset, Log
+    from raftlog.api.extension import GroupOffset, Log
 
 logger = logging.getLogger("raftlog.data")
 

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from raftlog.client.extension import (
+from raftlog.api.extension import (
     LOOKUP_TIMEOUT_S,
     READ_UNCOMMITTED,
     UNKNOWN_TERM,
@@ -26,7 +26,7 @@ from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import Log
+    from raftlog.api.extension import Log
     from raftlog.data.spans import Offsets
 
 logger = logging.getLogger("raftlog.data")

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
-from raftlog.client.extension import connect
+from raftlog.api.extension import connect
 from raftlog.data.lineage import Origin, keep_nans_through_numpy, origin_of
 from raftlog.data.naming import check_record_columns
 from raftlog.data.ray_internals import operators_of

@@ -14,7 +14,7 @@ from math import ceil
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final
 
-from raftlog.client.extension import (
+from raftlog.api.extension import (
     ISOLATIONS,
     LOOKUP_TIMEOUT_S,
     OFFSET_EARLIEST,
@@ -35,7 +35,7 @@ from raftlog.record.types import TopicPartition
 from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import ClusterClient, Log
+    from raftlog.api.extension import ClusterClient, Log
 
 SAMPLE_BYTES: Final = 256 * 1024
 COMPACTED_SAMPLES: Final = 4

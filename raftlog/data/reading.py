@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftlog.client.extension import (
+from raftlog.api.extension import (
     ISOLATIONS,
     LOOKUP_TIMEOUT_S,
     UNKNOWN_TERM,
@@ -47,7 +47,7 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.types import TopicPartition
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import Log, RpcConnection
+    from raftlog.api.extension import Log, RpcConnection
 
 FETCH_BYTES: Final = 4 * 1024 * 1024
 FETCH_BYTES_MIN: Final = 64 * 1024

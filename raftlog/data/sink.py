@@ -40,7 +40,7 @@ import ray.data
 from ray.data.block import BlockAccessor
 from ray.data.datasource import Datasink
 
-from raftlog.client.extension import (
+from raftlog.api.extension import (
     LOOKUP_TIMEOUT_S,
     client_of,
     connect,
@@ -76,7 +76,7 @@ from raftlog.util.names import validate_topic_name
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from raftlog.client.extension import Bootstrap, Identity, Log, Producer, TopicView
+    from raftlog.api.extension import Bootstrap, Identity, Log, Producer, TopicView
     from raftlog.schemas.schema_arguments import KeySchema, Schema
 
 logger = logging.getLogger("raftlog.data")

@@ -15,8 +15,8 @@ import ray.util.client
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
+from raftlog.api.extension import client_of, connect, io_thread
 from raftlog.archive.point import PointName
-from raftlog.client.extension import client_of, connect, io_thread
 from raftlog.data.archive_spans import attach_archived_volumes, find_archived
 from raftlog.data.missed_tombstones import GroupTombstoneCheck
 from raftlog.data.planning import estimate_sizes, find_spans
@@ -33,7 +33,7 @@ from raftlog.record.columns import SCHEMA
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from raftlog.client.extension import Bootstrap, Log
+    from raftlog.api.extension import Bootstrap, Log
     from raftlog.data.typed import OnError, TypedValues
     from raftlog.record.types import TopicPartition
     from raftlog.schemas.schema_arguments import KeySchema, Schema

@@ -15,7 +15,7 @@ from itertools import pairwise
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar
 
-from raftlog.client.extension import OFFSET_EARLIEST, OFFSET_LATEST, to_ms
+from raftlog.api.extension import OFFSET_EARLIEST, OFFSET_LATEST, to_ms
 from raftlog.errors import ConfigError, OffsetOutOfRange
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition

@@ -1,4 +1,4 @@
-"""Makes ``raftlog.stream`` wait at the gate of a deployment (``raftlog.deployment.gate``)."""
+"""Makes ``raftlog.stream`` wait at the gate of a deployment (``raftlog.client.work.gate``)."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 
-from raftlog.deployment import gate
-from raftlog.deployment.gate import GatedLoop, Progress
-from raftlog.deployment.protocol import LoopId
+from raftlog.client.work import gate
+from raftlog.client.work.gate import GatedLoop, Progress
+from raftlog.client.work.protocol import LoopId
 
 
 class StreamGate:

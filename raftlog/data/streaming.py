@@ -23,7 +23,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import ray.data
 
-from raftlog.client.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, connect
+from raftlog.api.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, connect
+from raftlog.client.work.gate import is_deployed
 from raftlog.data.archive_spans import attach_archived_volumes
 from raftlog.data.group_tables import GroupProgress, OpenBatch, nearest_table_ahead, read_group_tables
 from raftlog.data.groups import commit_offsets
@@ -45,11 +46,10 @@ from raftlog.data.stream_logs import prepare_batch, streams_in_batch
 from raftlog.data.stream_runs import mark_as_batch
 from raftlog.data.unfit import write_dead_letters
 from raftlog.data.value_types import SchemaResolver, make_schema_resolver
-from raftlog.deployment.gate import is_deployed
 from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import Log
+    from raftlog.api.extension import Log
     from raftlog.data.typed import OnError
     from raftlog.schemas.schema_arguments import KeySchema, Schema
 

@@ -10,14 +10,14 @@ from copy import deepcopy
 from math import ceil
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raftlog.client.extension import connect
+from raftlog.api.extension import connect
 from raftlog.data.reading import read_span
 from raftlog.data.spans import Span, split_spans
 from raftlog.schemas.framing import without_ids
 from raftlog.schemas.shapes import Objects
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import Bootstrap, Log
+    from raftlog.api.extension import Bootstrap, Log
 
 Seen: TypeAlias = Mapping[str, Objects]
 """Summaries of the JSON objects seen so far, from which schemas are inferred. The dict has an entry "value"

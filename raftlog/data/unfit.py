@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from raftlog.client.extension import (
+from raftlog.api.extension import (
     DeadLetterTopics,
     client_of,
     connect,
@@ -30,7 +30,7 @@ from raftlog.record.types import Record
 from raftlog.schemas.json_rows import Unfit
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import Log
+    from raftlog.api.extension import Log
     from raftlog.data.spans import Span
 
 _COLUMNS: Final = ("key", "value", "headers", "timestamp")

@@ -23,7 +23,7 @@ from raftlog.schemas.value_schema import ValueSchema
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from raftlog.client.extension import Log
+    from raftlog.api.extension import Log
     from raftlog.data.spans import Span
 
 logger = logging.getLogger("raftlog.data")

@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from raftlog.client.work.protocol import LoopId
 from raftlog.deployment.declaration import (
     LOOPS_STORED_MAX,
     VERSIONS_KEPT,
@@ -19,7 +20,6 @@ from raftlog.deployment.declaration import (
     Run,
     Version,
 )
-from raftlog.deployment.protocol import LoopId
 from raftlog.errors import ConfigError, DeployInProgress
 
 

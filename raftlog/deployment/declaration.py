@@ -14,8 +14,8 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from raftlog.client.work.protocol import LoopId
 from raftlog.compat.growing_struct import GrowingStruct
-from raftlog.deployment.protocol import LoopId
 from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
 
 FORMAT: Final = 1

@@ -11,11 +11,11 @@ from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.work.protocol import LoopId
 from raftlog.deployment import changes, decide, verdict
 from raftlog.deployment.declaration import Declaration
 from raftlog.deployment.observed import Job
 from raftlog.deployment.progress import stall_s, stored_id
-from raftlog.deployment.protocol import LoopId
 from raftlog.deployment.status import DeploymentStatus, JobStatus, LoopStatus, State, VersionStatus
 from raftlog.errors import RaftlogError
 from raftlog.record.worker_status import WAITING

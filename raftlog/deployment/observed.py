@@ -8,9 +8,9 @@ from typing import Final
 
 import msgspec
 
+from raftlog.client.work.protocol import LoopReport, ProgramReport
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S
-from raftlog.deployment.protocol import LoopReport, ProgramReport
-from raftlog.telemetry.visible import redact_secrets
+from raftlog.util.visible import redact_secrets
 
 SILENCE_S: Final = 10.0
 """A process that has not reported for this long is assumed to have ended."""

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket
 from raftlog.deployment.wording import version_note
 from raftlog.errors import DeployFailed
-from raftlog.telemetry.visible import shell_command
+from raftlog.util.visible import shell_command
 
 
 class DeployOutcome(NamedTuple):

@@ -25,12 +25,12 @@ from typing import TYPE_CHECKING, Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from raftlog.api.extension import ignore_missed_tombstones
 from raftlog.client.admin.deployment_problems import CODE_TOPIC
-from raftlog.client.extension import ignore_missed_tombstones
 from raftlog.deployment.declaration import Package, PackageRef
 from raftlog.errors import ConfigError, PackageUnreadable, RequestTimeout, UnknownPartition, UnknownTopic
 from raftlog.record.types import Record, TopicPartition
-from raftlog.telemetry.visible import shell_command
+from raftlog.util.visible import shell_command
 
 if TYPE_CHECKING:
     from raftlog.aio import Log

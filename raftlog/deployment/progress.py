@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftlog.client.work.protocol import LoopId, LoopReport
 from raftlog.deployment.declaration import Declaration, Version
 from raftlog.deployment.observed import Job, storable
-from raftlog.deployment.protocol import LoopId, LoopReport
 from raftlog.util.units import format_rounded_duration
 
 STALL_S_MIN: Final = 120.0

@@ -9,17 +9,17 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
-from raftlog.deployment import decide, verdict
-from raftlog.deployment.declaration import Declaration, Package, PackageRef, Program, Run
-from raftlog.deployment.observed import SILENCE_S, Job, Observations
-from raftlog.deployment.progress import Watch, Watcher
-from raftlog.deployment.protocol import (
+from raftlog.client.work.protocol import (
     IDLE_REPORT_INTERVAL_S,
     REPORT_INTERVAL_S,
     Instruction,
     LoopId,
     ProgramReport,
 )
+from raftlog.deployment import decide, verdict
+from raftlog.deployment.declaration import Declaration, Package, PackageRef, Program, Run
+from raftlog.deployment.observed import SILENCE_S, Job, Observations
+from raftlog.deployment.progress import Watch, Watcher
 from raftlog.deployment.store import DeclarationStore, Stored
 from raftlog.errors import (
     ConfigError,
@@ -29,7 +29,7 @@ from raftlog.errors import (
     RaftlogError,
     StaleDeclaration,
 )
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 logger = logging.getLogger("raftlog.actors")
 

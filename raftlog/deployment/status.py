@@ -6,8 +6,8 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from raftlog.client.admin.descriptions import ProcessorDescription
 from raftlog.client.admin.display import Description
+from raftlog.client.work.protocol import LoopKind
 from raftlog.deployment.declaration import Failure, Outcome, Phase, Program
-from raftlog.deployment.protocol import LoopKind
 
 State: TypeAlias = Literal[
     "deploying",

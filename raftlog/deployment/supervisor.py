@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from raftlog.client.extension import cluster_of
+from raftlog.api.extension import cluster_of
+from raftlog.client.work.protocol import Instruction, LoopId, ProgramReport
 from raftlog.deployment import changes, decide, describe, packages
 from raftlog.deployment.declaration import (
     DEPLOYMENTS_MAX,
@@ -30,7 +31,6 @@ from raftlog.deployment.declaration import (
     check_program,
 )
 from raftlog.deployment.progress import stored_id
-from raftlog.deployment.protocol import Instruction, LoopId, ProgramReport
 from raftlog.deployment.reconciler import Jobs, Reconciler, unavailable
 from raftlog.deployment.restore_point import point_before
 from raftlog.deployment.status import DeploymentStatus, DeployTicket

@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftlog.client.work.protocol import GroupGuard, LoopId
 from raftlog.deployment.declaration import Version
 from raftlog.deployment.observed import Job, storable
 from raftlog.deployment.progress import Group, Watch
-from raftlog.deployment.protocol import GroupGuard, LoopId
 from raftlog.record.state_records import pipeline_of
 from raftlog.util.units import format_rounded_duration
 

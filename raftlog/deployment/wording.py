@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftlog.telemetry.visible import shell_word, visible
 from raftlog.util.units import format_size
+from raftlog.util.visible import shell_word, visible
 
 if TYPE_CHECKING:  # `raftlog --help` imports this module, and must not load the client.
     from raftlog.deployment.declaration import Failure, Program

@@ -39,8 +39,8 @@ from raftlog.security.reserve import HEAVY_USER_THRESHOLD, is_only_reserve_left
 from raftlog.state.image import Topic
 from raftlog.state.metadata import GROUPS_WITH_SETTINGS_MAX
 from raftlog.state.metadata_commands import ChangeGroupSettings
-from raftlog.telemetry.visible import redact_address
 from raftlog.util.names import validate_topic_name
+from raftlog.util.visible import redact_address
 
 TOPIC: Final = 2
 BROKER: Final = 4

@@ -1,4 +1,4 @@
-"""The names by which a pipeline's own topics are recognised. ``client/processing/state/layout.py`` has the
+"""The names by which a pipeline's own topics are recognised. ``processing/state/layout.py`` has the
 format of the state.
 """
 

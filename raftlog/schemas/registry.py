@@ -18,7 +18,7 @@ from urllib.parse import unquote
 from uuid import UUID
 
 from raftlog.errors import ConfigError, ConnectionLost, PermissionDenied
-from raftlog.telemetry.visible import redact_address, redact_error
+from raftlog.util.visible import redact_address, redact_error
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

@@ -11,7 +11,7 @@ from raftlog.schemas.keys import PlainSchema
 from raftlog.schemas.models import schema_of_model
 from raftlog.schemas.registry import Registry
 from raftlog.schemas.value_schema import ValueSchema
-from raftlog.telemetry.visible import redact_address
+from raftlog.util.visible import redact_address
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

@@ -24,8 +24,8 @@ from raftlog.security.acls import (
     Resource,
 )
 from raftlog.security.users import ANONYMOUS, ANYONE, TRUSTED
-from raftlog.telemetry.visible import shell_word
 from raftlog.util.names import validate_topic_name
+from raftlog.util.visible import shell_word
 
 EVERYBODY: Final = "everybody"
 """The keyword for the principal User:*, which a shell would expand as a file name pattern."""

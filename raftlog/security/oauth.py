@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from raftlog.errors import AuthenticationFailed, ConfigError
 from raftlog.security.acl_syntax import parse_user
-from raftlog.telemetry.visible import redact_address, redact_error
+from raftlog.util.visible import redact_address, redact_error
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig

@@ -21,7 +21,7 @@ from ray.serve.exceptions import RayServeException
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 from raftlog import Log, Queue, TaskStatus
-from raftlog.client.extension import FLUSH_GRACE_S, RUNNING
+from raftlog.api.extension import FLUSH_GRACE_S, RUNNING
 from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import ConfigError, RequestTimeout, TaskCancelled, TaskFailed
 from raftlog.serve.consumer import Consumer, Handler

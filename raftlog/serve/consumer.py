@@ -14,10 +14,10 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftlog import Queue, Task
-from raftlog.client.extension import DELAY_MAX_S, WorkThreads
+from raftlog.api.extension import DELAY_MAX_S, WorkThreads
 from raftlog.errors import RaftlogError, SerializationError
 from raftlog.serve.messages import UnknownHandler, UnreadableTask, decode_call, encode
-from raftlog.telemetry.visible import warn_with_traceback
+from raftlog.util.visible import warn_with_traceback
 
 log = logging.getLogger("raftlog.serve")
 

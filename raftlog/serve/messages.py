@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftlog.client.extension import TaskId
+from raftlog.api.extension import TaskId
 from raftlog.errors import DeserializationError, RaftlogError, SerializationError
 from raftlog.record.task_records import ID_HEADER
 from raftlog.record.types import Record

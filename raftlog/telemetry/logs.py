@@ -19,8 +19,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from raftlog.telemetry.visible import visible
 from raftlog.util.ensure import ensure
+from raftlog.util.visible import visible
 
 TEXT: Final = "text"
 LOGFMT: Final = "logfmt"

@@ -20,6 +20,7 @@ from typing import Any, Self, TypeVar
 
 import uvloop
 
+from raftlog.api.log import Log
 from raftlog.broker.bootstrap.founding import FoundingPlan, choose_plan, found, startable_brokers
 from raftlog.broker.bootstrap.joining import JoiningPlan, join
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, newest, read_metadata_log
@@ -27,7 +28,6 @@ from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.start import start_broker
 from raftlog.broker.tuning import open_files
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
-from raftlog.client.log import Log
 from raftlog.config import BrokerConfig
 from raftlog.controller.controller import Controller, ObservedProcesses
 from raftlog.controller.reconcile import JoinBroker, Node, Policy, StartBroker

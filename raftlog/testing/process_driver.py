@@ -8,22 +8,22 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Unpack, cast
 
-from raftlog.client.processing.arguments import describe_work
-from raftlog.client.processing.call_watch import CallWatch
-from raftlog.client.processing.caller import is_callable_class
-from raftlog.client.processing.item import Item
-from raftlog.client.processing.output import Converter
-from raftlog.client.processing.output_check import FailedResult, OutputCheck
-from raftlog.client.processing.state.call import StateCall
-from raftlog.client.processing.state.partition import PartitionState
-from raftlog.client.processing.state.step import Step
-from raftlog.client.processing.state.verdicts import Verdicts
-from raftlog.client.processing.state_table import StateFormat
-from raftlog.client.processing.work import Output
 from raftlog.client.producer.headers import check_headers
 from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.client.settings import ProcessSettings
+from raftlog.client.work.work import Output
 from raftlog.errors import ConfigError, StateMismatch
+from raftlog.processing.arguments import describe_work
+from raftlog.processing.call_watch import CallWatch
+from raftlog.processing.caller import is_callable_class
+from raftlog.processing.item import Item
+from raftlog.processing.output import Converter
+from raftlog.processing.output_check import FailedResult, OutputCheck
+from raftlog.processing.state.call import StateCall
+from raftlog.processing.state.partition import PartitionState
+from raftlog.processing.state.step import Step
+from raftlog.processing.state.verdicts import Verdicts
+from raftlog.processing.state_table import StateFormat
 from raftlog.record.codec import check_timestamp
 from raftlog.record.rows import as_bytes
 from raftlog.record.types import Headers, Record

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog.api.log import Log
     from raftlog.testing.local_cluster import LocalCluster
 
 
@@ -50,7 +50,7 @@ def raftlog_connected(raftlog_cluster: LocalCluster, monkeypatch: pytest.MonkeyP
     Until the test ends, ``raftlog.connect()``, ``raftlog.start()`` and their ``raftlog.aio`` versions connect
     to that cluster, whatever their arguments. As with a real cluster, each call returns a separate Log.
     """
-    from raftlog.client import connect
+    from raftlog.api import connect
 
     monkeypatch.setattr(connect, "start", lambda *_, **__: raftlog_cluster._another_log())
     monkeypatch.setattr(connect, "connect", lambda *_, **__: raftlog_cluster._another_log())

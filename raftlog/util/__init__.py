@@ -1,1 +1,1 @@
-"""Small helpers that any package may import. They depend only on the errors and on telemetry."""
+"""Small helpers that any package may import. They depend only on the errors."""

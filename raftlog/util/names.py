@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from raftlog.errors import ConfigError, InvalidTopic
-from raftlog.telemetry.visible import redact_address
+from raftlog.util.visible import redact_address
 
 ADDRESS: Final = re.compile(r"(?P<host>\[[0-9a-fA-F:]+\]|[^\s:/{}\[\]]+)(:(?P<port>\d{1,5}))?")
 """Matches a host with an optional port."""

@@ -22,12 +22,12 @@ def _in_state(name: str, module: str, old: str, new: str, **changes: Any) -> Mut
         "producers": 1,
         "gap_seconds": (0.5, 2.0),
     }
-    return Mutation(name, f"raftlog.client.processing.{module}", old, new, ("client crash",), profile)
+    return Mutation(name, f"raftlog.processing.{module}", old, new, ("client crash",), profile)
 
 
 def _in_outage(name: str, module: str, old: str, new: str, trouble: Trouble, **changes: Any) -> Mutation:
     profile = _ALONE | {"processors": ProcessorsProfile(trouble=trouble, **changes), "producers": 1}
-    return Mutation(name, f"raftlog.client.processing.{module}", old, new, ("client crash",), profile)
+    return Mutation(name, f"raftlog.processing.{module}", old, new, ("client crash",), profile)
 
 
 PROCESSING: Final = (
@@ -62,7 +62,7 @@ PROCESSING: Final = (
     ),
     Mutation(
         "a commit passes an unfinished call",
-        "raftlog.client.processing.partition_source",
+        "raftlog.processing.sources.partition_source",
         "self._staged[place] = row[0].record.offset, UNKNOWN_TERM",
         "self._staged[place] = position",
         ("client crash",),
@@ -70,7 +70,7 @@ PROCESSING: Final = (
     ),
     Mutation(
         "the batch that was taken ahead is polled a second time",
-        "raftlog.client.processing.group_reader",
+        "raftlog.processing.group_reader",
         "core.assignment.undo = None",
         "pass",
         ("client crash",),

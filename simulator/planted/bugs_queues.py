@@ -145,14 +145,14 @@ QUEUES: Final = (
     ),
     _planted(
         "a group reads the results of another group",
-        "raftlog.client.queue.results",
+        "raftlog.queues.results",
         "        if label is None or label != scope.label:\n",
         "        if False:\n",
         replace(_RESULTS, tasks=30, has_second_group=True),
     ),
     _planted(
         "a put with an id ignores added partitions",
-        "raftlog.client.queue.custom_ids",
+        "raftlog.queues.custom_ids",
         "        if all(answer.partitions <= count for answer in answers):\n",
         "        if True:\n",
         replace(_BUSY, adds_partition=True),

@@ -32,7 +32,7 @@ YEAR: Final = (
     ),
     Mutation(
         "year: a join keeps a row whose tombstone it has missed",
-        "raftlog.client.processing.state.ownership",
+        "raftlog.processing.state.ownership",
         "core.on_missed_tombstones = self._on_missed_tombstones",
         "core.on_missed_tombstones = core.tombstones.accept",
         profile=_year("tables", "programs are stopped"),
@@ -54,14 +54,14 @@ YEAR: Final = (
     ),
     Mutation(
         "year: a result expires a day after its task was created",
-        "raftlog.client.queue.results",
+        "raftlog.queues.results",
         "max(open_at_ms, row.ended_after_ms)",
         "task.time_ms",
         profile=_year("queues"),
     ),
     Mutation(
         "year: a skipped record shows that a service is up",
-        "raftlog.client.processing.evidence",
+        "raftlog.processing.evidence",
         "return failure.code in self.with_outputs",
         "return failure.code in self.ran",
         profile=_year("failures", "service is down"),

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from raftlog.client.processing.dead_letters import dead_letter_headers
-from raftlog.client.processing.evidence import LONE_RECORDS_MAX
-from raftlog.client.processing.failure_policy import LONE_AT_END_S
-from raftlog.client.processing.work import Output
+from raftlog.client.work.dead_letters import dead_letter_headers
+from raftlog.client.work.work import Output
+from raftlog.processing.evidence import LONE_RECORDS_MAX
+from raftlog.processing.failure_policy import LONE_AT_END_S
 from raftlog.record.types import Record
 
 TIME_LIMIT_S: Final = 1.0

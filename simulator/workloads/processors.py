@@ -17,10 +17,10 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from raftlog import aio
-from raftlog.client.processing.arguments import describe_work
-from raftlog.client.processing.work import Output, Work
-from raftlog.client.queue.task_source import source_for
+from raftlog.client.work.work import Output, Work
 from raftlog.errors import RaftlogError
+from raftlog.processing.arguments import describe_work
+from raftlog.processing.sources.task_source import source_for
 from raftlog.record.types import Record
 from simulator.checks.observed_state import Violation
 from simulator.environment.sim_cluster import SimCluster

@@ -30,8 +30,8 @@ from typing import Any, Final
 
 from raftlog import aio
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.client.queue.task import Task
 from raftlog.errors import RaftlogError, TaskFailed
+from raftlog.queues.task import Task
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import QUEUE_HEADER
 from raftlog.state.metadata_commands import ChangeGroupSettings

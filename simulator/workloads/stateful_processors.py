@@ -20,14 +20,14 @@ from typing import Any, Final
 
 from raftlog import aio, windows
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.processing.arguments import describe_work
-from raftlog.client.processing.calls import Calls
-from raftlog.client.processing.item import Item
-from raftlog.client.processing.source import RejectedOutput
-from raftlog.client.processing.work import Output, Work
 from raftlog.client.producer.aio_producer import Producer
-from raftlog.client.queue.state_retries import RetryingStateSource
+from raftlog.client.work.work import Output, Work
 from raftlog.errors import RaftlogError, TransactionAborted, UnknownGroup
+from raftlog.processing.arguments import describe_work
+from raftlog.processing.calls import Calls
+from raftlog.processing.item import Item
+from raftlog.processing.source import RejectedOutput
+from raftlog.processing.sources.state_retries import RetryingStateSource
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, EventTime, KeyState, State
 from simulator.environment.sim_cluster import broker_name

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import Any, TypeVar, cast
 
+from raftlog.api.extension import cluster_of
 from raftlog.client.admin import health
 from raftlog.client.admin.health import Problem
 from raftlog.client.cluster.process_client import HasProcessClient
-from raftlog.client.extension import cluster_of
 from simulator.year.site import OPERATOR, Site
 
 T = TypeVar("T")

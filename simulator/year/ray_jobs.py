@@ -9,11 +9,11 @@ from dataclasses import replace
 from typing import Final
 from unittest.mock import patch
 
-from raftlog.deployment import gate
+from raftlog.client.work import gate
+from raftlog.client.work.gate import Gate, GatedLoop, Progress, Reporter, Send, describe_error
+from raftlog.client.work.protocol import JobIdentity, LoopId
 from raftlog.deployment.declaration import Package, Program
-from raftlog.deployment.gate import Gate, GatedLoop, Progress, Reporter, Send, describe_error
 from raftlog.deployment.observed import Job
-from raftlog.deployment.protocol import JobIdentity, LoopId
 from simulator.environment.loop import current_node
 from simulator.year.site import Main, Site
 

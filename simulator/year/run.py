@@ -8,7 +8,7 @@ from contextlib import ExitStack, nullcontext
 from typing import Final
 from unittest.mock import patch
 
-from raftlog.client.queue import aio_work
+from raftlog.queues import aio_work
 from simulator.year.calendar import Visit, draw_visits
 from simulator.year.census import Size, take_census
 from simulator.year.growth import check_growth

@@ -229,7 +229,7 @@ def test_finding_a_cluster_does_not_import_broker_code() -> None:
         "import sys, warnings\n"
         "warnings.simplefilter('ignore')\n"
         "from ray import cloudpickle\n"
-        "import raftlog.client.connect, raftlog.actors.launch\n"
+        "import raftlog.api.connect, raftlog.actors.launch\n"
         "cloudpickle.loads(bytes.fromhex(sys.argv[1]))\n"
         "print(*{'raftlog.broker', 'raftlog.controller', 'raftlog.storage'} & {*sys.modules})"
     )

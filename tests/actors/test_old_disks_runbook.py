@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 from typer.testing import CliRunner
 
+from raftlog import Log
 from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.cluster_archive import ClusterArchive
 from raftlog.actors.metadata_logs import read_logs_here
@@ -24,7 +25,6 @@ from raftlog.broker.bootstrap.metadata_logs import newest
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.log import Log
 from raftlog.net.network import real_runtime
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
 from raftlog.testing import LocalCluster

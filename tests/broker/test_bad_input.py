@@ -22,7 +22,7 @@ import pytest
 from crc32c import crc32c
 from waiting import PATIENCE_S
 
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.errors import (
     AuthenticationFailed,
     ConfigError,

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from raftlog import Log
 from raftlog.actors import waiting
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.client.log import Log
 from raftlog.controller.controller import PlannedMove
 from raftlog.testing.local_cluster import LocalCluster
 

@@ -15,14 +15,13 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 from waiting import until
 
-from raftlog import aio
+from raftlog import Log, aio
 from raftlog.archive.cuts import Cut, newest_cut
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.client.log import Log
 from raftlog.config import BrokerConfig
 from raftlog.errors import ArchiveTaken, DataNotFound, NotRunning
 from raftlog.storage.checked_file import decode_checked_as

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from waiting import until_passes
 
+from raftlog import Log
 from raftlog.client.admin import activity
-from raftlog.client.log import Log
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from raftlog.testing.local_cluster import LocalCluster
 

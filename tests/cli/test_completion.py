@@ -14,13 +14,13 @@ import pytest
 from typer.testing import CliRunner
 from waiting import PATIENCE_S
 
+from raftlog import Log
 from raftlog.cli import completion
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
-from raftlog.client.log import Log
 from raftlog.errors import NotRunning
-from raftlog.telemetry.visible import shell_word, visible
 from raftlog.testing.local_cluster import LocalCluster
+from raftlog.util.visible import shell_word, visible
 from tests.cli.strange_names import make_names
 
 

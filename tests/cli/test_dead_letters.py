@@ -7,9 +7,9 @@ import json
 import pytest
 from typer.testing import CliRunner
 
+from raftlog import Log
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
-from raftlog.client.log import Log
 from raftlog.state.metadata import MetadataState
 from raftlog.testing.local_cluster import LocalCluster
 from tests.cli.test_queues import ok

@@ -11,8 +11,8 @@ import pytest
 from kafka import KafkaConsumer
 from waiting import until
 
-from raftlog.client.log import Log
-from raftlog.client.processing.process_loop import ProcessLoop
+from raftlog import Log
+from raftlog.processing.process_loop import ProcessLoop
 from raftlog.record.worker_status import Activity
 from raftlog.testing.local_cluster import LocalCluster
 from tests.kafka.abandoned_sockets import close_abandoned_sockets

@@ -11,11 +11,11 @@ import pytest
 from typer.testing import CliRunner
 from waiting import until_passes
 
+from raftlog import Log
+from raftlog.api.extension import client_of
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.admin.losses import store_loss
-from raftlog.client.extension import client_of
-from raftlog.client.log import Log
 from raftlog.errors import NoRay, NotRunning
 from raftlog.testing.local_cluster import LocalCluster
 

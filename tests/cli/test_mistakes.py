@@ -10,8 +10,8 @@ from waiting import PATIENCE_S
 
 import raftlog
 from raftlog import serde
+from raftlog.api import connect
 from raftlog.cli import groups
-from raftlog.client import connect
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ConfigError, InvalidRecord, NotRunning, UnknownGroup, UnknownTopic
 

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from waiting import PATIENCE_S
 
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.testing.local_cluster import LocalCluster
 
 SCRIPT = """

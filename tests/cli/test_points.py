@@ -10,11 +10,10 @@ from unittest.mock import Mock
 import pytest
 from typer.testing import CliRunner
 
-from raftlog import backups
+from raftlog import Log, backups
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.client.log import Log
 from raftlog.config import BrokerConfig
 from raftlog.errors import NotRunning
 from raftlog.testing import LocalCluster

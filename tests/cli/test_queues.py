@@ -6,10 +6,10 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+from raftlog import Log
 from raftlog.client.admin import health
 from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.queues import QueueDescription
-from raftlog.client.log import Log
 from raftlog.testing.local_cluster import LocalCluster
 
 Run = Callable[..., Any]

@@ -10,13 +10,13 @@ import pytest
 from typer.testing import CliRunner
 from waiting import until_passes
 
+from raftlog import Log
 from raftlog.actors.start_records import StartRecord, write_here
 from raftlog.cli import health, ready
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.admin.descriptions import BrokerDescription, ClusterDescription
 from raftlog.client.admin.readiness import why_not_ready
-from raftlog.client.log import Log
 from raftlog.errors import NotRunning
 from raftlog.testing import LocalCluster
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from waiting import PATIENCE_S, until, until_level
 
+from raftlog import Log
 from raftlog.broker.bootstrap.founding import choose_plan
 from raftlog.broker.broker import Broker
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
-from raftlog.client.log import Log
 from raftlog.errors import ForeignDataDir, IncompatibleVersion, LogTruncated, OutOfOrderSequence
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition

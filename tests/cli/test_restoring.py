@@ -12,13 +12,13 @@ from confluent_kafka import Consumer
 from waiting import until
 
 import raftlog
+from raftlog.api.extension import io_thread
 from raftlog.cli.restoring import restorable_until
-from raftlog.client.extension import io_thread
 from raftlog.data.archive_spans import find_archived
 from raftlog.errors import PermissionDenied
 from raftlog.testing import LocalCluster
-from tests.client.restoring.restore_kit import Killed, add, spoil
 from tests.data.archive_kit import read_archive
+from tests.restoring.restore_kit import Killed, add, spoil
 
 pytestmark = pytest.mark.slow
 

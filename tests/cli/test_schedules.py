@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from raftlog.client.log import Log
+from raftlog import Log
 from tests.cli.test_queues import ok
 
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from cryptography import x509
 
+from raftlog import Log
 from raftlog.client.admin.security import SecurityDescription, find_consequences
-from raftlog.client.log import Log
 from raftlog.security.acl_syntax import parse_acls
 from raftlog.security.acls import Permission
 from raftlog.security.settings import SecurityConfig

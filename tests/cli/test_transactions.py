@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 from waiting import PATIENCE_S
 
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.client.producer.transaction_manager import TransactionManager
 from raftlog.errors import TransactionAborted
 from raftlog.testing.local_cluster import LocalCluster

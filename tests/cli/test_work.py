@@ -17,10 +17,10 @@ from waiting import PATIENCE_S, until
 from raftlog import serde
 from raftlog.cli import work
 from raftlog.cli.main import app
-from raftlog.client.queue.sync_queue import Queue
 from raftlog.config import QueueConfig
+from raftlog.queues.sync_queue import Queue
 from raftlog.testing.local_cluster import LocalCluster
-from tests.client.queue import deployments
+from tests.queues import deployments
 
 ROOT = Path(__file__).parents[2]
 COMMAND = """

@@ -24,11 +24,10 @@ from waiting import PATIENCE_S
 
 import raftlog
 from raftlog import aio
-from raftlog.client import log as log_module
+from raftlog.api import log as log_module
 from raftlog.client.consumer.sync_consumer import Consumer
 from raftlog.client.producer.delivery import Delivery
 from raftlog.client.producer.sync_producer import Producer, Transaction
-from raftlog.client.queue.sync_queue import Queue
 from raftlog.client.runs.sync_run import Run
 from raftlog.errors import (
     AuthenticationFailed,
@@ -46,6 +45,7 @@ from raftlog.errors import (
     UnknownTopic,
     UseAfterFork,
 )
+from raftlog.queues.sync_queue import Queue
 from tests.client.fake_cluster import Answer, FakeBroker, ignore, lose_answer, refuse
 from tests.client.fake_partition import FakePartition
 from tests.client.real_world import TOPIC, RealWorld, run_python, wait_until
@@ -532,7 +532,7 @@ import sys, raftlog
 heavy = {"ray", "pandas", "pyarrow", "aiokafka", "numpy", "uvloop", "pydantic"} & set(sys.modules)
 assert not heavy, heavy
 assert "start" in dir(raftlog)
-import raftlog.aio, raftlog.client.log
+import raftlog.aio, raftlog.api.log
 heavy = {"ray", "pandas", "pyarrow"} & set(sys.modules)
 assert not heavy, heavy
 for name in raftlog.__all__:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from raftlog.api.connect import checked_options
 from raftlog.client.cluster.options_file import configured_data_dir
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.client.connect import checked_options
 from raftlog.errors import ConfigError
 
 TEXT = """

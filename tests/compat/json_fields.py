@@ -16,9 +16,9 @@ from unittest.mock import Mock
 from typer.testing import CliRunner
 from waiting import PATIENCE_S, until
 
+from raftlog import Log
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
-from raftlog.client.log import Log
 from raftlog.config import BrokerConfig
 from raftlog.controller.controller import PlannedMove
 from raftlog.testing.local_cluster import LocalCluster

@@ -14,7 +14,7 @@ from raftlog.compat.deprecation import warn_deprecated
 
 
 def test_warning_points_at_the_callers_line() -> None:
-    inside = {"__name__": "raftlog.client.log", "warn": warn_deprecated}
+    inside = {"__name__": "raftlog.api.log", "warn": warn_deprecated}
     exec("def old(): warn('`old`', since='1.2', instead='`new`')\ndef older(): old()", inside)
     with pytest.warns(FutureWarning) as caught:
         inside["older"]()

@@ -14,9 +14,9 @@ import pytest
 from earlier_code import ROOT, code_of
 from waiting import PATIENCE_S, until
 
+from raftlog import Log
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.io_thread import io_thread
-from raftlog.client.log import Log
 from raftlog.data.archive_spans import find_archived
 from raftlog.errors import RaftlogError
 from raftlog.state.metadata import FEATURE_LEVEL_MAX

@@ -17,7 +17,7 @@ from waiting import PATIENCE_S, until
 
 import raftlog
 from raftlog import Log
-from raftlog.client.extension import Bootstrap
+from raftlog.api.extension import Bootstrap
 from raftlog.console.action_routes import ACTIONS
 from raftlog.console.actions.access import AddUser
 from raftlog.console.commands import CommandBuilder

@@ -9,8 +9,8 @@ from urllib.parse import quote
 import pytest
 from waiting import until
 
+from raftlog import Log
 from raftlog.client.admin.groups import GroupAdmin
-from raftlog.client.log import Log
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition
 from raftlog.testing import LocalCluster

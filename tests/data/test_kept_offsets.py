@@ -6,7 +6,7 @@ import pytest
 from waiting import until
 
 import raftlog
-from raftlog.client.extension import send_offsets
+from raftlog.api.extension import send_offsets
 from raftlog.data import source
 from raftlog.testing import LocalCluster
 from tests.data.tables.local_kit import LocalDataset

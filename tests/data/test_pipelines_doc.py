@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import raftlog
-from raftlog.client import connect
+from raftlog.api import connect
 from tests.data.data_kit import positions
 from tools import manual
 

@@ -13,8 +13,8 @@ import pytest
 import yaml
 
 from raftlog.actors.node_settings import differing_settings, settings_on_node
+from raftlog.api.connect import checked_options
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.client.connect import checked_options
 from raftlog.environment import Environment
 from tests.deploy.fake_kuberay import ray_cluster, reconcile
 from tools.make_kuberay import CHART, DEPLOY, find_helm, render

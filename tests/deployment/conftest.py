@@ -1,6 +1,6 @@
 import pytest
 
-from raftlog.deployment import gate
+from raftlog.client.work import gate
 from simulator.environment.sim_cluster import SimCluster
 from tests.deployment.program_kit import Site
 from tests.deployment.supervisor_kit import Deployments

@@ -5,7 +5,7 @@ import itertools
 
 from raftlog import aio
 from raftlog.client.admin.deployment_problems import deployment_problems
-from raftlog.deployment.gate import describe_error
+from raftlog.client.work.gate import describe_error
 from raftlog.deployment.outcomes import outcome_of
 from simulator.environment.loop import current_node
 from tests.deployment.supervisor_kit import FakeJob

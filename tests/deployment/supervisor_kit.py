@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from raftlog import aio
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.work.gate import Gate, Progress, Reporter
+from raftlog.client.work.protocol import JobIdentity, LoopId
 from raftlog.deployment import packages
 from raftlog.deployment.declaration import Package, Program, decode
-from raftlog.deployment.gate import Gate, Progress, Reporter
-from raftlog.deployment.protocol import JobIdentity, LoopId
 from raftlog.deployment.supervisor import Supervisor
 from raftlog.errors import DeploymentsUnavailable
 

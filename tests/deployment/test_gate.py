@@ -13,10 +13,10 @@ from waiting import PATIENCE_S, until
 
 import raftlog
 from raftlog import aio
+from raftlog.client.work import gate as gate_module
+from raftlog.client.work.gate import Gate, Progress, Reporter
+from raftlog.client.work.protocol import VARIABLE, Instruction, JobIdentity, LoopId
 from raftlog.data.stream_gate import StreamGate
-from raftlog.deployment import gate as gate_module
-from raftlog.deployment.gate import Gate, Progress, Reporter
-from raftlog.deployment.protocol import VARIABLE, Instruction, JobIdentity, LoopId
 from raftlog.errors import ConfigError, UnknownGroup, UnknownQueue, UnknownTopic
 
 JOB = JobIdentity("default", "embed", 2, 0, "job")
@@ -208,7 +208,7 @@ def test_nothing_changes_outside_a_deployment(raftlog_log, topic):
 
 
 def test_a_deployed_program_only_connects(gate, monkeypatch):
-    monkeypatch.setattr("raftlog.client.connect.connect", lambda name: ("connected", name))
+    monkeypatch.setattr("raftlog.api.connect.connect", lambda name: ("connected", name))
     assert raftlog.start(brokers=3, new=True) == ("connected", None)
     assert raftlog.start("other") == ("connected", "other")
     with pytest.raises(ConfigError, match="cannot shut down"):

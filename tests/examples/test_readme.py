@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 import raftlog
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.testing.local_cluster import LocalCluster
 from tools import manual
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.errors import RaftlogError
 from raftlog.security.authority import Authority
 from tests.jepsen.options import Options

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.client import connect
+from raftlog.api import connect
 from raftlog.testing import LocalCluster
 from tools import manual
 

@@ -15,8 +15,8 @@ from raftlog.config import BrokerConfig
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import GroupOffset
 from tests.broker.broker_kit import TOPIC
-from tests.client.queue.queue_world import QueueWorld
 from tests.kafka.share_kit import GROUP, Member
+from tests.queues.queue_world import QueueWorld
 
 
 @pytest.fixture

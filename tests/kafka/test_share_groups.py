@@ -19,8 +19,8 @@ from raftlog.state.metadata import MetadataState
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import World, batch
 from tests.broker.queues.queue_kit import Worker, describe, put
-from tests.client.queue.queue_world import QueueWorld
 from tests.kafka.share_kit import ACCEPT, GAP, REJECT, RELEASE, RENEW, Member, read, set_group
+from tests.queues.queue_world import QueueWorld
 
 
 @pytest.fixture

@@ -60,10 +60,10 @@ import raftlog
 # Commands import this module in a second thread. With pytest's assertion rewriting, Python 3.11.7 can raise
 # "AST constructor recursion depth mismatch" if two threads import modules at once.
 import raftlog.client.admin.health
+from raftlog import Log
+from raftlog.api import connect
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
-from raftlog.client import connect
-from raftlog.client.log import Log
 from raftlog.testing import LocalCluster
 from tools import manual
 

@@ -20,9 +20,9 @@ from pathlib import Path
 import msgspec
 from waiting import PATIENCE_S, until
 
+from raftlog import Log
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.client.cluster.cluster_client import Bootstrap
-from raftlog.client.log import Log
 from raftlog.storage.identity import store_identity
 from raftlog.storage.real_disk import RealDisk
 

@@ -10,8 +10,8 @@ import contextlib
 import sys
 import threading
 
+from raftlog import Log
 from raftlog.client.cluster.cluster_client import Bootstrap
-from raftlog.client.log import Log
 from raftlog.errors import RaftlogError
 
 TOPIC = "t"

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import raftlog
+from raftlog import Log
 from raftlog.client.cluster.cluster_client import Bootstrap
-from raftlog.client.log import Log
 from tests.published.history import History
 
 

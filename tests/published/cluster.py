@@ -8,7 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
-from raftlog.client.log import Log, PartitionDescription
+from raftlog.api.log import Log, PartitionDescription
 from raftlog.errors import RaftlogError
 from tests.published.case import Case
 from tests.published.checker import Findings, check

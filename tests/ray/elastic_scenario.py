@@ -36,7 +36,7 @@ import raftlog
 from raftlog.actors.launch import broker_actor, metadata_actor
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
 
 NAME: Final = "elastic"
 TOPIC: Final = "elastic"

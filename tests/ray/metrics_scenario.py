@@ -23,9 +23,9 @@ import ray
 from ray_nodes import SECRET, local_ray
 from waiting import PATIENCE_S, leader_of, until
 
+from raftlog import Log
 from raftlog.actors import launch
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.client.log import Log
 from raftlog.stateful import EventTime, State
 
 CLUSTER = "metered"

@@ -27,7 +27,7 @@ with warnings.catch_warnings():
 import raftlog
 from raftlog.actors.launch import broker_actor
 from raftlog.serve import Backlog, TaskQueue
-from tests.client.queue import deployments
+from tests.queues import deployments
 
 TASKS = 2_000
 DONE = {"SUCCESS", "FAILURE", "REVOKED"}

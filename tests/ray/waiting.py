@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raftlog.client.log import Log
+    from raftlog import Log
 
 PATIENCE_S = 600.0
 """The timeout in seconds for anything that must eventually happen. Only a failing test waits this long."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.client.queue.queue_world import TOPIC, QueueWorld
+from tests.queues.queue_world import TOPIC, QueueWorld
 
 
 def test_a_retry_reads_the_original_only_from_the_topic_of_the_queue():

@@ -15,7 +15,7 @@ from raftlog.net.rpc_queues import OPEN, AlterQueueRequest, TakeTasksRequest
 from raftlog.record.queue_settings import PROVISIONAL_REVISION, StoredSettings
 from raftlog.security.acls import Operation, Resource
 from tests.broker.users_kit import ANN, acl, dial_as, outcome, refusals, set_acls
-from tests.client.queue.queue_world import TOPIC, QueueWorld, take_all
+from tests.queues.queue_world import TOPIC, QueueWorld, take_all
 
 READ, WRITE, CREATE = Operation.READ, Operation.WRITE, Operation.CREATE
 PAYROLL, DEAD, RESULTS = "payroll", f"{TOPIC}.dead", f"{TOPIC}.results"

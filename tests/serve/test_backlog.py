@@ -16,7 +16,7 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
 
-from raftlog.client.queue.task import Task
+from raftlog.queues.task import Task
 from raftlog.serve import Backlog
 from raftlog.testing.local_cluster import LocalCluster
 

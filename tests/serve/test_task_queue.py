@@ -21,7 +21,7 @@ with warnings.catch_warnings():
     from ray.serve.schema import CeleryAdapterConfig, TaskProcessorConfig
     from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.errors import ConfigError, SerializationError, TaskCancelled, UnknownTask
 from raftlog.serve import TaskQueue, adapter, consumer
 from raftlog.serve.messages import decode_call

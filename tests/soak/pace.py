@@ -35,15 +35,15 @@ BROKER_CONSTANTS = {
     "raftlog.broker.archiving.cuts.cut_maker.SCAN_INTERVAL_S": 60.0,
 }
 POOL_CONSTANTS = {
-    "raftlog.client.processing.autoscaler.GROW_AFTER_S": 3.0,
-    "raftlog.client.processing.autoscaler.SHRINK_AFTER_S": 8.0,
-    "raftlog.client.processing.autoscaler.LOADING_TIMES": 1,
-    "raftlog.client.processing.meter.SAMPLE_S": 2.0,
-    "raftlog.client.processing.supervisor.SAMPLE_S": 2.0,
+    "raftlog.processing.autoscaler.GROW_AFTER_S": 3.0,
+    "raftlog.processing.autoscaler.SHRINK_AFTER_S": 8.0,
+    "raftlog.processing.autoscaler.LOADING_TIMES": 1,
+    "raftlog.processing.meter.SAMPLE_S": 2.0,
+    "raftlog.processing.supervisor.SAMPLE_S": 2.0,
 }
 QUEUE_CONSTANTS = {
-    "raftlog.client.queue.results._CACHED_BYTES_MAX": 64 << 10,
-    "raftlog.client.queue.results._CACHED_OFFSETS_MAX": 1000,
+    "raftlog.queues.results._CACHED_BYTES_MAX": 64 << 10,
+    "raftlog.queues.results._CACHED_OFFSETS_MAX": 1000,
 }
 RAY_LIMITS = {
     "RAY_task_events_max_num_task_in_gcs": "500",

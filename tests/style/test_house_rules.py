@@ -26,7 +26,11 @@ PACKAGES = sorted(path.parent for path in (ROOT / "raftlog").rglob("__init__.py"
 
 PUBLIC = (
     "*.py",
+    "api/**/*.py",
     "client/**/*.py",
+    "processing/**/*.py",
+    "queues/**/*.py",
+    "restoring/**/*.py",
     "record/*.py",
     "testing/*.py",
     "cli/*.py",

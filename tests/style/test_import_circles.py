@@ -12,7 +12,7 @@ from grimp import ImportGraph
 from tests.style.structure import ACTOR_ONLY_IMPORT
 
 KNOWN_CYCLES = (
-    ("actors.processors", "client.log"),
+    ("actors.processors", "api.log"),
     ("broker.coordinators.classic_groups", "broker.coordinators.group_replica"),
     ("client.consumer.rebalance", "client.consumer.actions"),
     ("kafka.connection", "kafka.listener"),

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 PACKAGE = Path(__file__).parents[2] / "raftlog"
-VISIBLE = "telemetry/visible.py"
+VISIBLE = "util/visible.py"
 VALUE = "\0"
 COMMANDS = "|".join(path.stem for path in (PACKAGE / "cli").glob("[a-z]*.py") if path.stem != "cluster")
 COMMAND_WITH_VALUE = re.compile(rf"`(raftlog|ray|pip) [^`]*{VALUE}|^raftlog ({COMMANDS}) .*{VALUE}")

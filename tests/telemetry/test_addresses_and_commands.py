@@ -24,8 +24,8 @@ from raftlog.schemas import Registry
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.security.settings import SecurityConfig
 from raftlog.serve.settings import TaskQueueConfig
-from raftlog.telemetry.visible import redact_address, redact_error, shell_command
 from raftlog.util.names import parse_servers
+from raftlog.util.visible import redact_address, redact_error, shell_command
 
 PASSWORDS = ["se/cret", "12/cret", "se#cret", "se?cret", "se,cret", "se[cret", "s@e/cret", "cret/se"]
 

@@ -25,7 +25,10 @@ def kinds_in(source):
 
 
 def test_the_list_has_exactly_the_kinds_that_the_source_reports():
-    folders = ROOT / "raftlog/client", ROOT / "raftlog/console", ROOT / "raftlog/cli"
+    folders = [
+        ROOT / "raftlog" / name
+        for name in ("api", "cli", "client", "console", "processing", "queues", "restoring")
+    ]
     sources = [path.read_text() for folder in folders for path in folder.rglob("*.py")]
     reported = set().union(*(kinds_in(each) for each in sources if "Problem(" in each or "Finding(" in each))
     assert reported == PROBLEM_KINDS.keys(), "add the kind to raftlog/telemetry/problem_kinds.py"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.telemetry.visible import redact_secrets
+from raftlog.util.visible import redact_secrets
 
 
 @pytest.mark.parametrize(

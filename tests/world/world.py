@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from raftlog import Log
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.health import knows_cut, unsaved_s
-from raftlog.client.log import Log
 from raftlog.errors import RaftlogError
 from tests.published.disk import Disk, Folder
 from tests.published.history import History

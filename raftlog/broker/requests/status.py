@@ -23,7 +23,7 @@ from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
 from raftlog.state.image import Broker as RegisteredBroker
 from raftlog.storage.config import ReplicaSpec
-from raftlog.telemetry.visible import redact_address
+from raftlog.util.visible import redact_address
 
 
 def broker_row(broker: Broker) -> BrokerRow:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 
 from raftlog.client.admin.descriptions import ClusterDescription, TopicDescription
 from raftlog.client.admin.queues import QueueDescription
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 
 def mixed_partitioners(cluster: ClusterDescription) -> Iterator[tuple[str, str]]:

@@ -9,7 +9,7 @@ from raftlog.client.admin.deployment_reader import reader_for
 from raftlog.client.admin.descriptions import TopicDescription
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.errors import NoRay, NotRunning, RaftlogError
-from raftlog.telemetry.visible import shell_command, visible
+from raftlog.util.visible import shell_command, visible
 
 if TYPE_CHECKING:
     from raftlog.deployment.status import DeploymentStatus

@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raftlog.compat.growing_struct import GrowingStruct
-from raftlog.telemetry.visible import visible
 from raftlog.util import units
+from raftlog.util.visible import visible
 
 ROWS_MAX: Final = 50
 CELL_CHARS_MAX: Final = 60

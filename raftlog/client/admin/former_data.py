@@ -7,7 +7,7 @@ from typing import Final
 
 from raftlog.client.admin.display import Description
 from raftlog.net.rpc import BrokerStatusResponse
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 _LISTED_MAX: Final = 3
 

@@ -57,9 +57,9 @@ from raftlog.record.worker_status import (
     STUCK,
     WAITING,
 )
-from raftlog.telemetry.visible import shell_command, visible
 from raftlog.util.names import name_with_suffix
 from raftlog.util.units import format_rounded_duration, format_rounded_size
+from raftlog.util.visible import shell_command, visible
 
 LAG_MAX: Final = 100_000
 """A consumer group is reported as a problem if its lag, summed over all partitions, exceeds this many

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from raftlog.client.admin.descriptions import TopicDescription
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 
 def incomplete_topics(topics: Iterable[TopicDescription]) -> Iterator[tuple[str, str]]:

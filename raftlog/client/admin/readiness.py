@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import ClusterDescription, TopicDescription

@@ -9,8 +9,8 @@ from raftlog.client.admin.descriptions import GroupDescription
 from raftlog.errors import ConfigError
 from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of, pipeline_of_stage, stage_of
 from raftlog.record.worker_status import FAILED, LOST, RUNNING, STUCK, WAITING
-from raftlog.telemetry.visible import shell_command, visible
 from raftlog.util.units import format_rounded_duration
+from raftlog.util.visible import shell_command, visible
 
 BACKLOG_MAX_S: Final = 300.0
 """A running stage has a backlog if its oldest unread record has been in an internal topic for this long."""

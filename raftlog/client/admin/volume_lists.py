@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from raftlog.client.admin.descriptions import TopicDescription
 from raftlog.record.volume import LISTED_VOLUMES_MAX, LISTED_VOLUMES_WARNING
-from raftlog.telemetry.visible import visible
+from raftlog.util.visible import visible
 
 
 def long_volume_lists(topics: Iterable[TopicDescription]) -> Iterator[tuple[str, str]]:

@@ -19,8 +19,8 @@ from raftlog.client.admin.queues import QueueDescription
 from raftlog.errors import ConfigError
 from raftlog.record.table_findings import TABLES_PREFIX, parse_findings, parse_long_history
 from raftlog.record.worker_status import REMEMBERED_S
-from raftlog.telemetry.visible import shell_command, visible
 from raftlog.util.units import format_rounded_duration
+from raftlog.util.visible import shell_command, visible
 
 _TABLE_FINDINGS: Final = {
     "possibly_erased": (

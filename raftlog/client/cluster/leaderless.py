@@ -20,7 +20,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import AMNESIAC, BrokerStatusRequest, BrokerStatusResponse
-from raftlog.telemetry.visible import shell_command
+from raftlog.util.visible import shell_command
 
 log = logging.getLogger("raftlog.client")
 

@@ -15,7 +15,7 @@ from raftlog.errors import TaskLost, UnknownTopic
 
 
 class QueueTask(Protocol):
-    """A task from a queue. See :class:`raftlog.client.queue.task.Task`."""
+    """A task from a queue. See :class:`raftlog.queues.task.Task`."""
 
     _owner: Any
 

@@ -10,7 +10,7 @@ from raftlog.console.actions.action import Action, Plan, format_count
 from raftlog.errors import ConfigError, UnknownTask
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import LetterOutcome, TaskDetails
+    from raftlog.api.extension import LetterOutcome, TaskDetails
     from raftlog.console.site import Site
 
 UNFINISHED: Final = ("waiting", "delayed", "running")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from raftlog.client.extension import READ_COMMITTED, OffsetFinder, cluster_of, partition_of
+from raftlog.api.extension import READ_COMMITTED, OffsetFinder, cluster_of, partition_of
 from raftlog.config import is_compacted
 from raftlog.console.actions.action import Action, Plan
 from raftlog.console.commands import piped
@@ -17,7 +17,7 @@ from raftlog.record.search import Filter, encode_pattern
 from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
-    from raftlog.client.extension import TopicView
+    from raftlog.api.extension import TopicView
     from raftlog.console.site import Site
     from raftlog.record.types import Headers, Record
 

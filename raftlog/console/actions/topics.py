@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from raftlog.client.extension import LOOKUP_TIMEOUT_S, cluster_of, find_hazard
+from raftlog.api.extension import LOOKUP_TIMEOUT_S, cluster_of, find_hazard
 from raftlog.config import TopicConfig
 from raftlog.console.actions.action import Action, Plan, format_count
 from raftlog.console.listing import parse_number

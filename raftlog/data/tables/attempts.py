@@ -10,7 +10,7 @@ from time import monotonic, sleep
 from typing import Final, TypeVar
 
 from raftlog.errors import RaftlogError
-from raftlog.telemetry.visible import redact_error
+from raftlog.util.visible import redact_error
 
 T = TypeVar("T")
 

@@ -37,7 +37,7 @@ from raftlog.data.tables.fitting import additional_fields, with_columns
 from raftlog.data.tables.positions import Place, Positions, Step
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, RaftlogError, TransactionAborted
 from raftlog.schemas.table_rules import TableRules
-from raftlog.telemetry.visible import has_password, redact_address, redact_error
+from raftlog.util.visible import has_password, redact_address, redact_error
 
 try:
     from deltalake import (

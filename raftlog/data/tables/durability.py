@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from raftlog.deployment.gate import is_deployed
+from raftlog.client.work.gate import is_deployed
 from raftlog.errors import ConfigError
 
 

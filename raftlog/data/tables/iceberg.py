@@ -28,7 +28,7 @@ from raftlog.data.tables.fitting import additional_fields
 from raftlog.data.tables.positions import Positions, Step
 from raftlog.errors import Busy, CommitInDoubt, ConfigError, ConnectionLost, TransactionAborted
 from raftlog.schemas.table_rules import TableRules
-from raftlog.telemetry.visible import redact_error
+from raftlog.util.visible import redact_error
 
 try:
     from pyiceberg import exceptions

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import ray.data
     from pyiceberg.table import Table
 
-    from raftlog.client.extension import Log
+    from raftlog.api.extension import Log
     from raftlog.data.sink import Commit
     from raftlog.data.tables.changes import Changes, Keyed
     from raftlog.data.tables.creation import Creation

@@ -34,8 +34,8 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet
 
+from raftlog.api.extension import io_thread
 from raftlog.archive.open_bucket import open_bucket
-from raftlog.client.extension import io_thread
 from raftlog.data.tables.attempts import ATTEMPTS, COMMIT_TIMEOUT_S, LOAD_TIMEOUT_S, Attempts, GaveUp
 from raftlog.data.tables.durability import check_durable
 from raftlog.data.tables.positions import Positions, Step

@@ -27,7 +27,7 @@ from raftlog.schemas.table_rules import TableRules
 if TYPE_CHECKING:
     import ray.data
 
-    from raftlog.client.extension import Log
+    from raftlog.api.extension import Log
     from raftlog.data.sink import Commit
     from raftlog.data.tables.positions import Positions, Step
 

@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from raftlog.client.extension import LOOKUP_TIMEOUT_S, MissedTombstones, client_of, connect
+from raftlog.api.extension import LOOKUP_TIMEOUT_S, MissedTombstones, client_of, connect
 from raftlog.data.group_tables import (
     GroupProgress,
     TableRange,
@@ -47,12 +47,12 @@ from raftlog.data.unfit import dead_letter_rewound_records
 from raftlog.data.write_result import WriteResult
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
 from raftlog.record.types import TopicPartition
-from raftlog.telemetry.visible import shell_command
+from raftlog.util.visible import shell_command
 
 if TYPE_CHECKING:
     import ray.data
 
-    from raftlog.client.extension import Log
+    from raftlog.api.extension import Log
     from raftlog.data.sink import Commit
 
 logger = logging.getLogger("raftlog.data")

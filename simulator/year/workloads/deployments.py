@@ -13,8 +13,8 @@ from raftlog import Output, aio
 from raftlog.client.admin.deployment_problems import deployment_problems
 from raftlog.client.admin.health import Problem
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.work.protocol import Instruction, ProgramReport
 from raftlog.deployment.declaration import Package, Program
-from raftlog.deployment.protocol import Instruction, ProgramReport
 from raftlog.deployment.status import DeploymentStatus
 from raftlog.deployment.supervisor import Supervisor
 from raftlog.record.types import Record

@@ -7,7 +7,7 @@ import pytest
 from raftlog.broker.hosting.disk_forecast import DiskForecast
 from raftlog.client.admin.health import judge
 from raftlog.client.admin.readiness import why_not_ready
-from tests.client.processing.test_status import World
+from tests.processing.test_status import World
 
 GB = 10**9
 

@@ -23,7 +23,7 @@ from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld, begun
 from tests.broker.queues.queue_kit import Worker, put
-from tests.client.queue.queue_world import QueueWorld
+from tests.queues.queue_world import QueueWorld
 
 
 class Watched:

@@ -34,7 +34,7 @@ from simulator.environment.sim_cluster import broker_name
 from simulator.workloads.next_cluster import go_on_elsewhere
 from tests.broker.broker_kit import batch
 from tests.broker.queues.queue_kit import GROUP, Worker, end_transaction
-from tests.client.queue.queue_world import TOPIC, QueueWorld
+from tests.queues.queue_world import TOPIC, QueueWorld
 
 SEGMENT_BYTES = 64 << 10
 VALUE_BYTES = 2_000

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from raftlog.api.extension import cluster_of
 from raftlog.client.admin.health_monitor import HealthMonitor
 from raftlog.client.admin.losses import store_loss
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.extension import cluster_of
 from raftlog.telemetry import catalogue
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 import raftlog
+from raftlog import Log
 from raftlog.client.admin.activity import activity_of
 from raftlog.client.admin.descriptions import GroupDescription
 from raftlog.client.admin.groups import GroupAdmin, Span
 from raftlog.client.admin.health import look_at
-from raftlog.client.log import Log
 from raftlog.testing import LocalCluster
 
 

@@ -8,7 +8,7 @@ import pytest
 from released import unpack
 from waiting import until, until_passes
 
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.testing.local_cluster import LocalCluster
 
 TOPIC = "orders"

@@ -11,7 +11,7 @@ from waiting import PATIENCE_S
 
 from raftlog import Log
 from raftlog.client.cluster import process_client
-from raftlog.client.processing.retries import find_retry_topic, retry_topic_for
+from raftlog.client.work.retries import find_retry_topic, retry_topic_for
 from raftlog.errors import AuthenticationFailed, RecordTooLarge
 from raftlog.net import rpc
 from raftlog.net.connection import RpcConnection

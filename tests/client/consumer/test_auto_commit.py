@@ -14,9 +14,9 @@ import pytest
 from waiting import until
 
 from raftlog import aio
-from raftlog.client.processing.arguments import describe_work
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, ConfigError
+from raftlog.processing.arguments import describe_work
 from raftlog.testing import LocalCluster
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld
 

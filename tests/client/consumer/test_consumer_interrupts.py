@@ -15,8 +15,8 @@ from functools import partial
 import pytest
 from waiting import PATIENCE_S
 
+from raftlog import Log
 from raftlog.client.consumer.sync_consumer import Consumer
-from raftlog.client.log import Log
 from raftlog.errors import Closed, ConcurrentUse
 from raftlog.testing.local_cluster import LocalCluster
 from tests.client.interrupts import Interrupted, Point, Visits, at, interrupt

@@ -12,8 +12,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from waiting import PATIENCE_S
 
+from raftlog import Log
 from raftlog.client.consumer.sync_consumer import Consumer
-from raftlog.client.log import Log
 from raftlog.errors import Closed, ConcurrentUse, GroupNotEmpty, RequestTimeout, UnknownGroup
 from raftlog.record.types import Record, TopicPartition
 from raftlog.testing.local_cluster import LocalCluster

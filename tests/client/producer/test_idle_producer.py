@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.client.extension import cluster_of
+from raftlog.api.extension import cluster_of
 from raftlog.client.producer.producer_identity import IDLE_S
 from tests.client.fake_cluster import TOPIC, SimWorld, lose_answer, lose_request, numbered
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from waiting import PATIENCE_S
 
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.client.producer.sync_producer import Producer
 from raftlog.errors import Closed
 from raftlog.testing.local_cluster import LocalCluster

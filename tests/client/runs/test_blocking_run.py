@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import raftlog
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.errors import Closed, NotPicklable, SerializationError
 from raftlog.testing.local_cluster import LocalCluster
 

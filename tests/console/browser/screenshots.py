@@ -21,7 +21,7 @@ import msgspec
 from waiting import until
 
 import raftlog
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.console.sampler import HOUR_S, RECENT_S, Sampler
 from raftlog.console.series import Series
 from raftlog.console.server import Console

@@ -20,14 +20,14 @@ from typer.testing import CliRunner
 from waiting import PATIENCE_S
 
 import raftlog
+from raftlog import Log
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.admin.descriptions import ClusterDescription, PartitionDescription, TopicDescription
 from raftlog.client.admin.topics import Admin
-from raftlog.client.log import Log
 from raftlog.console.server import Console
-from raftlog.telemetry.visible import visible
 from raftlog.testing import LocalCluster
+from raftlog.util.visible import visible
 from tests.console.browser.pages import Pages
 from tests.telemetry.test_addresses_and_commands import split_by_bash
 

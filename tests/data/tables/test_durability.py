@@ -2,9 +2,9 @@
 
 import pytest
 
+from raftlog.client.work.protocol import VARIABLE
 from raftlog.data.tables.durability import check_durable
 from raftlog.data.tables.parquet import ParquetFolder
-from raftlog.deployment.protocol import VARIABLE
 from raftlog.errors import ConfigError
 
 

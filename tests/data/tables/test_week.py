@@ -15,7 +15,7 @@ import pytest
 import ray
 
 import raftlog
-from raftlog.client.connect import log_of
+from raftlog.api.connect import log_of
 from raftlog.data.tables.parquet_files import ParquetTarget
 from raftlog.data.tables.running import TasksTarget
 from tests.data.tables.lake_kit import Lake

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from raftlog.client.log import Log
+from raftlog import Log
 from raftlog.errors import RaftlogError, TopicExists, UnknownTopic
 from tests.published.client import Client
 from tests.published.plain_clients import value_of

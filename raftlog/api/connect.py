@@ -1,0 +1,394 @@
+"""Implements ``raftlog.start``, ``connect`` and ``shutdown``, which start, find and stop a cluster.
+
+Ray and ``raftlog.actors`` are imported only when one of these functions is called. Connecting with
+``servers`` does not import them at all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import threading
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final, get_args
+from weakref import WeakSet
+
+import msgspec
+
+from raftlog.api.log import Log
+from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
+from raftlog.client.cluster.connections import Connections
+from raftlog.client.cluster.handle import FirstError, process_client_id
+from raftlog.client.cluster.io_thread import io_thread
+from raftlog.client.cluster.options_file import with_options_file
+from raftlog.client.cluster.start_options import StartOptions
+from raftlog.client.cluster.transports import network_for, transport_of
+from raftlog.client.consumer.offsets import check_count, check_timeout
+from raftlog.client.work.gate import is_deployed
+from raftlog.environment import Environment, Transport
+from raftlog.errors import ConfigError, ConnectionLost, NotRunning, RequestTimeout
+from raftlog.net.network import real_runtime
+from raftlog.net.tls import CLUSTER_NAME, trust
+from raftlog.security.credentials import Credentials, check_credentials
+from raftlog.util.names import parse_servers
+from raftlog.util.visible import redact_address
+
+logger = logging.getLogger("raftlog.client")
+
+_LOOKUP_TIMEOUT_S: Final = 2.0
+_SERVERS_ATTEMPTS: Final = 8
+"""How often ``connect`` dials the addresses in ``servers``. A load balancer sends each connection to a random
+broker, and may take a while to notice that one of them is down.
+"""
+_lock = threading.Lock()
+_returned_logs: WeakSet[Log] = WeakSet()
+"""The Logs that ``start`` and ``connect`` have returned to programs in the Ray cluster."""
+_logs: dict[tuple[int, str], Log] = {}
+"""The shared Logs that ``log_of`` returns, keyed by (process id, cluster name)."""
+_keepers: dict[tuple[int, str], Log] = {}
+"""One cached Log per cluster, which serves as a template for the Logs that users get. The key is (process id,
+cluster name). ``connect`` derives new Logs from a template without querying Ray, until one of those Logs is
+closed.
+"""
+_ray_addresses: dict[tuple[int, str], str | None] = {}
+"""The address of the Ray cluster on which each cluster was found, keyed by (process id, cluster name). The
+process may have switched to another Ray cluster since then.
+"""
+
+
+def start(options: StartOptions) -> Log:
+    """Start a cluster on Ray and return a Log for it. See :func:`raftlog.start`."""
+    if is_deployed():  # a program that is still being stopped must not undo ``raftlog shutdown``
+        return connect(None if options.name == "default" else options.name)
+    options = checked_options(options)
+    _check_environment("start", options.name)
+    from raftlog.actors import launch
+
+    bootstrap = launch.start(options)
+    log = _cache_and_open(msgspec.structs.replace(bootstrap, transport=Environment.read().transport))
+    if options.tls is not None:
+        log.alter_security({"tls": "required"})
+    return log
+
+
+def checked_options(options: StartOptions) -> StartOptions:
+    """Complete the options from the options file, and check them."""
+    options = with_options_file(options)
+    _check_options(options)
+    return options
+
+
+def _check_options(options: StartOptions) -> None:
+    """Reject invalid options before Ray is started, and warn about options that are probably mistakes."""
+    if options.tls not in (None, "auto"):
+        raise ConfigError(f"tls must be 'auto' or None, got {options.tls!r}")
+    name: object = options.name
+    if not isinstance(name, str):
+        raise ConfigError(f"name (the first argument, the cluster's name) must be a string, got {name!r}")
+    if options.brokers:
+        check_count(options.brokers, "brokers")
+    check_count(options.brokers_per_node, "brokers_per_node")
+    beyond_recovery = ("new", "ephemeral", "take_over", "cut", "move_archive")
+    if options.recover_only and (other := next(filter(options.is_set, beyond_recovery), None)):
+        raise ConfigError(f"recover_only cannot be combined with {other}")
+    if "/" in name:
+        logger.warning(
+            "%r is used as the cluster's name; if you meant a path or URL, pass it as data_dir or archive",
+            redact_address(name),
+        )
+    if options.ephemeral and options.data_dir and Path(options.data_dir) != Environment.read().data_dir:
+        logger.warning(
+            "an ephemeral cluster keeps nothing in %s: its data is deleted when it stops", options.data_dir
+        )
+
+
+def _check_environment(call: str, name: str) -> None:
+    """Check that ``start`` or ``shutdown`` (named by ``call``) acts on the cluster that ``connect`` would
+    use.
+
+    Environment variables can point ``connect`` to another cluster. For RAFTLOG_CLUSTER, only a warning is
+    logged.
+
+    Raises:
+        ConfigError: RAFTLOG_SERVERS is set.
+    """
+    environment = Environment.read()
+    servers = environment.servers
+    if servers:
+        raise ConfigError(
+            f"RAFTLOG_SERVERS names a cluster at {redact_address(servers)}, but {call}() works only on the "
+            "local Ray cluster",
+            hint="call raftlog.connect() to use that cluster, or unset the variable to use a local one",
+        )
+    if name == "default" != environment.cluster:
+        logger.warning(
+            "%s() acts on cluster 'default', not on %r; RAFTLOG_CLUSTER applies only to connect()",
+            call,
+            environment.cluster,
+        )
+
+
+def connect(
+    name: str | None = None, timeout: float = 30.0, transport: Transport | None = None, *login: Any
+) -> Log:
+    """Connect to a running cluster. See :func:`raftlog.connect`.
+
+    ``login`` holds the remaining positional arguments of :func:`find_as_user`.
+    """
+    bootstrap = find_as_user(name, timeout, transport, *login)
+    if bootstrap is not None:
+        return Log(bootstrap)
+    from raftlog.actors import launch
+
+    name = name or Environment.read().cluster
+    key = os.getpid(), name
+    with _lock:
+        present, address = _keepers.get(key), _ray_addresses.get(key)
+    if (
+        present is not None
+        and not present.closed
+        and address == launch.ray_address()
+        and (transport is None or present.bootstrap.transport == transport)
+        and not _is_outdated(present)
+    ):
+        log = _new_log_from(present)
+    else:
+        log = _cache_and_open(find(name, timeout, transport))
+    if log.bootstrap.transport == "auto":
+        client = log._connected()
+        client.io.call(resolve_transport(client.cluster, timeout))
+    return log
+
+
+def _is_outdated(keeper: Log) -> bool:
+    """Return whether the cached cluster has moved, or has been replaced by a new cluster of the same name.
+
+    Ray is queried only if this process has no open connection to the cluster.
+    """
+    from raftlog.actors import launch
+
+    with _lock:
+        logs = [keeper, *(each for each in _returned_logs if each._keeper is keeper)]
+    if any(each._has_connections() for each in logs):
+        return False
+    try:
+        found = launch.find(keeper.name, _LOOKUP_TIMEOUT_S)
+    except NotRunning:  # keep the cached Log: its handles wait for the cluster to come back
+        return False
+    return (found.cluster_id, found.addresses) != (keeper.cluster_id, keeper.bootstrap.addresses)
+
+
+def find_as_user(
+    name: str | None,
+    timeout: float,
+    transport: Transport | None,
+    servers: str | Iterable[str] | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    token: str | Callable[[], str] | None = None,
+    ca_file: str | Path | None = None,
+) -> Bootstrap | None:
+    """Find the cluster as an external user, verify the login, and return how to reach the cluster.
+
+    Return None if neither the arguments nor the environment specify servers or credentials. The caller is
+    then treated as a trusted program inside the Ray cluster.
+
+    Raises:
+        ConfigError, AuthenticationFailed, ConnectionLost, RequestTimeout: See :func:`raftlog.connect`.
+    """
+    if check_timeout(timeout) is None:
+        raise ConfigError("timeout must be the number of seconds allowed for finding the cluster, got None")
+    environment = Environment.read()
+    is_user = password is not None or ca_file is not None
+    if servers is None and environment.servers:
+        servers = environment.servers
+        warn_of_unused_name(name, environment)
+    if user is None and password is None and token is None:
+        token = environment.token
+    if token is None:
+        user = environment.user if user is None else user
+        password = environment.password if password is None else password
+    if servers is None and user is None and token is None:
+        if not is_user:
+            return None
+        raise ConfigError(
+            "password= and ca_file= require servers= or user= as well: pass one of these, or omit "
+            "password= and ca_file="
+        )
+    check_credentials(user, password, token)
+    authority = _read_ca_certificate(ca_file or environment.ca_file)
+    credentials = Credentials(user or "", password or "", _token_as_key(token), authority)
+    if servers is None:
+        found = find(name or environment.cluster, timeout, transport)
+        if authority is None:
+            from raftlog.security.authority import Authority
+
+            own = Authority(found.secret).certificate
+            credentials = msgspec.structs.replace(credentials, authority=own, server_name=CLUSTER_NAME)
+        found = msgspec.structs.replace(found, secret=b"", credentials=credentials)
+    else:
+        addresses = parse_servers(servers)
+        if transport not in (None, "streams"):
+            raise ConfigError(f"transport={transport!r} needs Ray and cannot be combined with servers=")
+        known = name or ",".join(f"{host}:{port}" for host, port in addresses)
+        found = Bootstrap(known, "", b"", addresses, credentials=credentials)
+    cluster_id = io_thread().call(reach(found, timeout))
+    return msgspec.structs.replace(found, cluster_id=cluster_id)
+
+
+def warn_of_unused_name(name: str | None, environment: Environment) -> None:
+    """Warn if the caller named a cluster that will be ignored because RAFTLOG_SERVERS takes precedence."""
+    if environment.servers and name not in (None, "default", environment.cluster):
+        logger.warning(
+            "the cluster name %r is ignored, because RAFTLOG_SERVERS selects the cluster at %s",
+            name,
+            redact_address(environment.servers),
+        )
+
+
+def _token_as_key(token: Any) -> Any:
+    """Return a login token, or a callable that provides tokens, in a form that can be part of a dict key.
+
+    A callable object that provides tokens may be unhashable, but its bound ``__call__`` method is hashable.
+    """
+    return token if isinstance(token, Hashable) else token.__call__
+
+
+def _read_ca_certificate(ca_file: str | Path | None) -> bytes | None:
+    if ca_file is None:
+        return None
+    try:
+        authority = Path(ca_file).read_bytes()
+        trust(authority)
+    except ValueError as error:
+        raise ConfigError(f"ca_file={str(ca_file)!r} contains no valid certificates in PEM format") from error
+    except OSError as error:
+        raise ConfigError(f"ca_file={str(ca_file)!r} cannot be read: {error.strerror}") from error
+    return authority
+
+
+async def reach(bootstrap: Bootstrap, timeout: float) -> str:
+    """Connect and log in to any of the bootstrap brokers, and return the cluster id.
+
+    Raises:
+        ConnectionLost, RequestTimeout: No broker responds.
+        AuthenticationFailed, IncompatibleVersion: The cluster rejects this client.
+    """
+    runtime = replace(real_runtime(), network=network_for(bootstrap))
+    connections = Connections(runtime, bootstrap, process_client_id(), None, lambda: None)
+    try:
+        deadline = asyncio.get_running_loop().time() + timeout
+        failures: list[ConnectionLost | RequestTimeout] = []
+        for _ in range(_SERVERS_ATTEMPTS if bootstrap.servers else 1):
+            try:
+                return (await connections.any(deadline=deadline)).peer.cluster_id
+            except ConnectionLost as error:
+                failures.append(error)
+            except RequestTimeout as error:
+                failures.append(error)
+                break
+        raise failures[0]
+    finally:
+        await connections.close()
+
+
+async def resolve_transport(cluster: ClusterClient, timeout: float) -> None:
+    """Resolve the "auto" transport to streams or actor calls, by connecting to any broker.
+
+    Raises:
+        ConnectionLost: No broker can be reached with either transport.
+    """
+    if transport_of(cluster.runtime.network) == "auto":
+        await cluster.metadata([], timeout=timeout)
+
+
+def find(name: str, timeout: float, transport: Transport | None = None) -> Bootstrap:
+    """Find a running cluster through Ray.
+
+    Raises:
+        NotRunning: No cluster of that name is running.
+        ConfigError: ``transport`` is not a valid transport.
+    """
+    from raftlog.actors import launch
+
+    if transport is None:
+        transport = Environment.read().transport
+    elif transport not in get_args(Transport):
+        raise ConfigError(f"transport must be one of {', '.join(get_args(Transport))}, got {transport!r}")
+    try:
+        return msgspec.structs.replace(launch.find(name, timeout), transport=transport)
+    except NotRunning as error:
+        if not re.search(r":\d+$", str(name)):
+            raise
+        hint = "the first argument is a cluster name; pass addresses as servers= (--servers)"
+        raise type(error)(error.message, **error.details | {"hint": hint}) from error
+
+
+def shutdown(name: str = "default", force: bool = False) -> None:
+    """Stop a cluster and close this process's Logs for it. See :func:`raftlog.shutdown`."""
+    if is_deployed():
+        raise ConfigError(
+            "a deployed program cannot shut down a cluster", hint="use `raftlog shutdown` instead"
+        )
+    _check_environment("shutdown", name)
+    from raftlog.actors import launch
+
+    launch.stop(name, force, (process_client_id(),))
+    with _lock:
+        key = os.getpid(), name
+        logs = [each for each in _returned_logs if each.name == name]
+        logs += filter(None, (_logs.pop(key, None), _keepers.pop(key, None)))
+    first = FirstError()
+    for log in logs:
+        with first:
+            log.close()
+    first.reraise()
+
+
+def _cache_and_open(bootstrap: Bootstrap) -> Log:
+    """Remember how to reach a cluster that was just found through Ray, and return a new Log for it."""
+    from raftlog.actors import launch
+
+    key, address = (os.getpid(), bootstrap.name), launch.ray_address()
+    with _lock:
+        keeper = _keepers.get(key)
+        if keeper is None or keeper.closed or keeper.bootstrap != bootstrap:
+            keeper = _keepers[key] = Log(bootstrap)
+        _ray_addresses[key] = address
+    return _new_log_from(keeper)
+
+
+def _new_log_from(keeper: Log) -> Log:
+    """Create a private Log for the caller, and register it so that ``shutdown`` closes it."""
+    log = keeper._derive()
+    with _lock:
+        _returned_logs.add(log)
+    return log
+
+
+def log_of(bootstrap: Bootstrap) -> Log:
+    """Return the Log for this cluster that raftlog's internal tasks share within this process."""
+    key = os.getpid(), bootstrap.name
+    with _lock:
+        present = _logs.get(key)
+        if (
+            present is None
+            or present.closed
+            or present.cluster_id != bootstrap.cluster_id
+            or present.bootstrap.transport != bootstrap.transport
+        ):
+            present = _logs[key] = Log(bootstrap)
+        return present
+
+
+def _after_fork_in_child() -> None:
+    global _lock
+    _lock = threading.Lock()  # another thread may have held the lock at the time of the fork
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork_in_child)

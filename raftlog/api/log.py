@@ -1,0 +1,731 @@
+"""``raftlog.Log``: creates a cluster's producers and consumers, and manages its topics, groups and
+transactions."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Coroutine, Iterable
+from datetime import datetime
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack
+
+from raftlog.client.admin.descriptions import (
+    BrokerDescription,
+    ClusterDescription,
+    GroupDescription,
+    PartitionDescription,
+    TopicDescription,
+)
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.queues import WORKERS
+from raftlog.client.admin.sync_methods import AllMethods, BlockingMethods
+from raftlog.client.cluster.cluster_client import Bootstrap
+from raftlog.client.cluster.handle import leaving
+from raftlog.client.cluster.process_client import ProcessClient
+from raftlog.client.cluster.transports import transport_of
+from raftlog.client.runs import RETENTION_MS
+from raftlog.client.settings import (
+    ConsumerSettings,
+    ProcessSettings,
+    ProducerSettings,
+    QueueSettings,
+    documents_settings,
+)
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.errors import Closed
+from raftlog.restoring.methods import RestoreAdmin
+from raftlog.restoring.results import OnProgress, RestoredTopic, RewoundGroup
+from raftlog.util.names import flatten_topic_names, validate_topic_name
+
+if TYPE_CHECKING:
+    from raftlog.actors.processors import ActorProcessing
+    from raftlog.client.consumer.sync_consumer import Consumer
+    from raftlog.client.consumer.sync_table import Table
+    from raftlog.client.producer.sync_producer import Producer
+    from raftlog.client.runs.sync_run import Run
+    from raftlog.client.work.work import Work
+    from raftlog.config import QueueConfig
+    from raftlog.processing.caller import Caller
+    from raftlog.processing.outcome import Processing
+    from raftlog.processing.stages import PlannedStage
+    from raftlog.processing.sync_processing import ThreadProcessing
+    from raftlog.queues.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
+    from raftlog.queues.sync_queue import Queue
+    from raftlog.queues.task_admin import TaskAdmin, TaskDetails, Unfinished
+    from raftlog.record.value_types import ReadT, ValueT
+    from raftlog.regrouping import Source
+    from raftlog.serde import Serde
+    from raftlog.util.units import Span
+
+__all__ = [
+    "Bootstrap",
+    "BrokerDescription",
+    "ClusterDescription",
+    "GroupDescription",
+    "Log",
+    "PartitionDescription",
+    "TopicDescription",
+]
+
+T = TypeVar("T")
+
+
+@pickled_under_original_path
+class Log(BlockingMethods):
+    """A blocking client for one cluster, as returned by :func:`raftlog.connect` and :func:`raftlog.start`.
+
+    A Log is thread-safe and can be pickled. The pickle holds the cluster's name and addresses, and each
+    process opens its own connections, even after a fork. You can therefore pass a Log to Ray tasks and
+    actors, and create producers and consumers there.
+
+    Args:
+        bootstrap: How to reach the cluster.
+    """
+
+    def __init__(self, bootstrap: Bootstrap) -> None:
+        self._bootstrap = bootstrap
+        self._closed = False
+        self._clients: dict[int, ProcessClient] = {}
+        """The client of each process, keyed by process id and created on first use. No lock guards this dict,
+        because a signal handler may use the Log while the interrupted thread would be holding the lock.
+        """
+        self._keeper: Log | None = None
+        """The Log that inherits this Log's connections if it is garbage-collected without being closed. See
+        :meth:`_derive`.
+        """
+        self._is_unpickled = False
+        """True if this Log came from a pickle, as in a Ray task. Such Logs reuse each other's connections."""
+
+    @property
+    def name(self) -> str:
+        """The cluster's name."""
+        return self._bootstrap.name
+
+    @property
+    def cluster_id(self) -> str:
+        """The cluster's id, which stays the same for as long as the cluster's data exists."""
+        return self._bootstrap.cluster_id
+
+    @property
+    def bootstrap(self) -> Bootstrap:
+        """The addresses and credentials with which the cluster is reached."""
+        return self._bootstrap
+
+    @property
+    def transport(self) -> str:
+        """The transport by which this process reaches the brokers: "streams" or "actor".
+
+        After unpickling or a fork, the value can be "auto" until the first connection shows which transport
+        works.
+        """
+        return transport_of(self._connected().cluster.runtime.network)
+
+    @property
+    def closed(self) -> bool:
+        """Whether the Log was closed."""
+        return self._closed
+
+    def __repr__(self) -> str:
+        return f"<raftlog.Log of cluster {self.name!r}{' (closed)' if self._closed else ''}>"
+
+    def __reduce__(self) -> tuple[type[Log], tuple[Bootstrap], dict[str, bool]]:
+        # The flag is not a constructor argument, so that older releases can still load the pickle.
+        return Log, (self._bootstrap,), {"_is_unpickled": True}
+
+    # -- handles ---------------------------------------------------------------------------------------------
+
+    @documents_settings(ProducerSettings)
+    def producer(self, **settings: Unpack[ProducerSettings]) -> Producer:
+        """Create a producer. Use it in a ``with`` block, which flushes and closes it on exit.
+
+        Args:
+            settings: See below. Kafka's dotted names work too, as in ``log.producer(**{"linger.ms": 0})``.
+
+        Raises:
+            ConfigError: Settings are unknown, out of range, or contradict each other.
+        """
+        # imported here because programs that only list topics need neither the record codec nor pydantic
+        from raftlog.client.producer.sync_producer import Producer
+        from raftlog.config import ProducerConfig
+
+        config = ProducerConfig.model_validate(settings)
+        client = self._connected()
+        producer = Producer(self, client, config)
+        client.handles.add(producer)
+        return producer
+
+    @documents_settings(ConsumerSettings)
+    def consumer(
+        self, *topics: str | Iterable[str], **settings: Unpack[ConsumerSettings[ReadT]]
+    ) -> Consumer[ReadT]:
+        """Create a consumer.
+
+        By default the consumer reads all partitions of ``topics``, including those that are added later. With
+        ``group=`` it reads its share of them, and with ``assign=`` it reads only the given partitions.
+
+        A group resumes at its committed offsets. Offsets are committed only when you call
+        :meth:`Consumer.commit`, unless you set ``auto_commit=True``, which commits processed records
+        automatically.
+
+        Args:
+            topics: Topic names, or lists of them.
+            settings: See below. ``assign`` is a list of (topic, partition) pairs.
+
+        Raises:
+            ConfigError: Settings are unknown, out of range, or contradict each other.
+            UnknownTopic, UnknownPartition: The topic or partition does not exist.
+        """
+        from raftlog.client.consumer.sync_consumer import Consumer
+        from raftlog.config import ConsumerConfig
+
+        config = ConsumerConfig.model_validate(settings)
+        client = self._connected()
+        consumer = Consumer(self, client, flatten_topic_names(topics), config)
+        client.handles.add(consumer)
+        return consumer
+
+    @documents_settings(ProcessSettings)
+    def process(
+        self,
+        source: Source,
+        sink: str | None,
+        group: str,
+        fn: Callable[..., Any],
+        workers: int | tuple[int, int] = 1,
+        until: Literal["end", "drain"] | None = None,
+        **settings: Unpack[ProcessSettings],
+    ) -> Processing:
+        """Start a background loop that consumes, transforms, produces and commits.
+
+        ``fn(record)`` returns the outputs for a record: None, bytes (a value, which keeps the input record's
+        key), an ``Output``, or several of these. If ``fn`` returns anything else, such as a string, the
+        worker stops at that record and ``wait()`` raises InvalidRecord, unless ``value_serializer`` is set.
+
+        If ``fn`` raises, it is called again. A record that keeps failing while others succeed goes to a
+        dead-letter topic, with ``dead.*`` headers that give the reason. If all records fail, the worker waits
+        with backoff until ``fn`` works again, or with ``until`` for a minute. ``fn`` may also raise
+        :class:`raftlog.RetryLater`. With ``on_error="raise"`` the worker stops at the first record that fails
+        all its retries.
+
+        With ``semantics="exactly-once"``, the default, one transaction commits the outputs, the dead letters
+        and the group's offsets together. Readers of committed records therefore see each result exactly once,
+        no matter which process fails or when. "at-least-once" commits the offsets after the outputs are
+        written. "at-most-once" commits them before ``fn`` is called, and retries ``fn`` only if ``retries``
+        is set.
+
+        With ``order="none"`` the workers share records instead of partitions, like the workers of a
+        :meth:`queue`. There can then be more workers than partitions, and no record waits behind a slow one.
+        With ``order="key"`` the records of each key are processed one at a time, in order. If ``fn`` sets
+        ``record.result``, :meth:`Queue.result` returns that value.
+
+        Args:
+            source: The topic or topics to read. A :func:`raftlog.regroup` may stand for any of them.
+            sink: The default topic for outputs. If it is None, every output must name its topic.
+            group: The consumer group. All workers of the group share the source's partitions.
+            fn: Called with one :class:`raftlog.Record`, or with a list of them if ``batch_size`` is set. It
+                runs on a dedicated thread, and may be ``async``. If it is a class that defines ``__call__``,
+                each worker constructs it once, before it joins the group.
+            workers: The number of workers. A single worker runs in this process. Several workers run as Ray
+                actors, so ``fn`` must be picklable. With a pair (min, max), the number of actors follows the
+                load, and each reserves a CPU.
+            until: Pass "end" to stop once the records that exist now are processed. Each worker stops when
+                its share is done, or immediately if it gets no partitions. With None the workers run until
+                they are stopped. "drain" is like "end", but then closes all windows for good.
+            settings: See below.
+
+        Returns:
+            A handle with ``wait()``, ``stop()`` and ``stats``. Leaving its ``with`` block stops the workers.
+
+        Raises:
+            ConfigError: Settings are unknown, out of range, or contradict each other.
+        """
+        from raftlog.processing.arguments import actor_range
+        from raftlog.processing.pipeline import PipelineProcessing
+        from raftlog.processing.stages import plan_stages
+
+        actors, is_pool = actor_range(workers), isinstance(workers, tuple | list)
+        stages = plan_stages(source, sink, group, fn, until, settings, actors=actors, is_autoscaled=is_pool)
+        if len(stages) == 1:
+            return self._start_stage(stages[0], actors, is_pool)
+        return PipelineProcessing(
+            self._connected(), stages, lambda stage: self._start_stage(stage, actors, is_pool)
+        )
+
+    def _start_stage(
+        self, stage: PlannedStage, actors: tuple[int, int] | None, is_pool: bool
+    ) -> ThreadProcessing | ActorProcessing:
+        from raftlog.processing.arguments import warn_if_actor_options
+        from raftlog.processing.caller import Caller
+
+        work, fn = stage
+        client = self._connected()
+        if actors is None:
+            warn_if_actor_options(work)
+            return self._start_work(work, Caller(fn, work, may_use_loop=False))
+        from raftlog.actors.processors import ActorProcessing
+
+        processing = ActorProcessing(self, work, fn, actors, reserves_cpu=is_pool)
+        if is_pool:  # a pool cannot scale without this Log, whereas a fixed number of actors outlives it
+            client.handles.add(processing)
+        return processing
+
+    def _start_work(self, work: Work, caller: Caller, *, is_in_pool: bool = False) -> ThreadProcessing:
+        """Start one worker in this process."""
+        from raftlog.processing.sources.task_source import source_for
+        from raftlog.processing.sync_processing import ThreadProcessing
+
+        client = self._connected()
+        processing = ThreadProcessing(self, client, work, caller, source_for, is_in_pool=is_in_pool)
+        client.handles.add(processing)
+        return processing
+
+    @documents_settings(QueueSettings)
+    def queue(self, topic: str, **settings: Unpack[QueueSettings[ReadT]]) -> Queue[ReadT]:
+        """Use a topic as a task queue, in which each record is delivered to one worker at a time until it is
+        done.
+
+        Any producer can add tasks, and any number of workers can take them, regardless of the number of
+        partitions::
+
+            queue = log.queue("videos")
+            task_id = queue.put(b"cat.mp4")
+            for task in queue:                  # in as many processes as you like
+                with task:
+                    task.result = render(task.value)
+            queue.result(task_id)               # from any process
+
+        Args:
+            topic: The name of an existing topic.
+            settings: See below.
+
+        Raises:
+            ConfigError: Settings are unknown or out of range.
+            UnknownTopic: The topic does not exist.
+        """
+        from raftlog.config import QueueConfig
+
+        return self._queue(topic, QueueConfig.model_validate(settings))
+
+    def _queue(self, topic: str, config: QueueConfig) -> Queue:
+        from raftlog.queues.sync_queue import Queue
+
+        client = self._connected()
+        self._call(client.cluster.topic(validate_topic_name(topic), timeout=CALL_TIMEOUT_S))
+        queue = Queue(self, client, topic, config)
+        client.handles.add(queue)
+        return queue
+
+    def table(
+        self, topic: str, *, value_deserializer: Any = None, key_serde: Serde[Any] | None = None
+    ) -> Table:
+        """Return a read-only mapping from each key of a topic to its newest value, which stays up to date::
+
+            prices = log.table("prices", value_deserializer=raftlog.serde.json)
+            prices[b"tea"]
+
+        Tables are designed for compacted topics (``cleanup_policy="compact"``), but work with any topic. If
+        the topic has retention, a long-running table may still contain keys whose records have been deleted.
+
+        Each process that uses the table holds all keys and their newest values in memory. Nothing is loaded
+        before the first use.
+
+        Args:
+            topic: The topic's name.
+            value_deserializer: As for :meth:`consumer`, but called on each lookup. If it is None, values are
+                bytes.
+            key_serde: An object with ``serialize`` and ``deserialize``, such as ``raftlog.serde.string``. It
+                must serialize a key to the same bytes as the producers do. If it is None, keys are bytes.
+
+        Raises:
+            UnknownTopic: The topic does not exist.
+            ConfigError: An argument has the wrong type.
+        """
+        from raftlog.client.consumer.sync_table import Table
+
+        table = Table(self, validate_topic_name(topic), value_deserializer, key_serde)
+        self._call(self._connected().cluster.topic(topic, timeout=CALL_TIMEOUT_S))
+        return table
+
+    def state(
+        self,
+        group: str,
+        *,
+        windows: bool = False,
+        serde: Serde[Any] | None = None,
+        key_serde: Serde[Any] | None = None,
+    ) -> Table:
+        """Return a read-only mapping from each key of a pipeline to its committed state, which stays up to
+        date::
+
+            counts = log.state("count")
+            counts.get(b"7", 0)
+
+        The result is a table like those of :meth:`table`, so each process that uses it holds the pipeline's
+        whole state in memory. It shows all changes that a transaction made to a key, or none of them.
+
+        Args:
+            group: The ``group`` of a :meth:`process` call with state or windows.
+            windows: Pass True if the pipeline runs a window of ``raftlog.windows``. A key's value is then the
+                list of its open windows, each a dict with ``start``, ``end`` and ``value``.
+            serde: The ``serde`` of the pipeline's ``State`` or window, if it has one.
+            key_serde: As for :meth:`table`.
+
+        Raises:
+            UnknownTopic: No pipeline with state has run in this group yet.
+            ConfigError: An argument has the wrong type. The first use of the table also raises this error if
+                ``windows`` does not fit the pipeline, or if the pipeline runs a join of ``raftlog.joins``.
+        """
+        from raftlog.processing.state_table import StateFormat, StateTable
+
+        table = StateTable(self, StateFormat(group, windows, serde, key_serde))
+        self._call(self._connected().cluster.topic(table.topic, timeout=CALL_TIMEOUT_S))
+        return table
+
+    def run(
+        self, name: str, serde: Serde[ValueT] | None = None, *, retention_ms: Span | None = RETENTION_MS
+    ) -> Run[ValueT]:
+        """Start a durable multi-step run, or resume it where an earlier program stopped::
+
+            with log.run("nightly-2026-12-22") as run:
+                rows = run.step("load", load, day)
+                run.step("report", report, rows)
+
+        The result of each finished step is stored in the run's topic, whose name is ``raftlog.runs.``
+        followed by the run's name. The next program that opens the run gets the stored result instead of
+        repeating the step. Only the program that opened the run most recently owns it, and steps of earlier
+        programs are no longer recorded.
+
+        Args:
+            name: The run's name, 1 to 200 characters long.
+            serde: Serializes the steps' results, for example ``raftlog.serde.pydantic(Report)``. The default
+                is JSON. Results must be smaller than the topic's ``max_message_bytes``, so keep large ones in
+                files.
+            retention_ms: All results are deleted once no program has had the run open for this time. The
+                default is 30 days and the minimum is one minute. None keeps them forever. A run keeps the
+                value with which it was first started.
+
+        Raises:
+            ConfigError: The name or the retention is invalid.
+            PermissionDenied: The user is not allowed to create, read, write or delete the run's topic, or to
+                use its transactional id, which is ``raftlog.runs/`` followed by the run's name.
+        """
+        from raftlog.client.runs.sync_run import Run
+        from raftlog.serde import json
+
+        client = self._connected()
+        run = Run(self, client, name, serde or json, retention_ms)
+        client.handles.add(run)
+        return run
+
+    # -- single tasks ----------------------------------------------------------------------------------------
+
+    def tasks(
+        self,
+        topic: str,
+        group: str = WORKERS,
+        *,
+        state: Unfinished | None = None,
+        limit: int = 100,
+        after: str | None = None,
+    ) -> list[TaskDetails]:
+        """List the unfinished tasks of a queue, by partition and oldest first.
+
+        This method reads the topic from the oldest unfinished task until it has found enough tasks.
+
+        Args:
+            topic: The queue's topic.
+            group: The group of the queue's workers.
+            state: List only the tasks in this state: "waiting", "delayed" or "running".
+            limit: The maximum number of tasks to return.
+            after: To get the next page, the id of the last task of the previous page.
+
+        Raises:
+            ConfigError, UnknownTopic, UnknownQueue, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._tasks(topic, group, None).some(state, limit, after))
+
+    def describe_task(
+        self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
+    ) -> TaskDetails:
+        """Describe a task: its record and state, and its progress, result or dead letter.
+
+        Args:
+            topic: The queue's topic.
+            task_id: The id that ``put`` returned.
+            group: The group of the queue's workers.
+            source: The dead-letter topic, as for :meth:`dead_letters`.
+
+        Raises:
+            UnknownTask, UnknownTopic, UnknownQueue, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._tasks(topic, group, source).one(task_id))
+
+    def retry_task(self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None) -> str:
+        """Enqueue a finished task again, and return the id of the new task.
+
+        If the task failed, this retries its dead letter, which is possible only once. Otherwise each call
+        enqueues another copy. The arguments are those of :meth:`describe_task`.
+
+        Raises:
+            ConfigError: The task has not finished.
+            UnknownTask: The task does not exist, or its record or dead letter is gone.
+        """
+        return self._call(self._tasks(topic, group, source).retry(task_id))
+
+    def remove_task(
+        self, topic: str, task_id: str, group: str = WORKERS, *, source: str | None = None
+    ) -> bool:
+        """Cancel an unfinished task, or remove the dead letter of a failed task.
+
+        Return False if there was nothing to cancel or remove. The arguments are those of
+        :meth:`describe_task`.
+        """
+        return self._call(self._tasks(topic, group, source).remove(task_id))
+
+    def run_schedule(self, topic: str, name: str) -> str:
+        """Enqueue one task of a schedule now, and return the task's id. The regular times are not affected.
+
+        With ``order="key"``, the task does not overlap with the schedule's other tasks.
+
+        Raises:
+            ConfigError: The topic has no schedule of this name.
+            PermissionDenied: The user may not both read and write the topic.
+            UnknownTopic, ConnectionLost, RequestTimeout, DeliveryTimeout.
+        """
+        from raftlog.queues.schedule_runs import run_schedule
+
+        return self._call(run_schedule(self._connected().cluster, topic, name))
+
+    def _tasks(self, topic: str, group: str, source: str | None) -> TaskAdmin:
+        from raftlog.queues.task_admin import TaskAdmin
+
+        return TaskAdmin(self._connected().cluster, topic, group, source)
+
+    # -- dead letters ----------------------------------------------------------------------------------------
+
+    def dead_letters(
+        self,
+        topic: str,
+        *,
+        source: str | None = None,
+        limit: int = 100,
+        after: str | None = None,
+        group: str | None = None,
+    ) -> list[DeadLetter]:
+        """List a topic's dead letters, oldest first, excluding those that were retried or removed.
+
+        Args:
+            topic: The queue's topic, or the source topic of :meth:`process`.
+            source: The dead-letter topic. The default is the queue's name followed by ``.dead``.
+            limit: The maximum number of dead letters to return.
+            after: To get the next page, the id of the last dead letter of the previous page.
+            group: List only the dead letters of this group.
+
+        Raises:
+            ConfigError, UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._dead_letter_admin(topic, source, group).some(limit, after))
+
+    def describe_dead_letter(self, topic: str, letter: str, *, source: str | None = None) -> DeadLetter:
+        """Describe the dead letter whose id is ``letter``. See :meth:`dead_letters`.
+
+        Raises:
+            UnknownTask: The dead letter does not exist, or was retried or removed.
+            ConfigError, UnknownTopic, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._dead_letter_admin(topic, source).one(letter))
+
+    def retry_dead_letters(
+        self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None
+    ) -> list[LetterOutcome]:
+        """Run dead letters again.
+
+        A dead letter of :meth:`process` runs again in its own group, and no other reader of the topic sees
+        it. A queue's dead letter is put back into the topic as a new task, which is due immediately and
+        starts with no failed attempts.
+
+        Each dead letter is enqueued only once, even if several callers retry it concurrently. The move is
+        atomic: after an error or an interrupt, each dead letter has either become a task or is still a dead
+        letter.
+
+        Args:
+            topic: The queue's topic, or the source topic of :meth:`process`.
+            letters: The ids of the dead letters, or "all".
+            source: The dead-letter topic, as for :meth:`dead_letters`.
+            group: Select only the dead letters of this group.
+
+        Returns:
+            One outcome per dead letter, with either the id of the new ``task`` or a ``refusal``. A refusal
+            means that the record is no longer a dead letter, or says why it cannot be retried.
+
+        Raises:
+            ConfigError, UnknownTopic, NeedsUpgrade, ConnectionLost, RequestTimeout.
+        """
+        return self._call(self._dead_letter_admin(topic, source, group).finish(letters, retry=True))
+
+    def remove_dead_letters(
+        self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None
+    ) -> list[LetterOutcome]:
+        """Discard dead letters. Their records stay in the dead-letter topic until retention deletes them.
+
+        The arguments, result and errors are those of :meth:`retry_dead_letters`.
+        """
+        return self._call(self._dead_letter_admin(topic, source, group).finish(letters, retry=False))
+
+    def _dead_letter_admin(self, topic: str, source: str | None, group: str | None = None) -> DeadLetterAdmin:
+        from raftlog.queues.dead_letter_admin import DeadLetterAdmin
+
+        return DeadLetterAdmin(self._connected().cluster, topic, source, group)
+
+    # -- closing ---------------------------------------------------------------------------------------------
+
+    def restore_topic(
+        self,
+        name: str,
+        point: str | int | datetime | None = None,
+        *,
+        new_name: str | None = None,
+        dry_run: bool = False,
+        on_progress: OnProgress | None = None,
+    ) -> RestoredTopic:
+        """Restore a topic from the archive, with its settings and the positions of its groups.
+
+        This process copies the records, so it needs access to the archive's store. The topic cannot be used
+        until it is complete. If the call is interrupted, repeat it. See docs/UNDO.md.
+
+        Args:
+            name: The name that the topic had.
+            point: A point's name, number or time. The default is the last point before the deletion.
+            new_name: Restore a copy with this name, and change no group.
+            dry_run: Only return the plan.
+            on_progress: Is called with the numbers of copied records and of all records. It must not block.
+
+        Raises:
+            DataNotFound, UnknownTopic: No such point has the topic.
+            TopicExists: The name is in use.
+            GroupNotEmpty: A pipeline with state that read the topic is still running.
+            ConfigError: There is no archive, or the topic is a task queue or a part of a pipeline.
+            PermissionDenied: The user is not an administrator.
+            NeedsUpgrade, ArchiveUnavailable, ArchiveRefused, DamagedData, RequestTimeout.
+        """
+        admin = RestoreAdmin(self._connected().cluster)
+        return self._call(
+            admin.restore_topic(name, point, new_name=new_name, dry_run=dry_run, on_progress=on_progress)
+        )
+
+    def rewind_group(
+        self,
+        group: str,
+        point: str | int | datetime,
+        *,
+        dry_run: bool = False,
+        on_progress: OnProgress | None = None,
+    ) -> RewoundGroup:
+        """Take a stopped group back to a point: its offsets, its state, and all its stages of ``regroup``.
+
+        The present is marked first, so a rewind to the result's ``undo`` reverses the call. Outputs are not
+        taken back. If the call is interrupted, repeat it. See docs/UNDO.md.
+
+        Args:
+            group: The group's name.
+            point: A point's name, number or time.
+            dry_run: Only return the plan.
+            on_progress: Is called with the numbers of copied records and of all records. It must not block.
+
+        Raises:
+            DataNotFound, UnknownGroup: No such point has the group.
+            GroupNotEmpty: A worker is running.
+            OffsetOutOfRange, UnknownTopic: A source no longer has the records since the point.
+            ConfigError: There is no archive, or the group reads a task queue.
+            PermissionDenied: The user is not an administrator.
+            NeedsUpgrade, ArchiveUnavailable, ArchiveRefused, DamagedData, RequestTimeout.
+        """
+        admin = RestoreAdmin(self._connected().cluster)
+        return self._call(admin.rewind_group(group, point, dry_run=dry_run, on_progress=on_progress))
+
+    def close(self) -> None:
+        """Flush and close this Log's producers in this process, then close its consumers and its connections.
+
+        Closing twice does nothing. Other Logs for the same cluster are not affected.
+
+        Raises:
+            DeliveryFailed: A producer could not deliver all records. The other producers are still flushed.
+        """
+        self._closed = True
+        pid = os.getpid()
+        client = self._clients.get(pid)
+        try:
+            if client is not None:
+                client.close()
+                self._clients.pop(pid, None)  # done last, so that close() can be repeated after an interrupt
+        finally:
+            keeper, self._keeper = self._keeper, None
+            if keeper is not None:
+                keeper.close()  # closes only the spare connections that no Log is using
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with leaving(error):
+            self.close()
+
+    def __del__(self) -> None:
+        was_closed = getattr(self, "_closed", True)  # an interrupted close() leaves a half-closed client
+        self._closed = True  # the garbage collector may finalise a keeper Log before the Logs derived from it
+        pid = os.getpid()
+        client = getattr(self, "_clients", {}).pop(pid, None)
+        if client is None:
+            return
+        keeper = self._keeper
+        if self._is_unpickled and not was_closed:
+            client.release()
+        elif keeper is None or keeper.closed or keeper._clients.setdefault(pid, client) is not client:
+            client.close_soon()
+
+    def _derive(self) -> Log:
+        """Create an independent Log for the same cluster, reusing the connections of a garbage-collected one.
+
+        Ray tasks that each call ``connect`` and never close the Log therefore connect only once per process.
+        This Log (the keeper) only holds the spare connections in between, and is never used for requests
+        itself.
+        """
+        log, pid = Log(self._bootstrap), os.getpid()
+        log._keeper = self
+        client = self._clients.pop(pid, None)
+        if client is not None:
+            log._clients[pid] = client
+        return log
+
+    def _connected(self) -> ProcessClient:
+        if self._closed:
+            raise Closed("the Log is closed")
+        pid = os.getpid()
+        client = self._clients.get(pid)
+        if client is None:
+            obtain = ProcessClient.reuse_or_create if self._is_unpickled else ProcessClient
+            obtained = obtain(self._bootstrap)
+            client = self._clients.setdefault(pid, obtained)
+            if client is not obtained:  # another thread was faster
+                obtained.close_soon()
+            if self.closed:  # another thread or a signal handler closed the Log in the meantime
+                self.close()
+                raise Closed("the Log is closed")
+        return client
+
+    def _has_connections(self) -> bool:
+        """Return whether this Log currently has an open connection to a broker in this process."""
+        client = self._clients.get(os.getpid())
+        links = () if client is None else list(client.cluster.connections.links.values())
+        return any(link.open() for link in links)
+
+    def _admin(self) -> AllMethods:
+        return AllMethods(self._connected().cluster)
+
+    def _call(self, work: Coroutine[Any, Any, T]) -> T:
+        return self._connected().io.call(work)
+
+
+register_original_path(__name__)

@@ -1,0 +1,255 @@
+"""Builds dead letters and manages dead-letter topics.
+
+A *dead letter* is a copy of a record for which the user's function keeps raising, with headers that say why.
+
+It must be possible to dead-letter any record, since a rejection by the dead-letter topic would stop every
+worker that reaches that record. If a dead letter is too large, the topic's size limit is therefore raised. If
+that is not enough, the dead letter stores only the record's location.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient, raise_if_denied
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
+from raftlog.client.work.work import Output
+from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
+from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER
+from raftlog.record.types import Headers, Record
+from raftlog.util.names import name_with_suffix
+from raftlog.util.visible import redact_secrets
+
+log = logging.getLogger("raftlog.client")
+
+ERROR_CHARS_MAX: Final = 1_000
+"""Maximum length of the error text in a dead letter. Some errors quote the entire record."""
+EXTRA_BYTES: Final = 16 << 10
+"""Allowance for the headers that make a dead letter larger than its original record."""
+PROCESSOR_HEADER: Final = "dead.kind", b"processor"
+"""Marks a dead letter of ``log.process``, which is retried in its group only. Release 1.1 omits it."""
+TIMER_OFFSET: Final = -1
+"""The offset of the record that stands for a timer, in an item and in a dead letter."""
+TIMER_HEADER: Final = "dead.timer"
+"""Says in the dead letter of a timer whether it is that of a "function", a "window" or a "join"."""
+_FIRST_ADDED_HEADER: Final = "dead.topic"
+_LEFT_OUT: Final = "dead.left_out"
+_AUTO_REPLICAS: Final = 3
+"""The replication factor that "auto" chooses when there are enough brokers."""
+
+
+def dead_letter_topic_for(source: str) -> str:
+    """Return the name of the default dead-letter topic for a source topic."""
+    return name_with_suffix(source, DEAD_LETTER_SUFFIX)
+
+
+async def exists(cluster: ClusterClient, name: str) -> bool:
+    """Return whether the topic currently exists.
+
+    Check this before creating a topic: a create request needs a permission that workers may lack, even if the
+    topic already exists.
+
+    Raises:
+        PermissionDenied: the user may not describe the topic.
+    """
+    answer = await cluster.metadata([name], timeout=LOOKUP_TIMEOUT_S)
+    raise_if_denied(answer, name)
+    return bool(answer.topics)
+
+
+async def replication_factor_like(cluster: ClusterClient, sources: Sequence[str]) -> int | str:
+    """Return a ``replication_factor`` that makes a new topic at least as durable as these source topics.
+
+    Prefer "auto", which lets the controller add replicas as brokers join. Return a number only if a source
+    has more replicas than "auto" would give.
+    """
+    answer = await cluster.metadata(list(sources), timeout=LOOKUP_TIMEOUT_S)
+    most = max((len(each.replicas) for topic in answer.topics for each in topic.partitions), default=0)
+    return most if most > _AUTO_REPLICAS else "auto"
+
+
+def dead_letter(record: Record, topic: str, group: str, error: BaseException, attempts: int) -> Output:
+    """Build a dead letter of ``log.process``."""
+    letter = plain_dead_letter(record, topic, group, error, attempts)
+    return replace(letter, headers=(*letter.headers, PROCESSOR_HEADER))
+
+
+def plain_dead_letter(record: Record, topic: str, group: str, error: BaseException, attempts: int) -> Output:
+    """Build a dead letter: a copy of the record, with extra headers that give its origin and why it
+    failed.
+    """
+    why = {
+        "topic": record.topic,
+        "partition": record.partition,
+        "offset": record.offset,
+        "group": group,
+        "attempts": attempts,
+        "error": format_error(error),
+    }
+    added = ((f"dead.{name}", str(value).encode(errors="backslashreplace")) for name, value in why.items())
+    return Output(
+        record.value, record.key, topic, (*record.headers, *added), timestamp_ms=record.timestamp_ms
+    )
+
+
+def format_error(error: BaseException) -> str:
+    """Format an error as its type name and the start of its message, without the secrets in URLs, and
+    escaping characters that cannot be encoded.
+    """
+    name = type(error).__name__
+    try:
+        return redact_secrets(f"{name}: {error}")[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
+    except Exception:  # noqa: BLE001  str() of a user's exception may raise
+        return name
+
+
+class DeadLetterTopics:
+    """Creates and resizes the dead-letter topics of one worker.
+
+    Args:
+        cluster: the client on whose event loop this runs.
+        sources: the topics whose records may be dead-lettered.
+    """
+
+    def __init__(self, cluster: ClusterClient, sources: tuple[str, ...]) -> None:
+        self._cluster = cluster
+        self._sources = sources
+        self._known: set[str] = set()
+
+    async def create(self, name: str) -> None:
+        """Create this dead-letter topic if it does not exist."""
+        if name in self._known:
+            return
+        if not await exists(self._cluster, name):
+            config = {"max_message_bytes": await self._bytes_max()}
+            replicas = await replication_factor_like(self._cluster, self._sources)
+            await Admin(self._cluster).create_topic(name, 1, replicas, config, True, CALL_TIMEOUT_S)
+        self._known.add(name)
+
+    def forget(self) -> None:
+        """Forget which topics are known to exist, because one of them was deleted."""
+        self._known.clear()
+
+    async def fix_rejected(self, letter: Output, record: Record, error: RaftlogError) -> Output:
+        """Fix a rejected dead letter, by raising the topic's size limit, omitting the payload or adding a
+        key.
+
+        Args:
+            letter: the dead letter that was built from ``record``.
+            error: the reason why it was rejected.
+
+        Returns:
+            The dead letter to write on the next attempt.
+
+        Raises:
+            RaftlogError: ``error`` itself, if there is no way to fix the dead letter.
+        """
+        if isinstance(error, RecordTooLarge):
+            if await self._raise_size_limit(letter):
+                return letter
+            if _added_from(letter.headers) or letter.headers[-1][0] != _LEFT_OUT:
+                log.warning("%s; the dead letter will only contain the record's location", error.message)
+                left_out = _LEFT_OUT, b"%d bytes" % _size_of(letter)
+                headers = (*letter.headers[_added_from(letter.headers) :], left_out)
+                return replace(letter, value=None, key=None, headers=headers)
+        elif isinstance(error, InvalidRecord) and letter.key is None:  # a compacted topic needs keys
+            return replace(letter, key=_substitute_key(record.topic, record.partition, record.offset))
+        raise error
+
+    async def _raise_size_limit(self, letter: Output) -> bool:
+        """Raise the size limit of the dead-letter topic if it is too low, and return whether it was raised.
+
+        The source topic's limit may have been raised since, and a record that another client compressed can
+        exceed both limits once decompressed.
+        """
+        name = letter.topic
+        assert name is not None, "a dead letter must have a topic"
+        wanted = min(max(await self._bytes_max(), _size_of(letter) + EXTRA_BYTES), BATCH_BYTES_LIMIT)
+        if await self._limit_of(name) >= wanted:
+            return False
+        try:
+            await Admin(self._cluster).alter_topic(name, {"max_message_bytes": wanted}, CALL_TIMEOUT_S)
+            # refresh the limit that the producer has cached
+            await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)
+        except RaftlogError as error:
+            if error.retriable:
+                raise
+            log.warning("cannot raise max_message_bytes of the dead-letter topic %r: %s", name, error)
+            return False
+        return True
+
+    async def _bytes_max(self) -> int:
+        """Return the size limit for dead letters: the largest limit of any source topic, plus room for
+        headers.
+        """
+        sizes = [await self._limit_of(name) for name in self._sources]
+        return min(max(sizes) + EXTRA_BYTES, BATCH_BYTES_LIMIT)
+
+    async def _limit_of(self, name: str) -> int:
+        topic = await self._cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
+        return int(topic.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES_MAX))
+
+
+def _size_of(letter: Output) -> int:
+    """Return the size of a dead letter's key, value and headers, excluding length prefixes."""
+    headers = sum(len(name.encode()) + len(value or b"") for name, value in letter.headers)
+    return len(letter.value or b"") + len(letter.key or b"") + headers
+
+
+def _substitute_key(topic: str, partition: int, offset: int) -> bytes:
+    return f"{topic}/{partition}/{offset}".encode()
+
+
+def _added_from(headers: Headers) -> int:
+    """Return the index of the first header that a dead letter has added. The original record may itself be a
+    dead letter, whose headers come earlier.
+    """
+    return max((at for at, (name, _) in enumerate(headers) if name == _FIRST_ADDED_HEADER), default=0)
+
+
+def added_headers(letter: Record) -> Headers:
+    """Return the headers that a dead letter has added to those of its original record."""
+    return letter.headers[_added_from(letter.headers) :]
+
+
+def original_record(letter: Record) -> Record | None:
+    """Return the record that a dead letter is a copy of, or None if its headers do not name one."""
+    why = dead_letter_headers(letter)
+    place = re.fullmatch(r"([0-9]{1,9}):(-1|[0-9]{1,18})", f"{why.get('partition')}:{why.get('offset')}")
+    if place is None or "topic" not in why:
+        return None
+    origin = why["topic"], int(place[1]), int(place[2])
+    key = None if letter.key == _substitute_key(*origin) else letter.key
+    headers = letter.headers[: _added_from(letter.headers)]
+    return Record(*origin, letter.timestamp_ms, key, letter.value, headers)
+
+
+def dead_letter_headers(letter: Record) -> dict[str, str]:
+    """Return the headers that :func:`dead_letter` added, keyed by name without the ``dead.`` prefix."""
+    return {
+        name.removeprefix("dead."): (value or b"").decode(errors="replace")
+        for name, value in letter.headers
+        if name.startswith("dead.")
+    }
+
+
+def revived(letter: Record) -> Output:
+    """Rebuild the original record from a dead letter, for writing back to its source topic.
+
+    In a queue the record is a new task: it is due immediately, and a caller-supplied id still refers to the
+    old task.
+    """
+    headers = tuple(
+        each
+        for each in letter.headers
+        if not each[0].startswith("dead.") and each[0] not in (DUE_HEADER, ID_HEADER)
+    )
+    return Output(letter.value, letter.key, headers=headers, timestamp_ms=letter.timestamp_ms)

@@ -1,0 +1,441 @@
+"""The gate, at which the loops of a deployed program wait until the previous version has stopped.
+
+A *loop* is a call of ``log.process``, ``queue.work`` or ``raftlog.ready``, or an iteration over
+``raftlog.stream``. Each loop gets a :class:`GatedLoop` from :func:`join`, which returns None outside a
+deployment. A background thread reports the loops to the supervisor, and carries out its instructions.
+
+Child processes and Ray's workers inherit the deployment's variable. If they run a loop, they get a gate of
+their own and report separately, because their records must not overlap with another version's either. The
+actors of a ``log.process`` pool do not join, since the pool waits for them as one loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import logging
+import os
+import queue
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from types import TracebackType
+from typing import Final, NamedTuple, TypeAlias
+
+from raftlog.client.work.protocol import (
+    REPORT_INTERVAL_S,
+    VARIABLE,
+    GroupGuard,
+    Instruction,
+    JobIdentity,
+    LoopId,
+    LoopReport,
+    LoopState,
+    ProgramReport,
+)
+from raftlog.record.worker_status import TEXT_CHARS_MAX
+from raftlog.util.visible import redact_secrets
+
+log = logging.getLogger("raftlog.client")
+
+_WAIT_POLL_S: Final = 0.02
+"""How often a waiting loop checks the gate. Polling lets threads, event loops and signals share one gate."""
+_REPORT_GAP_S: Final = 0.05
+"""The shortest time between two reports, for a program whose loops change all the time."""
+_EXIT_S: Final = 10.0
+"""How long a process may outlive the death of its main thread before it counts as failed."""
+_LAST_REPORT_S: Final = 10.0
+"""The longest time by which the last report may delay the end of the process."""
+
+Send: TypeAlias = Callable[[ProgramReport], Instruction | None]
+"""Sends a report, and returns None if the supervisor does not respond."""
+
+
+class Progress(NamedTuple):
+    """The counters of a loop, as in :class:`~raftlog.client.work.protocol.LoopReport`."""
+
+    succeeded: int = 0
+    failed_calls: int = 0
+    dead_letters: int = 0
+    error: str | None = None
+    late: int = 0
+    timers_fired: int = 0
+    idle_checks: int | None = None
+
+    def plus(self, later: Progress) -> Progress:
+        """Return the sum of this loop's counters and those of a later loop."""
+        return Progress(
+            self.succeeded + later.succeeded,
+            self.failed_calls + later.failed_calls,
+            self.dead_letters + later.dead_letters,
+            later.error or self.error,
+            self.late + later.late,
+            self.timers_fired + later.timers_fired,
+            later.idle_checks,
+        )
+
+
+class GatedLoop:
+    """One loop's place at the gate. All methods are thread-safe.
+
+    Args:
+        stop: Makes the loop end after its current calls. It is called on the reporting thread.
+        progress: Returns the loop's own counters. It is called on the reporting thread.
+    """
+
+    def __init__(
+        self, gate: Gate, loop_id: LoopId, stop: Callable[[], object], progress: Callable[[], Progress]
+    ) -> None:
+        self.id: Final = loop_id
+        self.state: LoopState = "loading"
+        self.was_stopped = False
+        """Whether the supervisor has stopped the loop."""
+        self._gate = gate
+        self._stop = stop
+        self._progress = progress
+        self._since = gate.clock()
+        self._error: str | None = None
+        self._is_retrieved = False
+        self._is_finished = False
+
+    def _enter(self, state: LoopState) -> None:
+        self.state, self._since = state, self._gate.clock()
+        self._gate.note_change()
+
+    def try_to_pass(self) -> bool:
+        """Note that the loop is ready, and return whether it may take records."""
+        with self._gate.lock:
+            if self.state == "loading":
+                self._enter("at_gate")
+            if self.state == "at_gate" and self._gate.is_open and not self._gate.guard.replaced_by(self.id):
+                self._enter("running")
+            return self.state in ("running", "stopping")
+
+    def wait(self, is_stopped: Callable[[], bool]) -> None:
+        """Block until the gate opens, or until the program itself has stopped the loop."""
+        while not (is_stopped() or self.try_to_pass()):
+            time.sleep(_WAIT_POLL_S)
+
+    async def wait_async(self, is_stopped: Callable[[], bool]) -> None:
+        """Wait like :meth:`wait`, without blocking the event loop."""
+        while not (is_stopped() or self.try_to_pass()):  # noqa: ASYNC110  see _WAIT_POLL_S
+            await asyncio.sleep(_WAIT_POLL_S)
+
+    def end(self, error: BaseException | None = None, *, is_finished: bool = True) -> None:
+        """Note that the loop has ended, or with an error that it has failed.
+
+        Args:
+            is_finished: Whether the loop has reached the end of its input, or the program has stopped it.
+        """
+        with self._gate.lock:
+            if self.state not in ("ended", "failed"):
+                self._error = None if error is None else describe_error(error)
+                self._is_finished = is_finished and error is None
+                last = self._progress()
+                self._progress, self._stop = (
+                    lambda: last,
+                    lambda: None,
+                )  # the gate must not keep the loop alive
+                self._enter("ended" if error is None else "failed")
+
+    @contextmanager
+    def ending(self, *, is_retrieved: bool) -> Iterator[None]:
+        """End the loop together with the block.
+
+        Args:
+            is_retrieved: Whether an error of the block reaches the program directly.
+        """
+        try:
+            yield
+        except Exception as error:
+            self.end(error)
+            if is_retrieved:
+                self.note_retrieved()
+            raise
+        finally:
+            self.end()
+
+    def note_retrieved(self) -> None:
+        """Note that the program has received the loop's error, and may create the loop again."""
+        with self._gate.lock:
+            if self.state == "failed" and not self._is_retrieved:
+                self._is_retrieved = True
+                self._enter("failed")
+
+    def end_with_this_thread(self) -> None:
+        """Make the loop fail if the calling thread dies, because the loop's body runs on that thread."""
+        self._gate.loop_of_thread[threading.current_thread()] = self
+
+    def stop_with(self, stop: Callable[[], object]) -> None:
+        """Replace the argument ``stop``. A pipeline does this to stop its stages in order."""
+        with self._gate.lock:
+            if self.state not in ("ended", "failed"):
+                self._stop = stop
+
+    def exit_if_stopped(self) -> None:
+        """Raise SystemExit if the supervisor has stopped the loop.
+
+        A loop with ``until=`` calls this before it returns. The code after such a loop would otherwise assume
+        that all records have been processed.
+        """
+        if self.was_stopped:
+            raise SystemExit(0)
+
+    def _stop_if_running(self) -> None:
+        with self._gate.lock:
+            if self.state != "running":
+                return
+            self.was_stopped = True
+            self._enter("stopping")
+        self._stop()
+
+    def _current_progress(self) -> Progress:
+        progress = self._progress()
+        error = self._error or progress.error
+        return progress._replace(error=None if error is None else _wire_text(error))
+
+
+class Gate:
+    """The gate of one process, and the loops that have joined it."""
+
+    def __init__(self, job: JobIdentity, clock: Callable[[], float] = time.monotonic) -> None:
+        self.clock: Final = clock
+        self.lock: Final = threading.RLock()
+        """The lock is reentrant, because the garbage collector may end a stream at any point."""
+        self.is_open = False
+        self.guard = GroupGuard()
+        self.error: str | None = None
+        """The uncaught exception with which the process is ending."""
+        self.has_changed = True
+        """Whether something has happened since the latest report that the supervisor may be waiting for."""
+        self.wakeups: Final[queue.SimpleQueue[None]] = queue.SimpleQueue()
+        """Wakes the reporting thread. Unlike an Event, this is safe to use from the garbage collector."""
+        self.loop_of_thread: Final[weakref.WeakKeyDictionary[threading.Thread, GatedLoop]] = (
+            weakref.WeakKeyDictionary()
+        )
+        self._error_at: float | None = None
+        self._job = job
+        self._process = f"{os.getpid()}-{os.urandom(4).hex()}"
+        self._is_closed_for_good = False
+        self._loops: list[GatedLoop] = []
+        self._ended: dict[LoopId, tuple[Progress, GatedLoop]] = {}
+        """The sums of the loops that have ended, and the last of them. Programs may create loops for ever."""
+
+    def note_change(self) -> None:
+        """Have the next report sent at once."""
+        if not self.has_changed:
+            self.has_changed = True
+            self.wakeups.put(None)
+
+    def note_death(self, thread: threading.Thread, error: BaseException) -> None:
+        """Note that a thread has died of an uncaught exception."""
+        with self.lock:
+            if thread is threading.main_thread():
+                self.error, self._error_at = describe_error(error), self.clock()
+                self.note_change()
+            elif (loop := self.loop_of_thread.pop(thread, None)) is not None:
+                # The loop may already have left the gate, while the exception was unwinding the stack.
+                loop.end(is_finished=False)
+                if not any(
+                    each.id == loop.id and each.state not in ("ended", "failed") for each in self._loops
+                ):
+                    dead = self.join(loop.id, lambda: None, Progress)
+                    dead.end(error)
+                    dead.note_retrieved()
+
+    def join(
+        self, loop_id: LoopId, stop: Callable[[], object], progress: Callable[[], Progress]
+    ) -> GatedLoop:
+        """Add a loop. See :class:`GatedLoop`."""
+        loop = GatedLoop(self, loop_id, stop, progress)
+        with self.lock:
+            for each in self._loops:
+                if each.id == loop_id and each.state == "failed" and each._is_retrieved:
+                    each._enter("ended")  # the new loop takes its place
+            self._loops.append(loop)
+            self.note_change()
+        return loop
+
+    def report(self) -> ProgramReport:
+        """Return the state of the process."""
+        with self.lock:
+            self.has_changed, now, reports = False, self.clock(), []
+            for loop in list(self._loops):
+                state, progress = loop.state, loop._current_progress()
+                if state == "ended":
+                    self._loops.remove(loop)
+                    earlier, _ = self._ended.get(loop.id, (Progress(), None))
+                    self._ended[loop.id] = earlier.plus(progress), loop
+                else:
+                    reports.append(
+                        LoopReport(loop.id, state, now - loop._since, *progress, loop._is_retrieved)
+                    )
+            ended = [
+                LoopReport(last.id, "ended", now - last._since, *sums, is_finished=last._is_finished)
+                for sums, last in self._ended.values()
+            ]
+            if self._error_at is not None and (dead_s := now - self._error_at) >= _EXIT_S:
+                reports.append(LoopReport(LoopId("own"), "failed", dead_s, error=self.error))
+            is_working = any(each.state in ("running", "stopping") for each in reports)
+            is_final = self._is_closed_for_good and not is_working
+        return ProgramReport(self._job, (*ended, *reports), self.error, self._process, is_final)
+
+    def obey(self, instruction: Instruction) -> None:
+        """Open the gate, or close it for good and stop the loops that have passed it."""
+        with self.lock:
+            self._is_closed_for_good |= instruction.action == "stop"
+            if instruction.action == "run":
+                self.guard = instruction.guard or GroupGuard()
+            self.is_open = (self.is_open or instruction.action == "run") and not self._is_closed_for_good
+            to_stop = list(self._loops) if self._is_closed_for_good else []
+        for loop in to_stop:
+            loop._stop_if_running()
+
+
+class Reporter:
+    """Decides when a gate's report is due, sends it, and passes the instruction to the gate."""
+
+    def __init__(self, gate: Gate, send: Send) -> None:
+        self._gate = gate
+        self._send = send
+        self._due = gate.clock()
+        self._is_last = False
+        self.has_finished: Final = threading.Event()
+
+    def step(self) -> None:
+        """Send a report if one is due, or if something has changed that the supervisor is waiting for."""
+        is_last = self._is_last  # read first, so that the report includes everything before ``finish``
+        if is_last or self._gate.has_changed or self._gate.clock() >= self._due:
+            instruction = self._send(self._gate.report()) or Instruction("wait", REPORT_INTERVAL_S)
+            self._due = self._gate.clock() + instruction.report_in_s
+            self._gate.obey(instruction)
+        if is_last:
+            self.has_finished.set()
+
+    def wait_for_step(self) -> None:
+        """Block until :meth:`step` may have something to send."""
+        with suppress(queue.Empty):
+            self._gate.wakeups.get(timeout=max(self._due - self._gate.clock(), 0.0))
+
+    def finish(self, timeout: float) -> None:
+        """End all loops in the report, and wait until another thread has sent it with :meth:`step`."""
+        for loop in list(self._gate._loops):
+            loop.end(is_finished=False)
+        self._is_last = True
+        self._gate.wakeups.put(None)
+        self.has_finished.wait(timeout)
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an exception's type and message, such as "FileNotFoundError: weights.bin"."""
+    # Ray wraps an actor's exception into one whose message is the whole traceback.
+    while type(error).__name__.startswith("RayTaskError") and isinstance(
+        cause := getattr(error, "cause", None), BaseException
+    ):
+        error = cause
+    name = type(error).__name__
+    try:
+        return _wire_text(f"{name}: {error}".removesuffix(": "))
+    except Exception:  # noqa: BLE001  str() of a user's exception may raise
+        return name
+
+
+def _wire_text(text: str) -> str:
+    return redact_secrets(text)[:TEXT_CHARS_MAX].encode(errors="backslashreplace").decode()
+
+
+# -- the gate of this process --------------------------------------------------------------------------------
+
+_lock = threading.Lock()
+_current: tuple[Gate, Reporter] | None = None
+_is_forked = False
+
+
+def is_deployed() -> bool:
+    """Return whether this process belongs to a deployed program."""
+    return bool(os.environ.get(VARIABLE))
+
+
+def join(loop_id: LoopId, stop: Callable[[], object], progress: Callable[[], Progress]) -> GatedLoop | None:
+    """Add a loop to the gate of this process, or return None outside a deployment. See :class:`GatedLoop`."""
+    return _started()[0].join(loop_id, stop, progress) if is_deployed() else None
+
+
+def ready() -> None:
+    """Wait at the gate. See :func:`raftlog.ready`."""
+    if is_deployed():
+        gate = _started()[0]
+        with gate.lock:  # a program may call this in every iteration
+            loop = next((each for each in gate._loops if each.id.kind == "own"), None)
+            loop = loop or gate.join(LoopId("own"), lambda: None, Progress)
+        loop.wait(lambda: False)
+
+
+def _started() -> tuple[Gate, Reporter]:
+    global _current
+    with _lock:
+        if _current is None:
+            job = JobIdentity.decode(os.environ[VARIABLE])
+            gate = Gate(job)
+            reporter = Reporter(gate, _connect(job))
+            _current = gate, reporter
+            threading.Thread(
+                target=_keep_reporting, args=(reporter,), name="raftlog-gate", daemon=True
+            ).start()
+            atexit.register(report_exit)
+        return _current
+
+
+def _connect(job: JobIdentity) -> Send:
+    from raftlog.actors.deployment_link import SupervisorLink
+
+    return SupervisorLink(job.cluster, may_use_own_ray=not _is_forked).send
+
+
+def _keep_reporting(reporter: Reporter) -> None:
+    while not reporter.has_finished.is_set():
+        try:
+            reporter.step()
+        except Exception:  # without this thread, the gate would never open and the loops would never stop
+            log.exception("cannot report to the deployment supervisor")
+            time.sleep(REPORT_INTERVAL_S)
+        time.sleep(_REPORT_GAP_S)
+        reporter.wait_for_step()
+
+
+def report_exit() -> None:
+    """Send the last report of a process that is ending. The reporting thread sends it, to limit the wait."""
+    if _current is not None:
+        _current[1].finish(_LAST_REPORT_S)
+
+
+def watch_program() -> None:
+    """Report the uncaught exceptions of this process, which may stay alive, or not show the cause at the end.
+
+    ``import raftlog`` calls this in a deployment, so that it also covers errors before the first loop.
+    """
+    former_hook, former_thread_hook = sys.excepthook, threading.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        former_hook(kind, error, trace)
+        with suppress(Exception):  # a second traceback would hide the program's own
+            _started()[0].note_death(threading.main_thread(), error)
+
+    def thread_hook(death: threading.ExceptHookArgs) -> None:
+        former_thread_hook(death)
+        if _current is not None and death.thread is not None and isinstance(death.exc_value, Exception):
+            _current[0].note_death(death.thread, death.exc_value)
+
+    sys.excepthook, threading.excepthook = hook, thread_hook
+
+
+def _after_fork_in_child() -> None:
+    global _lock, _current, _is_forked
+    _lock, _current, _is_forked = threading.Lock(), None, True
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -1,0 +1,148 @@
+"""What a deployed program and the deployment supervisor tell each other.
+
+The supervisor sets :data:`VARIABLE` in each job. The program then sends a :class:`ProgramReport` every few
+seconds, and receives an :class:`Instruction` in response. The two may run different releases, so a new field
+needs a default.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.compat.growing_struct import GrowingStruct
+from raftlog.errors import ConfigError
+
+VARIABLE: Final = "RAFTLOG_DEPLOYMENT"
+REPORT_INTERVAL_S: Final = 1.0
+"""The interval between reports during a deploy, at the gate, and while the supervisor does not respond."""
+IDLE_REPORT_INTERVAL_S: Final = 3.0
+
+LoopKind: TypeAlias = Literal["process", "queue", "stream", "own"]
+"""``log.process``, ``queue.work``, ``raftlog.stream``, or a loop of the program's own (``raftlog.ready``)."""
+LoopState: TypeAlias = Literal["loading", "at_gate", "running", "stopping", "ended", "failed"]
+"""A loop that has died is "failed", until the program has retrieved its error and created the loop again."""
+
+
+@pickled_under_original_path
+class JobIdentity(GrowingStruct, frozen=True):
+    """Tells a program which run of which deployment it is. :data:`VARIABLE` holds it as JSON."""
+
+    cluster: str
+    """The name of the raftlog cluster."""
+    deployment: str
+    version: int
+    replica: int
+    job_id: str
+    uid: str = ""
+    attempt: int = 0
+
+    def encode(self) -> str:
+        """Return the value of :data:`VARIABLE`."""
+        return msgspec.json.encode(self).decode()
+
+    @classmethod
+    def decode(cls, value: str) -> JobIdentity:
+        """Parse the value of :data:`VARIABLE`."""
+        try:
+            return msgspec.json.decode(value, type=cls)
+        except msgspec.DecodeError as error:
+            raise ConfigError(
+                f"{VARIABLE} is not valid ({error}): only raftlog should set this variable"
+            ) from None
+
+
+@pickled_under_original_path
+class LoopId(GrowingStruct, frozen=True):
+    """Says what a loop reads."""
+
+    kind: LoopKind
+    group: str = ""
+    topics: tuple[str, ...] = ()
+    pipeline: str = ""
+    """For an earlier stage of a pipeline with ``regroup``, the group that the user has named."""
+
+    _first_fields = 3
+
+    @property
+    def owner(self) -> str:
+        """The group that keeps the loop's position when stages are added, removed or renamed."""
+        return self.pipeline or self.group
+
+
+@pickled_under_original_path
+class LoopReport(GrowingStruct, frozen=True):
+    """The state of one loop. The counters cover the time since the loop was created."""
+
+    id: LoopId
+    state: LoopState
+    for_s: float = 0.0
+    """For how many seconds the loop has been in this state."""
+    succeeded: int = 0
+    """How many records or tasks were processed successfully. Dead letters and late records do not count."""
+    failed_calls: int = 0
+    dead_letters: int = 0
+    error: str | None = None
+    """The error with which the loop has failed, or else that of its latest failed call."""
+    late: int = 0
+    timers_fired: int = 0
+    """How many timers have succeeded. They may have changed state, but do not show that records succeed."""
+    idle_checks: int | None = None
+    """How often the loop has found that no record is waiting. The value is None if the loop cannot tell, in
+    which case the supervisor goes by the group's lag.
+    """
+    is_retrieved: bool = False
+    """Whether the program has received the error of a failed loop."""
+    is_finished: bool = True
+    """Whether an ended loop has reached the end of its input, or was stopped by the program."""
+
+    _first_fields = 7
+
+
+@pickled_under_original_path
+class ProgramReport(GrowingStruct, frozen=True):
+    """The state of one process of a deployed program."""
+
+    job: JobIdentity
+    loops: tuple[LoopReport, ...] = ()
+    error: str | None = None
+    """The uncaught exception with which the program is ending, such as "FileNotFoundError: weights.bin"."""
+    process: str = ""
+    """Identifies the process, because several processes of one job may have loops."""
+    is_final: bool = False
+    """Whether the counters can no longer change, because the process was told to stop and has done so."""
+
+
+class GroupGuard(GrowingStruct, frozen=True):
+    """Holds a new group at the gate while it may be a renamed one, which would read its topic again."""
+
+    known: tuple[LoopId, ...] = ()
+    """The loops of the old version."""
+    missing: tuple[LoopId, ...] = ()
+    """The groups of the old version, each with the topics that it does not read in the new one so far."""
+
+    def replaced_by(self, loop: LoopId) -> LoopId | None:
+        """Return the missing loop whose place this one would take, or None if it may pass the gate."""
+        known = {topic for each in self.known if each.owner == loop.owner for topic in each.topics}
+        return next((each for each in self.missing if set(each.topics) & (set(loop.topics) - known)), None)
+
+
+@pickled_under_original_path
+class Instruction(GrowingStruct, frozen=True):
+    """The supervisor's response to a report."""
+
+    action: Literal["wait", "run", "stop"]
+    """With "wait", nothing changes: a closed gate stays closed, and an open one stays open. "run" opens the
+    gate. "stop" stops the loops and closes the gate for good.
+    """
+    report_in_s: float = REPORT_INTERVAL_S
+    """When to send the next report. The interval is shorter around a handover, to keep its pause short."""
+    guard: GroupGuard | None = None
+    """With "run", the loops for which the gate stays closed."""
+
+    _first_fields = 2
+
+
+register_original_path(__name__)

@@ -1,0 +1,95 @@
+"""Names and finds retry topics, and converts their records.
+
+Retrying a processor's dead letter copies it to the *retry topic* of its group and source topic, into the
+partition with the number of its original partition. The first retry creates that topic. The group reads it as
+a task queue, so which retries are finished is remembered even if the group's offsets are reset or deleted.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.work.dead_letters import (
+    TIMER_OFFSET,
+    dead_letter_headers,
+    original_record,
+)
+from raftlog.client.work.work import Output
+from raftlog.record.state_records import pipeline_of_stage
+from raftlog.record.types import Record
+from raftlog.util.names import name_with_suffix
+
+RETRY_TOPIC_PREFIX: Final = "raftlog.retry."
+"""A prefix, because names such as ``billing.retry`` are common among the topics of applications."""
+_GROUP_CHARS_MAX: Final = 100
+WINDOW_KEY_HEADER: Final = "dead.window_key"
+
+_listings: WeakKeyDictionary[ClusterClient, tuple[int, set[str]]] = WeakKeyDictionary()
+"""The retry topics and internal topics that each client may see, with the metadata's version."""
+
+
+def retry_topic_for(group: str, source: str) -> str:
+    """Return the name of the topic that holds a group's retried dead letters of one source topic."""
+    if (pipeline := pipeline_of_stage(group)) is not None:  # the pipeline's prefix covers its stages too
+        group, source = pipeline, f"{group}.{source}"
+    # The group's part has no dots, so that an ACL for the prefix of one group covers no other group.
+    part = re.sub(r"[^A-Za-z0-9_-]", "_", group)[:_GROUP_CHARS_MAX]
+    if part != group:
+        part += "-" + hashlib.sha256(group.encode(errors="backslashreplace")).hexdigest()[:12]
+    return name_with_suffix(f"{RETRY_TOPIC_PREFIX}{part}.{source}", "")
+
+
+async def is_listed(cluster: ClusterClient, name: str) -> bool:
+    """Return whether a retry topic or an internal topic exists, and the user may see it.
+
+    A request by name would create an internal topic. It would also be audited as a denial for the many users
+    who have no permission for a retry topic. A listing does neither, and is cached until topics change.
+    """
+    version = (await cluster.metadata([], timeout=LOOKUP_TIMEOUT_S)).version
+    if cluster not in _listings or _listings[cluster][0] < version:
+        listing = await cluster.metadata(None, timeout=LOOKUP_TIMEOUT_S)
+        names = {
+            each.name for each in listing.topics if each.internal or each.name.startswith(RETRY_TOPIC_PREFIX)
+        }
+        _listings[cluster] = listing.version, names
+    return name in _listings[cluster][1]
+
+
+async def find_retry_topic(cluster: ClusterClient, group: str, source: str) -> TopicView | None:
+    """Return a group's retry topic, or None if it does not exist or the user may not see it."""
+    name = retry_topic_for(group, source)
+    return cluster.cache.topics.get(name) if await is_listed(cluster, name) else None
+
+
+def timer_kind_of(letter: Record) -> str | None:
+    """Return "function", "window" or "join" for the dead letter of a timer, and None for any other.
+
+    Return "" if the dead letter of a timer does not say, because release 1.2 or older wrote it.
+    """
+    why = dead_letter_headers(letter)
+    return why.get("timer", "") if why.get("offset") == str(TIMER_OFFSET) else None
+
+
+def retry_of(letter: Record, topic: str, partition: int) -> Output:
+    """Return the copy of a dead letter for a retry topic."""
+    key, headers = letter.key, letter.headers
+    if timer_kind_of(letter) == "window":
+        # A worker of release 1.2 would add this copy to a window as if it were an input record. It rejects a
+        # record without a key instead, so the key travels in a header.
+        key, headers = None, ((WINDOW_KEY_HEADER, key), *headers)
+    return Output(letter.value, key, topic, headers, partition, letter.timestamp_ms)
+
+
+def retried_record(stored: Record, source: str) -> Record:
+    """Return what the function receives for a record of the retry topic of ``source``."""
+    original = original_record(stored)
+    # Headers cannot make a record seem to come from another topic or partition, or pass for a timer.
+    offset = 0 if original is None else max(original.offset, 0)
+    kept = original or stored
+    return Record(source, stored.partition, offset, kept.timestamp_ms, kept.key, kept.value, kept.headers)

@@ -1,0 +1,108 @@
+"""Lets the event loop see which call of the user's function is running, for how long, and give up on it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from raftlog.client.work.runner import Convert, Raised, await_guarded, call_guarded
+
+
+class CallWatch:
+    """Follows a series of calls that one thread or asyncio task makes, one after another.
+
+    The function's thread enters each call in ``_running``, and removes it when the call returns. To abandon a
+    call, the event loop removes it first. Removing a key from a dict is atomic, so exactly one of the two
+    succeeds, and the thread of an abandoned call neither delivers a result nor makes further calls.
+
+    Args:
+        now: the event loop's time.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.results: Final[deque[Any]] = deque()
+        """The result of each call that has ended. Only the last one can be a ``Raised``."""
+        self.started_at: Final = now
+        self.since = now
+        """When the event loop first saw the call that is running."""
+        self.future: asyncio.Future[Any] | None = None
+        """Ends with the series of calls."""
+        self.collect: Callable[[], None] | None = None
+        """Called from time to time, to take the results so far."""
+        self.abandoned: Raised | None = None
+        """The reason why a call was abandoned, if one was."""
+        self._running: dict[int, Any] = {}
+        self._count = 0
+        self._seen = 1
+        self._is_stopped = False
+
+    # -- on the function's thread ----------------------------------------------------------------------------
+
+    def call(self, function: Callable[[Any], Any], argument: Any, convert: Convert) -> Any:
+        """Make one call, and return its result or a ``Raised``. Return None if the call was abandoned."""
+        number = self._count = self._count + 1
+        self._running[number] = argument
+        result = None if self._is_stopped else call_guarded(function, argument, convert)
+        return None if self._running.pop(number, None) is None else result
+
+    def call_each(self, function: Callable[[Any], Any], arguments: Iterable[Any], convert: Convert) -> None:
+        """Call the function for each argument until a call fails, and append the outcomes to ``results``."""
+        # This repeats the lines of call(), because a method call would add a tenth to a cheap function.
+        running, append = self._running, self.results.append
+        for argument in arguments:
+            if self._is_stopped:
+                return
+            number = self._count = self._count + 1
+            running[number] = argument
+            result = call_guarded(function, argument, convert)
+            if running.pop(number, None) is None:
+                return
+            append(result)
+            if type(result) is Raised:
+                return
+
+    async def await_each(
+        self, function: Callable[[Any], Any], arguments: Iterable[Any], convert: Convert
+    ) -> None:
+        """Do the same as :meth:`call_each` for a function that may be asynchronous."""
+        for argument in arguments:
+            if self._is_stopped:
+                return
+            number = self._count = self._count + 1
+            self._running[number] = argument
+            result = await await_guarded(function, argument, convert)
+            if self._running.pop(number, None) is None:
+                return
+            self.results.append(result)
+            if type(result) is Raised:
+                return
+
+    # -- on the event loop -----------------------------------------------------------------------------------
+
+    def observe(self, now: float) -> Any:
+        """Update ``since``, and return the argument of the running call, or None if no call is running."""
+        for number, argument in self._running.copy().items():
+            if number != self._seen:
+                self._seen, self.since = number, now
+            return argument
+        self.since = now
+        return None
+
+    def mean_call_s(self) -> float:
+        """Return the mean duration of the calls so far."""
+        return (asyncio.get_running_loop().time() - self.started_at) / max(self._count, 1)
+
+    def abandon(self, error: BaseException) -> None:
+        """Make the call that was observed last fail with this error, unless it has ended in the meantime."""
+        if self._running.pop(self._seen, None) is not None:
+            self.abandoned = Raised(error)
+            self.results.append(self.abandoned)
+            self.stop()
+
+    def stop(self) -> None:
+        """Prevent further calls, and cancel the running one if it is asynchronous."""
+        self._is_stopped = True
+        if self.future is not None:
+            self.future.cancel()

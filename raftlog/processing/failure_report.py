@@ -1,0 +1,219 @@
+"""Turns the failures of a ``log.process`` worker into dead letters, errors, log lines and its status."""
+
+from __future__ import annotations
+
+import logging
+import math
+import traceback
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, Final
+
+from raftlog.client.work.dead_letters import dead_letter, dead_letter_topic_for, format_error
+from raftlog.client.work.work import Work
+from raftlog.errors import InvalidField, InvalidRecord, ProcessingFailed
+from raftlog.processing.item import Item, place_of, stored_record
+from raftlog.record.types import Record
+from raftlog.record.worker_status import PASS_BAD_RECORDS, Activity, RecentCount
+from raftlog.util.visible import redact_secrets
+
+log = logging.getLogger("raftlog.client")
+
+LOGGED_DEAD_LETTERS_MAX: Final = 10
+"""A worker logs its first dead letters up to this number, and then only the 100th, the 1000th and so on. If
+every record fails, there can be millions.
+"""
+WAITING_AFTER_S: Final = 2.0
+"""A worker counts as waiting when all of its calls have failed for this long."""
+REMINDER_S: Final = 60.0
+"""The shortest time between two warnings that a worker is waiting, or that it is stuck."""
+_FRAMES_MAX: Final = 5
+
+
+def reason_of(error: BaseException) -> tuple[str, str]:
+    """Return an error's message and the last frames of its traceback, for :attr:`Item.reason`."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith("raftlog."):
+        trace = trace.tb_next  # the frames above the user's function would only distract
+    places = [(each.f_code.co_filename, line, each.f_code.co_name) for each, line in traceback.walk_tb(trace)]
+    return format_error(error), _format_frames(tuple(places[-_FRAMES_MAX:]))
+
+
+@lru_cache(maxsize=64)
+def _format_frames(places: tuple[tuple[str, int, str], ...]) -> str:
+    """Format frames, given the file, line and function of each. Most failures repeat a few tracebacks."""
+    # Unlike format_tb, this does not parse each line to underline the expression, which takes a millisecond.
+    frames = traceback.format_list([traceback.FrameSummary(*each) for each in places])
+    return redact_secrets("\n".join(["", *map(str.rstrip, frames)]))
+
+
+class FailureReport:
+    """Reports the failures of one worker."""
+
+    def __init__(self, work: Work) -> None:
+        self._group = work.group
+        self._config = work.config
+        self._dead_letter_count = 0
+        self._last_error: tuple[str, str] | None = None
+        self.skipped = RecentCount()
+        """The records that were deleted before the worker could read them."""
+        self.skipped_stored = RecentCount()
+        """Those of the skipped records that the metadata has stored as a loss."""
+        self.state_size: Callable[[], tuple[int, int]] = lambda: (0, 0)
+        """Returns the number of entries in the worker's keyed state, and their size in bytes."""
+        self._has_scattered_keys = False
+        self._last_error_at = 0.0
+        self._current = Activity()
+        self._since: float | None = None
+        self._warned_at = {"waiting": -math.inf, "stuck": -math.inf}
+        self._has_warned = False
+        """Whether the current state was logged, so that its end must be logged too."""
+
+    # -- dead letters ----------------------------------------------------------------------------------------
+
+    def make_dead_letter(self, item: Item[Any], error: BaseException, attempts: int) -> None:
+        """Replace the item's outputs with a dead letter, whose headers say why the record failed.
+
+        Raises:
+            ProcessingFailed: ``on_error`` is "raise".
+        """
+        record = stored_record(item.record)
+        if self._config.on_error == "raise":
+            raise self.stop_error(record, f"at {place_of(record)}: {format_error(error)}") from error
+        if error.__traceback__ is not None or not item.reason[0]:
+            item.reason = reason_of(error)
+        topic = self._config.dead_letters or dead_letter_topic_for(record.topic)
+        item.value = None
+        item.outputs = [dead_letter(record, topic, self._group, error, attempts)]
+        item.is_dead = item.is_done = True
+
+    def log_dead_letter(self, item: Item[Any], now: float) -> None:
+        """Log a dead letter that has been committed."""
+        count = self._dead_letter_count = self._dead_letter_count + 1
+        self.note_error(item.reason, now)
+        if count <= LOGGED_DEAD_LETTERS_MAX or str(count).strip("0") == "1":
+            log.warning(
+                "group %s: %s has become a dead letter%s: %s%s",
+                self._group,
+                place_of(item.record),
+                f" (number {count} for this worker)" if count > LOGGED_DEAD_LETTERS_MAX else "",
+                item.reason[0],
+                item.reason[1] if count == 1 else "",
+            )
+
+    # -- errors that stop the worker -------------------------------------------------------------------------
+
+    def stop_error(self, record: Record, why: str, **details: Any) -> ProcessingFailed:
+        """Build the error with which the worker stops at a record."""
+        return ProcessingFailed(
+            f"log.process of group {self._group} stopped {why}",
+            topic=record.topic,
+            partition=record.partition,
+            offset=record.offset,
+            **details,
+        )
+
+    def broken_function_error(self, record: Record, error: BaseException, **details: Any) -> ProcessingFailed:
+        """Build the error that ends a worker after ``failures_max`` consecutive records have failed."""
+        count, code = self._config.failures_max, "program" if isinstance(error, InvalidField) else "function"
+        return self.stop_error(
+            record,
+            f"after {count} consecutive records failed, the last at {place_of(record)}: "
+            + format_error(error),
+            hint=f"fix the {code} and start it again, or raise failures_max if all of these records are bad",
+            consecutive_failures=count,
+            **details,
+        )
+
+    def no_valid_record_error(self, record: Record, error: BaseException) -> ProcessingFailed:
+        """Build the error that ends a call with ``until`` in which no record has had the named fields."""
+        return self.stop_error(
+            record,
+            f"at {place_of(record)}, because no record of that topic has been valid: {format_error(error)}",
+            hint="correct the program and start it again, or pass failures_max=1_000_000 once to make dead "
+            "letters of these records",
+        )
+
+    def invalid_return_error(self, record: Record, returned: BaseException) -> InvalidRecord:
+        """Build the error that stops the worker when the function returns an invalid value."""
+        return InvalidRecord(
+            f"log.process of group {self._group} stopped: for {place_of(record)}, the function returned "
+            f"{returned}"
+        )
+
+    # -- the status ------------------------------------------------------------------------------------------
+
+    def last_error(self) -> str | None:
+        """Return the worker's latest error. Thread-safe."""
+        return None if self._last_error is None else self._last_error[0]
+
+    def note_error(self, reason: tuple[str, str], now: float) -> None:
+        """Remember the worker's latest error."""
+        self._last_error, self._last_error_at = reason, now
+
+    def note_working(self, now: float, *, is_stopping: bool) -> None:
+        """Note that the worker is neither waiting nor stuck."""
+        if self._since is None or self._current.state != "working":
+            if self._has_warned:
+                self._has_warned = False
+                seconds = now - (self._since or 0.0)
+                verb = "stops" if is_stopping else "continues"
+                log.warning("group %s: the worker %s after %.0f s", self._group, verb, seconds)
+            self._current, self._since = Activity(), now
+
+    def note_waiting(
+        self, record: Record | None, since: float, now: float, *, has_tried_all: bool = False
+    ) -> None:
+        """Note that every attempt has failed since this time. Without a record, it is writing that fails."""
+        place = None if record is None else place_of(record)
+        if self._enter(Activity("waiting", record=place, has_tried_all=has_tried_all), since, now):
+            message, frames = self._last_error or ("", "")
+            doubt = f" The records themselves may be bad: in that case, {PASS_BAD_RECORDS}."
+            log.warning(
+                "group %s: the worker is waiting, because %s has been failing for %.0f s. It keeps "
+                "retrying, and continues when the cause is fixed.%s The last error: %s%s",
+                self._group,
+                "writing its results" if place is None else f"the call for {place}",
+                now - since,
+                doubt if has_tried_all else "",
+                message,
+                frames if now - since < REMINDER_S else "",
+            )
+
+    def note_stuck(self, record: Record, count: int, since: float, now: float) -> None:
+        """Note that the call for ``count`` records, of which this is the first, began long ago."""
+        place = place_of(record) + (f" and {count - 1} more records" if count > 1 else "")
+        if self._enter(Activity("stuck", record=place), since, now):
+            log.warning(
+                "group %s: the call for %s has been running for %.0f s%s",
+                *(self._group, place, now - since),
+                ": set time_limit to give up on such calls" if self._config.time_limit is None else "",
+            )
+
+    def _enter(self, activity: Activity, since: float, now: float) -> bool:
+        """Change the state, and return whether a warning is due."""
+        self._current, self._since = activity, since
+        if now < self._warned_at[activity.state] + REMINDER_S:
+            return False
+        self._warned_at[activity.state], self._has_warned = now, True
+        return True
+
+    def note_scattered_keys(self) -> None:
+        """Note that equal keys arrive in different partitions."""
+        self._has_scattered_keys = True
+
+    def activity(self, now: float) -> Activity:
+        """Return what the worker is doing."""
+        for_s = 0.0 if self._since is None else now - self._since
+        counts = self.skipped.at(now), self.skipped_stored.at(now), *self.state_size()
+        details = *counts, self._current.has_tried_all, self._has_scattered_keys
+        if self._last_error is None:
+            return Activity(self._current.state, for_s, self._current.record, None, 0.0, *details)
+        return Activity(
+            self._current.state,
+            for_s,
+            self._current.record,
+            self._last_error[0],
+            now - self._last_error_at,
+            *details,
+        )

@@ -1,0 +1,77 @@
+"""Connects ``log.process`` to the gate of a deployment (``raftlog.client.work.gate``)."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+from collections.abc import Callable
+
+from raftlog.client.work import gate
+from raftlog.client.work.gate import GatedLoop, Progress
+from raftlog.client.work.protocol import LoopId
+from raftlog.client.work.work import ProcessStats, Work
+from raftlog.processing.meter import Meter
+from raftlog.processing.outcome import outcome
+
+
+def join_gate(
+    work: Work,
+    stop: Callable[[], object],
+    stats: ProcessStats,
+    meter: Meter,
+    last_error: Callable[[], str | None],
+    obstacle: Callable[[], str | None] = lambda: None,
+) -> GatedLoop | None:
+    """Add a call of ``log.process`` to the gate, or return None outside a deployment.
+
+    Args:
+        stop: Makes the workers end after their current calls. It must be thread-safe.
+        stats: The counters that the workers keep up to date.
+        meter: Measures the lag of the workers' sources.
+        last_error: Returns the workers' latest error. It must be thread-safe.
+        obstacle: Returns why no worker can start yet. It must be thread-safe.
+    """
+
+    def progress() -> Progress:
+        error = last_error()
+        # The workers do not count a failed call until they have repeated it or given up on it.
+        failed_calls = max(stats.retries + stats.dead_letters, int(error is not None))
+        idle_checks = None if meter.backlog is None else meter.idle_samples
+        counts = stats.succeeded, failed_calls, stats.dead_letters
+        return Progress(*counts, error or obstacle(), stats.late, stats.timers_fired, idle_checks)
+
+    return gate.join(loop_id_of(work), stop, progress)
+
+
+def loop_id_of(work: Work) -> LoopId:
+    """Return the name under which a deployment knows a processor."""
+    return LoopId("process", work.group, work.source, "" if work.pipeline == work.group else work.pipeline)
+
+
+def topics_of(work: Work) -> tuple[str, ...]:
+    """Return the topics that must exist before a processor can start. It creates internal topics itself."""
+    names = work.source if work.sink is None else (*work.source, work.sink)
+    return tuple(name for name in names if name not in work.internal_topics)
+
+
+def gated_outcome(
+    gated: GatedLoop | None,
+    run: asyncio.Task[ProcessStats] | concurrent.futures.Future[ProcessStats],
+    timeout: float | None,
+    *,
+    expects_end: bool = False,
+) -> ProcessStats:
+    """Return or raise like :func:`outcome`, and tell the gate that the program has seen the result.
+
+    Args:
+        expects_end: Whether the caller will assume that the workers have reached the end of their input.
+    """
+    try:
+        stats = outcome(run, timeout)
+    except BaseException as error:
+        if gated is not None and run.done() and not run.cancelled() and error is run.exception():
+            gated.note_retrieved()
+        raise
+    if gated is not None and expects_end:
+        gated.exit_if_stopped()
+    return stats

@@ -1,0 +1,105 @@
+"""Polls the consumer of a ``log.process`` worker, and adapts the worker to its place in the group."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from raftlog.client.admin.losses import store_loss
+from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.consumer.missed_tombstones import MissedTombstones
+from raftlog.errors import RaftlogError
+from raftlog.processing.calls import Calls
+from raftlog.record.gap import offsets_between
+from raftlog.record.losses import SKIPPED
+from raftlog.record.types import Record, TopicPartition
+
+log = logging.getLogger("raftlog.client")
+
+SESSION_TIMEOUT_MAX_MS: Final = 1_800_000
+
+
+class GroupReader:
+    """Polls a worker's consumer without waiting, and wakes the loop when there is more to poll."""
+
+    def __init__(self, consumer: Consumer, calls: Calls) -> None:
+        self._consumer = consumer
+        self._calls = calls
+        self._wake = calls.changed.set
+        self._stop_watching: Callable[[], object] = lambda: None
+        self._skipped_to: dict[TopicPartition, int] = {}
+        """Where the last skip in each partition ended. A batch that is tried again skips the same offsets."""
+        self._skipped_to_store = 0
+        consumer._core.on_skipped = self._count_skipped
+        consumer._core.on_missed_tombstones = self.skip_tombstones
+
+    def skip_tombstones(self, missed: MissedTombstones) -> None:
+        """Continue without the tombstones, and count their offsets as skipped records."""
+        self._consumer._core.continue_without(missed)
+        self.count_tombstones(missed, len(missed.offsets))
+
+    def count_tombstones(self, missed: MissedTombstones, count: int) -> None:
+        """Count this many of the missed offsets as skipped records."""
+        self._count_skipped(missed.place, missed.offsets.stop - count, missed.offsets.stop)
+
+    def _count_skipped(self, place: TopicPartition, start: int, end: int) -> None:
+        if (start := max(start, self._skipped_to.get(place, 0))) < end:
+            self._skipped_to[place] = end
+            self._calls.note_skipped(offsets_between(start, end))
+            self._skipped_to_store += offsets_between(start, end)
+
+    async def _store_skipped(self) -> None:
+        core, report, count = self._consumer._core, self._calls.report, self._skipped_to_store
+        if await store_loss(core._cluster, core.in_group.member.group, SKIPPED, count):
+            report.skipped_stored = report.skipped_stored.plus(count, asyncio.get_running_loop().time())
+        self._skipped_to_store -= count
+
+    async def poll(self, room: int) -> list[Record]:
+        """Return up to ``room`` buffered records. Even without room, follow the group's rebalances."""
+        consumer = self._consumer
+        self._stop_watching()
+        if not self._calls.caller.is_on_worker_loop:
+            self._outlast_stalls()
+        seen = consumer._core.arrivals
+        records = await (consumer.poll(0.0, room) if room > 0 else consumer._poll(0.0, list[Record]))
+        self._stop_watching = consumer._core.when_arrived(seen, self._wake)
+        self._share_rate_limit()
+        if self._skipped_to_store:  # store the loss before the worker can commit an offset beyond it
+            await self._store_skipped()
+        return records
+
+    def poll_buffered(self, room: int) -> list[Record]:
+        """Return up to ``room`` buffered records, or none if the group is rebalancing."""
+        core, records = self._consumer._core, []
+        if room > 0 and not core.needs_update and not self._skipped_to_store:
+            with suppress(RaftlogError):  # the next regular poll meets the same error, and raises it
+                records = core.take(room)
+            core.assignment.undo = None  # the records are handed over, so they must not be put back
+        return records
+
+    def _share_rate_limit(self) -> None:
+        """Give the worker the same share of the rate limit as it has of the partitions."""
+        core, rate = self._consumer._core, self._calls.rate
+        if rate is not None and (owned := len(core.assignment.partitions)):
+            topics = core._cluster.cache.topics
+            total = sum(len(topics[name].partitions) for name in core.topics if name in topics)
+            rate.share = owned / max(total, owned)
+
+    def _outlast_stalls(self) -> None:
+        """Lengthen the session if a call has held the interpreter's lock for most of it.
+
+        No heartbeat is sent during such a call. The worker would lose its partitions before it could commit
+        the result, and would repeat the call for ever.
+        """
+        member, stall_ms = self._consumer._core.in_group.member, int(self._calls.running.stall_s * 1000)
+        if member.session_timeout_ms // 2 < stall_ms and member.session_timeout_ms < SESSION_TIMEOUT_MAX_MS:
+            member.session_timeout_ms = min(3 * stall_ms, SESSION_TIMEOUT_MAX_MS)
+            log.warning(
+                "group %s: the worker could not send heartbeats for %.0f s during a call, which probably "
+                "held the interpreter's lock. The call may be repeated. The worker has raised "
+                "session_timeout_ms to %d: set that in consumer= to avoid the repetition",
+                *(member.group, stall_ms / 1000, member.session_timeout_ms),
+            )

@@ -1,0 +1,81 @@
+"""The unit of work inside a worker of ``log.process``: one input record, and what has become of it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Generic, Literal, TypeVar
+
+import msgspec
+
+from raftlog.client.work.dead_letters import TIMER_OFFSET
+from raftlog.client.work.work import Output
+from raftlog.record.types import Record
+
+RecordT = TypeVar("RecordT", bound=Record)
+
+
+class Item(msgspec.Struct, Generic[RecordT], eq=False, gc=False):
+    """One input record and its outputs.
+
+    The garbage collector does not track items. A transaction's items live long enough to reach its oldest
+    generation, where they would cause a full collection every few transactions.
+    """
+
+    record: RecordT
+    value: bytes | None = None
+    """The function's result, if that was plain bytes. It stands for one output with the record's key, and
+    saves constructing an ``Output``, which costs more than a cheap function. For a timer, the output also
+    has the timer's timestamp.
+    """
+    outputs: Sequence[Output] = ()
+    is_dead: bool = False
+    is_sent: bool = False
+    """Whether the outputs were handed to the producer. Without a transaction, this cannot be undone."""
+    is_done: bool = False
+    """Whether the outputs are final, so that the item can be written."""
+    is_discarded: bool = False
+    """Whether the worker has given up this record, for example because its partition was revoked."""
+    due_at: float = 0.0
+    """The time after which the record no longer waits for its batch to fill."""
+    kind: Literal["record", "late", "timer", "watermark"] = "record"
+    """With state or event time, an item may also stand for a timer or for a forwarded watermark."""
+    attempts: int = 0
+    """The number of times that the record has failed, not counting whole batches that raised."""
+    is_trial: bool = False
+    """Whether the call only shows if the function works. Its outputs are never written."""
+    was_judged: bool = False
+    """Whether the record was found to be bad before, as a dead letter that is now retried or in a trial. It
+    needs no witness to be found bad again.
+    """
+    needs_permit: bool = False
+    """Whether the source must be asked just before the first call if the worker still holds the record."""
+    was_reordered: bool = False
+    """Whether the function has reordered a batch with this record."""
+    reason: tuple[str, str] = ("", "")
+    """The error and the traceback that are logged when the item's dead letter is committed."""
+    size: int = 1
+    """The number of records. One item stands for a whole run that named aggregates have added at once."""
+
+    def all_outputs(self) -> Sequence[Output]:
+        """Return the outputs, also if ``value`` stands for them."""
+        if self.value is None:
+            return self.outputs
+        at = self.record.timestamp_ms if self.kind == "timer" else None
+        return [Output(self.value, self.record.key, timestamp_ms=at)]
+
+    def adopt_verdict(self, trial: Item[Any]) -> None:
+        """Become the dead letter that a trial of the same record has become."""
+        self.outputs, self.reason = trial.outputs, trial.reason
+        self.is_dead = self.is_done = True
+
+
+def stored_record(record: Record) -> Record:
+    """Return a record as the log stores it. The value of a queue's task is deserialized in place."""
+    return getattr(record, "record", record)
+
+
+def place_of(record: Record) -> str:
+    """Name a record or a timer for a message."""
+    if record.offset == TIMER_OFFSET:
+        return f"the timer of key {record.key!r:.100} in {record.topic}[{record.partition}]"
+    return f"{record.topic}[{record.partition}] offset {record.offset}"

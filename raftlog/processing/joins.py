@@ -1,0 +1,244 @@
+"""The operators behind ``raftlog.joins``.
+
+Each buffered record is an entry of its own, with a timer that frees it. Its slot begins with its side and its
+event time, so a call reads only the records that it joins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.errors import ConfigError, RecordTooLarge
+from raftlog.processing.arguments import check_signature
+from raftlog.processing.caller import is_async
+from raftlog.processing.evidence import blame
+from raftlog.processing.state.layout import time_slot
+from raftlog.processing.state.operator import LATE, Effect, Operator, Scope
+from raftlog.record.types import Record
+
+if TYPE_CHECKING:
+    from raftlog.client.work.work import Work
+
+LEFT: Final = b"L"
+RIGHT: Final = b"R"
+TOMBSTONE_MS: Final = 24 * 3600 * 1000
+"""A table remembers a deletion for this much event time, so that a late, older value does not undo it."""
+
+
+class _Row(msgspec.Struct, array_like=True):
+    """The value of a buffered record's entry, which is stored as MessagePack."""
+
+    offset: int
+    value: bytes | None
+    headers: tuple[tuple[str, bytes | None], ...]
+    is_owed: bool = False
+    """Whether the record of a left join has had no match yet, and so still needs an output."""
+
+
+_encode: Final = msgspec.msgpack.encode
+_decode: Final = msgspec.msgpack.Decoder(_Row).decode
+
+
+def _position(side: bytes, at: int) -> bytes:
+    """Return the prefix of the slots that hold a side's records with this time."""
+    return side + time_slot(max(at, 0))
+
+
+def _time_of(slot: bytes) -> int:
+    return int.from_bytes(slot[1:9])
+
+
+def _free_slot(scope: Scope, position: bytes, offset: int) -> bytes:
+    """Return the slot for a new record. A restored topic may reuse the offsets of buffered records."""
+    while scope.get(slot := position + time_slot(offset)) is not None:
+        offset += 1
+    return slot
+
+
+def _buffer(scope: Scope, slot: bytes, row: _Row, timer: int | None) -> None:
+    """Store a record that has arrived."""
+    try:
+        scope.put(slot, _encode(row), timer)
+    except RecordTooLarge as error:  # no user code is involved, so no call of combine could be a witness
+        blame(error, "function", is_proven=True)
+        raise
+
+
+def _row_in(scope: Scope, slot: bytes) -> _Row:
+    return _decode(scope.get(slot) or b"")
+
+
+@pickled_under_original_path
+class Join(Operator):
+    """A function for ``log.process`` that joins two source topics. It requires ``event_time``."""
+
+    needs_new_format = True
+    is_ordered = True
+    has_fixed_timers = True
+    timer_kind = b"join"
+
+    def __init__(self, combine: Callable[[Record[Any], Any], Any], how: str) -> None:
+        if not callable(combine) or is_async(combine):
+            raise ConfigError(f"combine must be a regular function of two records, got {combine!r}")
+        if how not in ("inner", "left"):
+            raise ConfigError(f"how must be 'inner' or 'left', got {how!r}")
+        self._combine = combine
+        self._how = how
+
+    def identity_for(self, sources: Sequence[str]) -> str:
+        """Return the identity, which includes the side of each topic."""
+        return f"{self.identity} of {sources[0]!r} with {sources[1]!r}"
+
+    def check(self, work: Work) -> None:
+        """Raise ConfigError unless there are two sources, and ``combine`` accepts two records."""
+        if len(work.source) != 2:
+            raise ConfigError(f"a join needs two source topics, as in [left, right], got {list(work.source)}")
+        check_signature(
+            self._combine, [None, None], {}, f"combine={self._combine!r} cannot be called with two records"
+        )
+
+    def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
+        """Return the buffered record's own value."""
+        return _decode(value).value or b""
+
+    @staticmethod
+    def _is_left(scope: Scope, record: Record) -> bool:
+        return record.topic == scope.part.inputs[0].place.topic
+
+    @staticmethod
+    def _buffered(scope: Scope, slot: bytes, row: _Row) -> Record:
+        """Rebuild a buffered record. Every call gets a copy of its own, which ``combine`` may change."""
+        topic, partition = scope.part.inputs[slot[:1] == RIGHT].place
+        return scope.deserialized(
+            Record(topic, partition, row.offset, _time_of(slot), scope.key, row.value, row.headers)
+        )
+
+    def _outputs(self, scope: Scope, left: Record, right: Record | None, at: int) -> Effect:
+        """Call ``combine``. Its outputs have the time ``at``, and inherit from the left record."""
+        scope.ran_user_code = True
+        return scope.outputs_of(self._combine(left, right), msgspec.structs.replace(left, timestamp_ms=at))
+
+
+@pickled_under_original_path
+class IntervalJoin(Join):
+    """See :func:`raftlog.joins.interval`. A slot is the side, the event time and the offset."""
+
+    def __init__(
+        self, combine: Callable[[Record[Any], Any], Any], how: str, before_ms: int, after_ms: int
+    ) -> None:
+        super().__init__(combine, how)
+        self._before_ms = before_ms
+        self._after_ms = after_ms
+        self.timers_have_outputs = how == "left"
+        self.output_delay_ms = after_ms if how == "left" else 0
+
+    @property
+    def identity(self) -> str:
+        """The kind of the join and its bounds."""
+        return f"interval(before={self._before_ms}ms, after={self._after_ms}ms, how={self._how})"
+
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Join a record with the other side's buffer, and buffer it while it can get further matches."""
+        scope.ran_user_code = False
+        at, is_left = record.timestamp_ms, self._is_left(scope, record)
+        if at < scope.watermark:
+            return LATE
+        scope.deserialized(record)  # an unreadable record must fail now, and not in the call of its match
+        side, other = (LEFT, RIGHT) if is_left else (RIGHT, LEFT)
+        back, ahead = (self._before_ms, self._after_ms) if is_left else (self._after_ms, self._before_ms)
+        outputs = Effect()
+        is_owed = is_left and self._how == "left"
+        for slot in scope.slots(_position(other, at - back), _position(other, at + ahead + 1)):
+            row, is_owed = _row_in(scope, slot), False
+            own, match = scope.deserialized(record), self._buffered(scope, slot, row)
+            left, right = (own, match) if is_left else (match, own)
+            outputs += self._outputs(scope, left, right, max(at, match.timestamp_ms))
+            if row.is_owed:
+                row.is_owed = False
+                scope.put(slot, _encode(row), scope.timer(slot))
+        row = _Row(record.offset, record.value, record.headers, is_owed)
+        _buffer(scope, _free_slot(scope, _position(side, at), record.offset), row, at + ahead)
+        return outputs
+
+    def on_timer(self, scope: Scope, slot: bytes, at: int) -> Effect | None:
+        """Free a record whose further matches would all be late, and write it if it has had none."""
+        scope.ran_user_code = False
+        scope.delete(slot)
+        if not (row := _row_in(scope, slot)).is_owed:
+            return None
+        return self._outputs(scope, self._buffered(scope, slot, row), None, _time_of(slot))
+
+
+@pickled_under_original_path
+class AsOfJoin(Join):
+    """See :func:`raftlog.joins.as_of`.
+
+    The slot of a left record is its side, event time and offset. The slot of a *version* of the table has no
+    offset, so that the last of several records with the same time wins. Timers fire in order of time, so when
+    a version's timer fires, all earlier left records are done, and the earlier version can be freed.
+    """
+
+    table_input = 1
+
+    @property
+    def identity(self) -> str:
+        """The kind of the join. ``how`` may change, because it does not affect what is stored."""
+        return "as_of()"
+
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Buffer a left record until the watermark passes it, or add a version to the table."""
+        scope.ran_user_code = False
+        at, is_left = record.timestamp_ms, self._is_left(scope, record)
+        if is_left and at < scope.watermark:
+            return LATE
+        scope.deserialized(record)  # an unreadable version must not replace a good one
+        row = _Row(record.offset, record.value, record.headers)
+        if is_left:
+            _buffer(scope, _free_slot(scope, _position(LEFT, at), record.offset), row, at)
+        elif at >= scope.watermark:
+            _buffer(scope, _position(RIGHT, at), row, at)
+        elif not any(scope.slots(_position(RIGHT, at + 1), _position(RIGHT, scope.watermark))):
+            # As in Flink, a late version still counts for the left records that have not been joined yet.
+            # Otherwise the key would keep an outdated value until it changes again.
+            self._make_current(scope, _position(RIGHT, at), row)
+        return None
+
+    def on_timer(self, scope: Scope, slot: bytes, at: int) -> Effect | None:
+        """Join a left record, or free what a version of the table has replaced."""
+        scope.ran_user_code = False
+        row = _row_in(scope, slot)
+        if slot[:1] == RIGHT and at == _time_of(slot):
+            self._make_current(scope, slot, row)
+            return None
+        scope.delete(slot)
+        if slot[:1] == RIGHT:  # the second timer of a tombstone
+            return None
+        newest = next(scope.slots(RIGHT, _position(RIGHT, at + 1), reverse=True), None)
+        right = None
+        if newest is not None and (version := _row_in(scope, newest)).value is not None:
+            right = self._buffered(scope, newest, version)
+        elif self._how == "inner":
+            return None
+        return self._outputs(scope, self._buffered(scope, slot, row), right, at)
+
+    def delete_row(self, scope: Scope, tombstone: Record) -> bool:
+        """Add the tombstone as a version, unless the key's newest version is one already."""
+        newest = next(scope.slots(RIGHT, reverse=True), None)
+        if newest is None or _row_in(scope, newest).value is None:
+            return False
+        self.on_record(scope, tombstone)
+        return True
+
+    @staticmethod
+    def _make_current(scope: Scope, slot: bytes, row: _Row) -> None:
+        """Store a version that the watermark has passed, and free the earlier ones."""
+        for earlier in scope.slots(RIGHT, slot):
+            scope.delete(earlier)
+        _buffer(scope, slot, row, _time_of(slot) + TOMBSTONE_MS if row.value is None else None)
+
+
+register_original_path(__name__)

@@ -1,0 +1,163 @@
+"""Measures the lag and throughput of ``log.process``, and shows its progress in a terminal."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple
+
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.kept_offsets import keep_offsets
+from raftlog.client.admin.queues import QueueAdmin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, Offset, OffsetFinder, PartitionName
+from raftlog.client.work.retries import find_retry_topic
+from raftlog.client.work.work import ProcessStats, Work
+from raftlog.errors import RaftlogError, UnknownGroup, UnknownQueue, UnknownTopic
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.record.gap import offsets_between
+
+log = logging.getLogger("raftlog.client")
+
+SAMPLE_S: Final = 5.0
+"""The interval at which lag and throughput are measured."""
+
+
+class Backlog(NamedTuple):
+    """The work that a group has left."""
+
+    lag: int
+    workers_max: int | None
+    """The number of workers that can share the work, or None if there is no limit."""
+    offsets: dict[PartitionName, Offset]
+    """The group's committed offsets, with their metadata."""
+    skipped: int = 0
+    """The tasks that the group's queue has lost. The workers of a consumer group count for themselves."""
+
+
+async def measure_backlog(cluster: ClusterClient, work: Work) -> Backlog:
+    """Look up how many records and retried dead letters the group has not finished."""
+    backlog = await _measure_sources(cluster, work)
+    for source in work.source:
+        if (view := await find_retry_topic(cluster, work.group, source)) is not None:
+            with suppress(UnknownQueue, UnknownTopic):
+                retries = await QueueAdmin(cluster).describe_queue(view.name, work.group)
+                backlog = backlog._replace(lag=backlog.lag + retries.size)
+    return backlog
+
+
+async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
+    if work.config.order != "partition":
+        queue = await QueueAdmin(cluster).describe_queue(work.source[0], work.group)
+        return Backlog(queue.waiting + queue.running, None, {}, queue.skipped)
+    rows = []
+    with suppress(UnknownGroup):  # no worker has joined yet
+        group = await GroupAdmin(cluster).describe_group(work.group)
+        rows = [row for row in group.offsets if row.topic in work.source]
+    topics = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in work.source]
+    views = [view for topic in topics for view in topic.partitions]
+    described = {(row.topic, row.partition) for row in rows}
+    unread = [view for view in views if (view.topic, view.index) not in described]
+    finder = OffsetFinder(cluster)
+    starts = await finder.find_each(unread, OFFSET_EARLIEST)
+    ends = await finder.find_each(unread, OFFSET_LATEST)
+    return Backlog(
+        sum(row.lag for row in rows) + sum(map(offsets_between, starts, ends)),
+        len(topics[0].partitions) if work.config.is_stateful else len(views),  # a join keeps them together
+        {
+            (row.topic, row.partition): (row.committed, row.metadata)
+            for row in rows
+            if row.committed is not None
+        },
+    )
+
+
+async def renew_offsets(cluster: ClusterClient, group: str, backlog: Backlog) -> None:
+    """Keep the offsets of a pool without workers from expiring. Below feature level 9, commit them again."""
+    if not await keep_offsets(cluster, group):
+        await GroupAdmin(cluster).commit_offsets(group, backlog.offsets)
+
+
+class Meter:
+    """Keeps the ``lag`` and ``records_per_s`` of a ProcessStats up to date."""
+
+    def __init__(
+        self, stats: ProcessStats, group: str, measure: Callable[[], asyncio.Future[Backlog]]
+    ) -> None:
+        self.backlog: Backlog | None = None
+        """The latest measurement, or None if it failed."""
+        self.total: int | None = None
+        """The number of records that there were to process at the first measurement."""
+        self.idle_samples = 0
+        """How many measurements have found no lag."""
+        self._stats = stats
+        self._group = group
+        self._measure = measure
+        self._started_at: float | None = None
+        self._first: Backlog | None = None
+        self._has_measured = asyncio.Event()
+
+    async def run(self) -> None:
+        """Take a sample every :data:`SAMPLE_S` seconds until cancelled."""
+        stats, clock = self._stats, asyncio.get_running_loop().time
+        self._started_at = clock()
+        while True:
+            since, count = clock(), stats.records_in
+            await self._sample()
+            if self._first is None and self.backlog is not None:
+                self._first, self.total = self.backlog, count + self.backlog.lag
+                self._has_measured.set()
+            await asyncio.sleep(SAMPLE_S)
+            stats.records_per_s = (stats.records_in - count) / (clock() - since)
+
+    async def first_backlog(self) -> Backlog:
+        """Wait for the first successful measurement, and return it."""
+        await self._has_measured.wait()
+        assert self._first is not None, "the event is set together with the first measurement"
+        return self._first
+
+    async def _sample(self) -> None:
+        try:
+            self.backlog = await asyncio.wait_for(self._measure(), SAMPLE_S)
+        except (RaftlogError, TimeoutError) as error:
+            log.info("group %s: cannot measure the lag: %r", self._group, error)
+            self.backlog = None
+        self._stats.lag = None if self.backlog is None else self.backlog.lag
+        if self.backlog is not None:
+            self.idle_samples += not self.backlog.lag
+            self._stats.skipped = max(self._stats.skipped, self.backlog.skipped)
+
+    async def finish(self, *, has_reached_end: bool) -> None:
+        """Set the final figures: the average throughput, and a fresh lag if the work has reached its end."""
+        elapsed = 0.0 if self._started_at is None else asyncio.get_running_loop().time() - self._started_at
+        self._stats.records_per_s = self._stats.records_in / elapsed if elapsed else 0.0
+        if has_reached_end:
+            await self._sample()
+
+
+@contextmanager
+def showing_progress(work: Work, stats: ProcessStats, meter: Meter) -> Iterator[None]:
+    """Show a progress bar during the block, if the work has an end and stderr is a terminal."""
+    if not (work.until_end and sys.stderr is not None and sys.stderr.isatty()):
+        yield
+        return
+    from rich.console import Console
+    from rich.live import Live
+    from rich.progress_bar import ProgressBar
+    from rich.table import Table
+    from rich.text import Text
+
+    def render() -> Table:
+        # The lag also counts transaction markers and the share of other programs, so it is an upper bound.
+        total = stats.records_in if stats.lag == 0 and not stats.workers else meter.total
+        count = f"{stats.records_in:,}" + ("" if total is None else f" of {max(total, stats.records_in):,}")
+        details = f"{count} records, {stats.records_per_s:,.0f}/s, {stats.dead_letters:,} dead letters"
+        row = Table.grid(padding=(0, 1))
+        row.add_row(Text(work.group), ProgressBar(total, stats.records_in, width=24), Text(details))
+        return row
+
+    with Live(get_renderable=render, console=Console(stderr=True), redirect_stdout=False):
+        yield

@@ -1,0 +1,264 @@
+"""Converts between records and what the function of ``log.process`` takes and returns."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from raftlog.client.producer.headers import above_all_limits, check_headers, read_headers
+from raftlog.client.work.dead_letters import TIMER_HEADER
+from raftlog.client.work.retry_later import RetryLater
+from raftlog.client.work.runner import Raised, call_guarded
+from raftlog.client.work.work import Output, Work
+from raftlog.errors import DeserializationError, InvalidRecord, RecordTooLarge, SerializationError
+from raftlog.processing.evidence import blame, recheck
+from raftlog.processing.item import stored_record
+from raftlog.processing.output_check import (
+    FailedResult,
+    InvalidReturnValue,
+    OutputCheck,
+    ReturnedError,
+)
+from raftlog.processing.private_copies import FreshValues, fixed_bytes
+from raftlog.processing.state.layout import WATERMARK_HEADER
+from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.rows import as_bytes
+from raftlog.record.task_records import DUE_HEADER, ID_HEADER
+from raftlog.record.types import Record
+
+log = logging.getLogger("raftlog.client")
+
+Outputs: TypeAlias = "bytes | Output | Iterable[bytes | Output] | None"
+Function: TypeAlias = Callable[[Record], Outputs]
+CallResult: TypeAlias = bytes | list[Output] | Raised
+"""The bytes or outputs that the function returned for one record, or the reason why the record failed."""
+
+_NOT_INHERITED: Final = frozenset({DUE_HEADER, ID_HEADER, TIMER_HEADER, WATERMARK_HEADER})
+"""These headers are instructions about the input record itself, and would be obeyed again on an output."""
+_BYTES: Final = (bytes, bytearray, memoryview)
+_FIXED: Final = frozenset({bytes, type(None)})
+_NO_HEADERS: Final = ()
+
+
+def outputs_of(made: Any, record: Record) -> list[Output]:
+    """Convert the function's return value to a list of outputs. Plain bytes inherit the input record's key.
+
+    Each output is copied before the next is requested, because the function may reuse its buffers.
+
+    Raises:
+        InvalidReturnValue: the value has an unsupported type.
+        FailedResult: an output has invalid headers.
+    """
+    if made is None:
+        return []
+    if isinstance(made, Output):
+        is_fixed = type(made.value) in _FIXED and type(made.key) in _FIXED and made.headers is _NO_HEADERS
+        return [made if is_fixed else _copy_of(made, made.value)]
+    if isinstance(made, _BYTES):
+        return [Output(as_bytes(made, "value"), record.key)]
+    if isinstance(made, list | tuple | Iterator):
+        return [output for each in made for output in outputs_of(each, record)]
+    if isinstance(made, Iterable) and not isinstance(made, str | Mapping):
+        try:
+            return outputs_of(iter(made), record)
+        except InvalidReturnValue:  # name the array or the pydantic object, and not one of its elements
+            pass
+    _reject_coroutine(made)
+    raise InvalidReturnValue(
+        f"a value of type {type(made).__name__}, but must return None, bytes, an Output or an iterable of "
+        "these: encode the value, or pass a value_serializer such as raftlog.serde.json"
+    )
+
+
+def _copy_of(output: Output, value: Any) -> Output:
+    """Return an output with this value that shares no mutable object with the user's code."""
+    headers: Any = output.headers
+    if headers is not _NO_HEADERS:
+        try:
+            if hasattr(headers, "__next__"):  # an iterator may be endless
+                headers = read_headers(headers, BATCH_BYTES_LIMIT, above_all_limits)
+            headers = tuple(check_headers(headers or ()))
+        except (InvalidRecord, RecordTooLarge) as error:
+            raise FailedResult(error) from None
+    key = output.key
+    if type(value) is not bytes or type(key) not in _FIXED:
+        value, key = fixed_bytes(value), fixed_bytes(key)
+    return Output(value, key, output.topic, headers, output.partition, output.timestamp_ms)
+
+
+def _reject_coroutine(made: object) -> None:
+    if inspect.iscoroutine(made):
+        made.close()
+        raise InvalidReturnValue("a coroutine, but the function itself is not defined with async def")
+
+
+class Converter:
+    """Applies the serializers of one worker, and checks its results. It runs on the function's threads.
+
+    Args:
+        work: the arguments of ``log.process``.
+        check: finds the outputs that the log would reject.
+    """
+
+    def __init__(self, work: Work, check: OutputCheck) -> None:
+        config = work.config
+        self._group = work.group
+        self._check = check
+        self._deserializer: Callable[[bytes], Any] | None = config.value_deserializer
+        holds_several = config.batch_size or config.threads > 1 or (config.is_stateful and work.source[1:])
+        if self._deserializer is not None and holds_several:
+            self._deserializer = FreshValues(self._deserializer, partial(setattr, self, "_deserializer"))
+        self.convert: Final = self.result_of if config.order == "partition" else self._result_of_task
+        """Converts and checks the function's return value for one record or task."""
+        self._last_readable: bytes | None = None
+        self.rechecks: Final = config.retries if work.waits_out_outages else 0
+        """How often a deserializer or a timestamp function that has raised is retried at once."""
+        self._serializer = config.value_serializer
+        self._inherits = config.inherit_metadata
+        self.keeps_bytes = self._serializer is None and not self._inherits
+        """Whether plain bytes need no conversion, and stand for one output with the input's key."""
+        self._has_seen_pair = False
+
+    def input_of(self, record: Record) -> Record:
+        """Return the record as the function receives it.
+
+        Raises:
+            DeserializationError: the deserializer has raised.
+        """
+        if self._deserializer is None or (raw := stored_record(record).value) is None:
+            return record
+        try:
+            value = self._deserializer(raw)
+        except RetryLater:
+            raise
+        except Exception as error:  # noqa: BLE001  the deserializer is user code, and may raise anything
+            value = self._deserialize_again(self._deserializer, raw, error)
+        self._last_readable = raw
+        if type(record) is Record:
+            return msgspec.structs.replace(record, value=value)
+        # A task cannot be copied, because the function may set its result, and the worker must settle it.
+        msgspec.structs.force_setattr(record, "_raw", raw)
+        msgspec.structs.force_setattr(record, "value", value)
+        return record
+
+    def _deserialize_again(self, deserializer: Callable[[bytes], Any], raw: bytes, first: Exception) -> Any:
+        """Return the value if a retry of the deserializer succeeds, and raise DeserializationError if not."""
+        outcome, is_proven = recheck(deserializer, raw, first, self._last_readable, self.rechecks)
+        if type(outcome) is not Raised:
+            return outcome
+        if isinstance(outcome.error, RetryLater):
+            raise outcome.error
+        error = DeserializationError(f"cannot deserialise the value: {outcome.error!r}", hint="")
+        blame(error, "deserializer", is_proven=is_proven)
+        raise error from outcome.error
+
+    def deserializing(self, function: Callable[[Record], Any]) -> Callable[[Record], Any]:
+        """Return a function that calls this one with the deserialized record."""
+        if self._deserializer is None:
+            return function
+        return lambda record: function(self.input_of(record))
+
+    def result_of(self, made: Any, record: Record) -> bytes | list[Output]:
+        """Convert and check the function's return value for one record. Plain bytes may stay as they are.
+
+        Raises:
+            InvalidReturnValue, FailedResult, UncheckedOutputs.
+        """
+        if type(made) is bytes and self.keeps_bytes and self._check.sink_accepts(made, record.key):
+            return made
+        return self._check.checked(self.outputs_of(made, record))
+
+    def _result_of_task(self, made: Any, task: Any) -> bytes | list[Output]:
+        """Do the same as :meth:`result_of`, and copy the task's result, which is only written later."""
+        try:
+            return self.result_of(made, task)
+        finally:  # a generator sets the result only while its outputs are collected
+            if task.result is not None:
+                task.result = fixed_bytes(task.result)
+
+    def outputs_of(self, made: Any, record: Record) -> list[Output]:
+        """Convert the function's return value for one record to outputs, without checking them.
+
+        Raises:
+            InvalidReturnValue, FailedResult.
+        """
+        if isinstance(made, BaseException):
+            raise ReturnedError(made)
+        if self._serializer is not None:
+            outputs = self._serialized(made, record, self._serializer)
+        else:
+            outputs = outputs_of(made, record)
+            if type(made) is tuple and not self._has_seen_pair and [*map(type, made)] == [bytes, bytes]:
+                self._has_seen_pair = True
+                log.warning(
+                    "group %s: the function returned a tuple of two values, which becomes two records: "
+                    "return raftlog.Output(value, key) for one record with a key, or a list if you do want "
+                    "two records",
+                    self._group,
+                )
+        return [_inheriting(each, record) for each in outputs] if self._inherits else outputs
+
+    def _serialized(self, made: Any, record: Record, serializer: Callable[[Any], bytes]) -> list[Output]:
+        """Convert a return value whose values are objects. A list is one value, and a generator several."""
+        outputs = []
+        for each in made if isinstance(made, Iterator) else (made,):
+            _reject_coroutine(each)
+            if isinstance(each, list | tuple) and each and isinstance(each[0], Output):
+                raise InvalidReturnValue(
+                    f"a {type(each).__name__} of Outputs, but with a value_serializer a list is one value: "
+                    "yield the outputs, or return iter(outputs)"
+                )
+            if each is None:
+                continue
+            given = each if isinstance(each, Output) else Output(each, record.key)
+            try:
+                value = None if given.value is None else serializer(given.value)
+            except RetryLater:
+                raise
+            except Exception as error:  # the serializer is user code, and may raise anything
+                problem = f"cannot serialise a value of type {type(given.value).__name__}: {error!r}"
+                failed = SerializationError(problem, hint="")
+                failed.__cause__ = error  # the failure policy looks for network errors among the causes
+                raise FailedResult(failed) from error
+            if given is each or type(value) is not bytes:
+                outputs.append(_copy_of(given, value))
+            else:
+                outputs.append(Output(value, record.key))
+        return outputs
+
+    def results_of(self, made: Any, records: Sequence[Record]) -> list[CallResult]:
+        """Convert the function's return value for a batch to one result for each record.
+
+        Raises:
+            InvalidReturnValue: the value is not a sequence with one result for each record.
+        """
+        expected = (
+            f"but with batch_size it must return a list with one result for each of {len(records)} records"
+        )
+        if not isinstance(made, Iterable) or isinstance(made, (str, Mapping, *_BYTES)):
+            _reject_coroutine(made)
+            raise InvalidReturnValue(f"a value of type {type(made).__name__}, {expected}")
+        # A generator may reuse its buffers, so each result is converted before the next is requested.
+        left = iter(made)
+        results = [call_guarded(self._result_of_pair, pair) for pair in zip(records, left, strict=False)]
+        if (count := len(results) + sum(1 for _ in left)) != len(records):
+            raise InvalidReturnValue(f"{count} results, {expected}")
+        return results
+
+    def _result_of_pair(self, pair: tuple[Record, Any]) -> bytes | list[Output]:
+        return self.convert(pair[1], pair[0])
+
+
+def _inheriting(output: Output, record: Record) -> Output:
+    """Give an output the timestamp and the headers of its input, except where it has its own."""
+    headers = own = output.headers
+    if record.headers:
+        replaced = _NOT_INHERITED.union(name for name, _ in own)
+        headers = (*(each for each in record.headers if each[0] not in replaced), *own)
+    at = record.timestamp_ms if output.timestamp_ms is None else output.timestamp_ms
+    return Output(output.value, output.key, output.topic, headers, output.partition, at)

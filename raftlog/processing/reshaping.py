@@ -1,0 +1,424 @@
+"""Lets a pipeline continue where it was after a ``regroup`` has been added or removed, or rejects the change.
+
+Every worker of every stage does this before it joins its group, so no stage reads anything until the whole
+pipeline has its new shape. Each step can be repeated, because workers race each other and may be killed. A
+change is rejected before its first step, so the former program can still run.
+
+Unfinished records in the topic of a removed stage never block a change, which may be the return from a failed
+deploy. They are outputs of a function that the program no longer has, so no other stage can process them:
+
+- If no record has succeeded in the next stage, the stage is *taken back*: its sources are read again from
+  its start record (``stage_start``).
+- Otherwise nothing says which source records they came from, and the topic is *kept* for a later program that
+  has the stage again. Meanwhile the pipeline's group holds the position in it, and ``health`` reports it.
+  A topic is also kept for its dead letters, which could be neither listed nor reported without it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from raftlog.client.admin.dead_letter_counts import count_dead_letters
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.queues import QueueAdmin
+from raftlog.client.admin.stages import describe_kept, stages_in
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC
+from raftlog.client.work.dead_letters import dead_letter_topic_for
+from raftlog.client.work.retries import is_listed, retry_topic_for
+from raftlog.client.work.work import Stage, Work
+from raftlog.errors import ConfigError, GroupNotEmpty, StateMismatch, UnknownGroup, UnknownQueue, UnknownTopic
+from raftlog.net.rpc import (
+    OFFSET_EARLIEST,
+    OFFSET_LATEST,
+    DeleteOffsetsRequest,
+    DescribeGroupsRequest,
+    GroupRow,
+    TopicRow,
+)
+from raftlog.processing.internal_topics import (
+    Offsets,
+    committed_in,
+    create_internal_topics,
+    dead_lettered,
+    has_records,
+    is_untouched,
+    offsets_at,
+    partitions_for,
+)
+from raftlog.processing.stage_start import Start, read_start
+from raftlog.processing.state.topic import sources_of_state, stored_progress
+from raftlog.record.state_records import REGROUPED_SUFFIX, STATE_SUFFIX, pipeline_of, stage_of
+from raftlog.record.types import TopicPartition
+from raftlog.util.names import name_with_suffix
+from raftlog.util.visible import shell_command
+
+log = logging.getLogger("raftlog.client")
+
+_RETRY_S: Final = 0.5
+_WARNING_S: Final = 60.0
+
+
+@dataclass(slots=True)
+class _Survey:
+    """The stored pipeline. Two surveys differ if a worker has changed its shape between them."""
+
+    topics: dict[str, TopicRow] = field(compare=False)
+    removed: list[str]
+    """The stages that have an internal topic, but are not in the program."""
+    read: dict[str, set[str]] = field(default_factory=dict)
+    """The topics in which each present or removed stage has offsets."""
+    running: set[str] = field(default_factory=set, compare=False)
+    """The stages that have members."""
+
+
+@dataclass(slots=True)
+class _Plan:
+    """What has to change, so that the stored pipeline fits the program."""
+
+    moved: list[tuple[str, str]]
+    """The (group, topic) pairs in which a stage stays, but another one now reads the topic."""
+    positions: dict[str, Offsets] = field(default_factory=dict)
+    """Where to continue in each topic that gets a new reader, or loses its reader."""
+    obsolete: list[str] = field(default_factory=list)
+    """The dead-letter topics whose records are all dealt with, or will be read again from their source."""
+    warnings: list[str] = field(default_factory=list)
+    kept: set[str] = field(default_factory=set)
+    removed: list[str] = field(default_factory=list)
+    """The removed stages, each before those that it has read."""
+
+    def hand_over(self, topic: str, offsets: Offsets) -> None:
+        """Note where a reader has stopped. If a topic had several, the one that is behind counts."""
+        known = self.positions.get(topic, offsets)
+        self.positions[topic] = {
+            place: min(at, known[place]) for place, at in offsets.items() if place in known
+        }
+
+
+async def prepare_pipeline(cluster: ClusterClient, work: Work, is_stopped: Callable[[], bool]) -> bool:
+    """Bring the pipeline's groups and internal topics into shape. Return False if the worker stops first.
+
+    Raises:
+        StateMismatch: state would be lost, or would be used for other records than it was built from.
+        UnknownTopic: a source does not exist.
+    """
+    reshaper, clock = _Reshaper(cluster, work), asyncio.get_running_loop().time
+    if not work.stages and not await reshaper.has_other_offsets():
+        return True
+    warn_at: float | None = clock() + _WARNING_S
+    while not is_stopped():
+        survey = await reshaper.survey()
+        try:
+            plan = await reshaper.plan(survey)
+            # The plan may be wrong if another worker has deleted offsets or topics while it was being made.
+            if not (plan.positions or plan.removed) or await reshaper.survey() == survey:
+                await reshaper.apply(survey, plan)
+                return True
+        except GroupNotEmpty as error:
+            if warn_at is not None and clock() >= warn_at:
+                warn_at = None
+                log.warning("group %s: waiting to add or remove a stage: %s", work.pipeline, error)
+            await asyncio.sleep(_RETRY_S)
+        except (StateMismatch, UnknownGroup, UnknownTopic):
+            # Another worker may have made the change in the meantime, and begun to work.
+            if await reshaper.survey() == survey:
+                raise
+    return False
+
+
+class _Reshaper:
+    def __init__(self, cluster: ClusterClient, work: Work) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._groups = GroupAdmin(cluster)
+        self._stages = work.stages or (Stage(work.group, work.source, work.sink),)
+        self._sources = {each.group: each.source for each in self._stages}
+        self._wanted = {name for each in self._stages for name in each.source}
+
+    def _is_internal(self, topic: str) -> bool:
+        return pipeline_of(topic) == self._work.pipeline
+
+    # -- the stored pipeline ---------------------------------------------------------------------------------
+
+    async def _describe(self, group: str) -> GroupRow | None:
+        response = await self._groups._call(group, partial(DescribeGroupsRequest, groups=[group]))
+        return next(iter(response.groups), None)
+
+    async def has_other_offsets(self) -> bool:
+        """Return whether the group has read a topic that is not a source now. Only then has it had stages."""
+        # The worker of a queue needs no coordinator, and a request to one would create the groups' topic.
+        if self._work.config.order != "partition" and not await is_listed(self._cluster, GROUPS_TOPIC):
+            return False
+        row = await self._describe(self._work.group)
+        if row is None or not row.offsets:
+            return False
+        views = [await self._cluster.topic(name, timeout=CALL_TIMEOUT_S) for name in self._work.source]
+        return not {each.topic_id for each in row.offsets} <= {view.topic_id for view in views}
+
+    async def survey(self) -> _Survey:
+        """Find the stored stages, and what they have read."""
+        for name in sorted(self._wanted - {*self._work.internal_topics}):
+            await self._cluster.topic(name, timeout=CALL_TIMEOUT_S)
+        rows = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
+        names = {row.topic_id: row.name for row in rows}
+        stored = stages_in(names.values(), self._work.pipeline)
+        removed = [each for each in stored if each + REGROUPED_SUFFIX not in self._wanted]
+        survey = _Survey({row.name: row for row in rows}, removed)
+        for group in (*self._sources, *removed):
+            row = await self._describe(group)
+            offsets = [] if row is None else row.offsets
+            survey.read[group] = {names[each.topic_id] for each in offsets if each.topic_id in names}
+            if row is not None and row.members:
+                survey.running.add(group)
+        return survey
+
+    # -- the plan --------------------------------------------------------------------------------------------
+
+    async def plan(self, survey: _Survey) -> _Plan:
+        """Decide what to change, without changing anything.
+
+        Raises:
+            GroupNotEmpty: workers of the former program are still running.
+            ConfigError, StateMismatch: the change is rejected.
+        """
+        left = [
+            (group, topic)
+            for group, sources in self._sources.items()
+            for topic in sorted(survey.read[group].difference(sources))
+            if topic in self._wanted or self._is_internal(topic)
+        ]
+        plan = _Plan([(group, topic) for group, topic in left if topic in self._wanted])
+        # The stage of a kept topic has no offsets, and the group that holds its position may keep running.
+        changed = {group for group, topic in left if topic in self._wanted or survey.read[stage_of(topic)]}
+        if busy := sorted({*changed, *survey.removed} & survey.running):
+            raise GroupNotEmpty(f"group {busy[0]!r} still has workers of the former program", members=[])
+        await self._check_order(survey)
+        for group, topic in left:
+            if topic in await sources_of_state(self._cluster, group):
+                raise self._lost_state(group, topic)
+            plan.hand_over(topic, await committed_in(self._cluster, group, topic))
+        waiting = list(survey.removed)
+        while waiting:
+            read = {topic for each in waiting for topic in survey.read[each]}
+            waiting.remove(stage := min(waiting, key=partial(_writes_one_of, read)))
+            await self._plan_removal(survey, plan, stage)
+        for each in self._stages[:-1]:
+            if each.sink in survey.topics:
+                await self._check_origins(survey, each)
+            else:
+                await self._plan_addition(survey, plan, each)
+        return plan
+
+    async def _check_order(self, survey: _Survey) -> None:
+        """Reject a change between stages and a task queue, which would not know each other's positions."""
+        pipeline = self._work.pipeline
+        problem = f"group {pipeline} cannot change its order and its stages in one step"
+        advice = "first run it once with order='partition' and without regroup"
+        if self._work.config.order != "partition" and any(survey.read[each] for each in survey.removed):
+            raise ConfigError(problem, hint=advice)
+        added = [each for each in self._stages[:-1] if each.sink not in survey.topics]
+        for topic in [name for each in added for name in each.source if not self._is_internal(name)]:
+            with suppress(UnknownQueue):
+                await QueueAdmin(self._cluster).describe_queue(topic, pipeline)
+                delete = shell_command("raftlog queues delete", topic, group=pipeline)
+                raise ConfigError(problem, hint=f"{advice}, and then run {delete}")
+
+    async def _plan_removal(self, survey: _Survey, plan: _Plan, stage: str) -> None:
+        """Decide what becomes of a removed stage. The plan already has the position of its reader."""
+        cluster, topic = self._cluster, stage + REGROUPED_SUFFIX
+        position = await offsets_at(cluster, topic, OFFSET_EARLIEST) | plan.positions.pop(topic, {})
+        in_state = await sources_of_state(cluster, stage)
+        is_unfinished = await has_records(cluster, topic, position)
+        plan.removed.append(stage)
+        has_letters = await self._has_dead_letters(survey, topic)
+        has_work = bool(in_state) or is_unfinished or has_letters
+        start = await self._way_back(survey, topic, position) if has_work else None
+        if not has_work or (start is not None and not start.has_older_dead_letters):
+            plan.obsolete.append(dead_letter_topic_for(topic))
+        if start is not None:
+            plan.warnings.append(
+                f"group {self._work.pipeline}: the input of the removed stage {stage} is read again. If that "
+                "stage has written dead letters, remove them, because retrying them would repeat results"
+            )
+            for name in start.offsets.keys() & survey.topics.keys() & {*self._wanted, *start.inherited}:
+                plan.hand_over(name, start.offsets_in(name))
+            return
+        if in_state:
+            raise self._lost_state(stage, min(in_state))
+        if is_unfinished:
+            if not any(position.values()) and await read_start(cluster, topic):
+                position[TopicPartition(topic, 0)] = 1  # drop the start record, so that the decision is final
+            plan.kept.add(stage)
+            plan.positions[topic] = position
+            plan.warnings.append(": ".join(describe_kept(topic)))
+        elif has_letters:
+            plan.kept.add(stage)
+            plan.positions[topic] = await offsets_at(cluster, topic, OFFSET_LATEST)
+            plan.warnings.append(
+                f"group {self._work.pipeline}: {topic} has dead letters, whose retries are processed only by "
+                "a version that has its stage"
+            )
+        for name in sorted(survey.read[stage]):
+            plan.hand_over(name, await committed_in(cluster, stage, name))
+
+    async def _has_dead_letters(self, survey: _Survey, topic: str) -> bool:
+        """Return whether an internal topic may have dead letters, or retries of them that are unfinished."""
+        counted = await count_dead_letters(self._cluster)
+        letters = survey.topics.get(dead_letter_topic_for(topic))
+        is_unknown = letters is not None and not counted.covers([letters.topic_id])
+        if is_unknown or any(each.topic == topic for each in counted.counts):
+            return True
+        for group in survey.read:
+            if (name := retry_topic_for(group, topic)) in survey.topics:
+                with suppress(UnknownQueue):
+                    if (await QueueAdmin(self._cluster).describe_queue(name, group)).size:
+                        return True
+        return False
+
+    async def _way_back(self, survey: _Survey, topic: str, position: Offsets) -> Start | None:
+        """Return a stage's start record, if reading from there again neither repeats nor loses a record."""
+        if (start := await read_start(self._cluster, topic)) is None:
+            return None
+        # A dead letter is not a success, unless it has been retried.
+        is_retried = any(retry_topic_for(group, topic) in survey.topics for group in survey.read)
+        failed = (
+            () if is_retried or start.has_older_dead_letters else await dead_lettered(self._cluster, topic)
+        )
+        if not await is_untouched(self._cluster, topic, position, failed):
+            return None
+        for name in start.offsets:
+            if name in survey.topics:
+                if survey.topics[name].topic_id.hex() != start.topic_ids[name]:
+                    return None
+                first = await offsets_at(self._cluster, name, OFFSET_EARLIEST)
+                if any(first.get(place, 0) > at for place, at in start.offsets_in(name).items()):
+                    return None
+            elif not self._is_internal(name):  # an internal one was deleted by an interrupted attempt
+                return None
+        return start
+
+    async def _plan_addition(self, survey: _Survey, plan: _Plan, stage: Stage) -> None:
+        """Let a new stage begin where the pipeline is, if another stage keeps reading the same topic."""
+        for topic in [each for each in stage.source if each not in plan.positions]:
+            for group in [each for each in self._sources if topic in survey.read[each]]:
+                plan.hand_over(topic, await committed_in(self._cluster, group, topic))
+
+    async def _check_origins(self, survey: _Survey, stage: Stage) -> None:
+        """Reject a stage that would feed state from other topics than before, or with the same records."""
+        cluster, origins = self._cluster, self._origins(stage.group, self._sources)
+        if origins & self._origins(stage.group, survey.read):
+            return
+        if origins & {name for each in await stored_progress(cluster, stage.group) for name in each.inputs}:
+            return  # the offsets have expired, and the stage continues from its progress
+        topic = str(stage.sink)
+        for later in self._stages:
+            if topic in later.source:
+                if topic in await sources_of_state(cluster, later.group) and not await is_untouched(
+                    cluster, str(stage.sink)
+                ):
+                    raise self._mismatch(
+                        f"{stage.group} has no offsets in {sorted(origins)}, so the state of {later.group} "
+                        "was built from another source, or the topic was recreated"
+                    )
+                topic = str(later.sink)
+
+    def _origins(self, group: str, sources: Mapping[str, Iterable[str]]) -> set[str]:
+        """Return the user's topics that reach a stage, given what each stage reads."""
+        others = {each: names for each, names in sources.items() if each != group}
+        return {
+            origin
+            for name in sources.get(group, ())
+            for origin in (self._origins(stage_of(name), others) if self._is_internal(name) else [name])
+        }
+
+    def _lost_state(self, group: str, topic: str) -> StateMismatch:
+        return self._mismatch(
+            f"the stages of group {self._work.pipeline} have changed, so the state that {group} has built "
+            f"from {topic!r} cannot carry over",
+            "if a function has only got another stage name, pass its former name= to regroup; otherwise ",
+        )
+
+    def _mismatch(self, problem: str, first_advice: str = "") -> StateMismatch:
+        current, earliest = (
+            shell_command("raftlog groups rewind", self._work.pipeline, to=to)
+            for to in ("current", "earliest")
+        )
+        return StateMismatch(
+            problem,
+            hint=f"{first_advice}stop all workers; then, to continue with empty state, run {current}; or, to "
+            f"process the sources again, run {earliest}",
+        )
+
+    # -- the change ------------------------------------------------------------------------------------------
+
+    async def apply(self, survey: _Survey, plan: _Plan) -> None:
+        """Store all new positions, and only then delete what they were derived from."""
+        await self._delete_unfit_state(survey, plan)
+        new_stages = {each.group for each in self._stages[:-1] if each.sink not in survey.topics}
+        newly_kept = {each + REGROUPED_SUFFIX for each in plan.kept if survey.read[each]}
+        for topic, offsets in sorted(plan.positions.items()):
+            # The pipeline's own group remembers a topic that no stage reads, in case a later program does.
+            readers = [group for group, sources in self._sources.items() if topic in sources]
+            for group in readers or [self._work.pipeline]:
+                if offsets and (
+                    topic not in survey.read[group] or group in new_stages or topic in newly_kept
+                ):
+                    await self._groups._commit(group, dict(offsets.items()), CALL_TIMEOUT_S)
+        # This follows the offsets, because other workers start a new stage as soon as its topic exists.
+        await self._create_topics(survey)
+        kept = sorted(each + REGROUPED_SUFFIX for each in plan.kept)
+        former = [(each.group, topic) for each in self._stages[:-1] for topic in kept]
+        for group, topic in (*plan.moved, *former):
+            if topic in survey.read[group]:
+                row = survey.topics[topic]
+                places = [(row.topic_id, index) for index in range(len(row.partitions))]
+                await self._groups._call(
+                    group, partial(DeleteOffsetsRequest, group_id=group, partitions=places)
+                )
+        for topic in kept:
+            await Admin(self._cluster).delete_records(topic, dict(plan.positions[topic].items()))
+        # A reader goes last, because a repeated attempt needs its position in the topics before it.
+        for stage in reversed(plan.removed):
+            await self._groups._delete_stage(stage, CALL_TIMEOUT_S, keeps_records=stage in plan.kept)
+        for topic in filter(survey.topics.__contains__, plan.obsolete):
+            with suppress(UnknownTopic):
+                await Admin(self._cluster).delete_topic(topic)
+        for warning in plan.warnings:
+            log.warning("%s", warning)
+
+    async def _create_topics(self, survey: _Survey) -> None:
+        """Create the internal topics, and give their readers offsets in them.
+
+        These offsets are how a later program without ``regroup`` notices that the group has had stages.
+        """
+        await create_internal_topics(self._cluster, self._work, survey.topics)
+        already_read = {topic for topics in survey.read.values() for topic in topics}
+        for stage in reversed(self._stages):
+            for topic in filter(self._is_internal, stage.source):
+                if topic not in already_read:
+                    with suppress(GroupNotEmpty):  # a member has done this before it joined
+                        await self._groups.reset_offsets(stage.group, topic, "earliest", create=True)
+
+    async def _delete_unfit_state(self, survey: _Survey, plan: _Plan) -> None:
+        """Delete the unused state topics of stages whose new sources have another number of partitions."""
+        for stage in self._stages if plan.moved or plan.removed else ():
+            name = name_with_suffix(stage.group, STATE_SUFFIX)
+            if name in survey.topics and not survey.read[stage.group].issuperset(stage.source):
+                count = partitions_for(self._work, stage, survey.topics)
+                # Look again, because another worker may have replaced the topic since the survey.
+                rows = (await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)).topics
+                is_unfit = any(len(row.partitions) != count for row in rows)
+                if is_unfit and not await sources_of_state(self._cluster, stage.group):
+                    await Admin(self._cluster).delete_topic(name)
+
+
+def _writes_one_of(topics: set[str], stage: str) -> bool:
+    return stage + REGROUPED_SUFFIX in topics

@@ -1,0 +1,11 @@
+"""The sources from which ``log.process`` takes its records. ``raftlog.processing.source`` is their interface.
+
+Start reading at ``task_source``, whose ``source_for`` chooses a worker's source. ``partition_source`` reads a
+group's partitions. ``task_source`` reads a queue, and ``task_results`` stores the results of its tasks. The
+source for keyed state is ``raftlog.processing.state.source``.
+
+``retrying_source`` and ``state_retries`` add retried dead letters from the ``retry_topics`` to another
+source, and ``order_change`` carries a group's position over when its ``order`` changes.
+
+This package may import the rest of ``processing``, as well as ``queues``, ``client`` and the foundations.
+"""

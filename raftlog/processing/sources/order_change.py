@@ -1,0 +1,305 @@
+"""Lets a group continue where it was when the ``order`` of ``log.process`` changes, or rejects the change.
+
+With ``order="partition"``, a group's position in a topic is its committed offsets. With ``"none"`` or
+``"key"``, it is a task queue. A worker that finds only the other kind of position copies it. If both exist
+and the other is ahead, either may be the intended one, because the user may have rewound the group.
+The exception is a position that only dead letters have advanced, as in a failed deploy. No record can succeed
+twice then, so the worker continues at its own position.
+
+The old position is never deleted here. Workers rarely have that permission, and another program may own it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Final
+
+from raftlog.client.admin.dead_letter_counts import count_dead_letters
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
+from raftlog.client.work.dead_letters import dead_letter_topic_for, exists
+from raftlog.client.work.retries import is_listed
+from raftlog.client.work.work import Work
+from raftlog.errors import (
+    ConfigError,
+    GroupNotEmpty,
+    IncompatibleVersion,
+    NeedsUpgrade,
+    PermissionDenied,
+    RaftlogError,
+)
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, DescribeGroupsRequest
+from raftlog.net.rpc_queues import FINISHED, QueueRow
+from raftlog.queues.browsing import PAGE_RECORDS, QueuePartition, read_from
+from raftlog.record.gap import offsets_between
+from raftlog.util.visible import shell_command
+
+log = logging.getLogger("raftlog.client")
+
+CHECK_S: Final = 10.0
+"""The interval at which a busy worker checks that no worker of the other kind has started."""
+LEAVING_S: Final = 10.0
+"""How long a starting worker waits for workers of the other kind, which may have just been stopped."""
+_DEAD_LETTERS_READ: Final = 20_000
+"""How many offsets at the end of each partition of the dead-letter topic are searched for the group's."""
+_LEAVING_POLL_S: Final = 0.5
+_CHECK_TIMEOUT_S: Final = 1.0
+
+
+class OrderGuard:
+    """Keeps one worker from repeating records that its group has processed with another ``order``."""
+
+    def __init__(self, cluster: ClusterClient, work: Work) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._group = work.group
+        self._is_queue = work.config.order != "partition"
+        self._check_at = 0.0
+        self._dead: dict[str, set[tuple[int, int]]] = {}
+        """For each source, the partitions and offsets of the group's recent dead letters."""
+
+    async def take_over(self) -> None:
+        """Prepare the group's position in each source topic, before the worker starts.
+
+        Raises:
+            ConfigError: workers of the other kind are running, or the position cannot be carried over.
+        """
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + LEAVING_S
+        self._dead.clear()
+        for source in self._work.source:
+            views = list((await self._cluster.topic(source, timeout=LOOKUP_TIMEOUT_S)).partitions)
+            while await self._has_other_workers(views[0]):
+                if clock() >= deadline:
+                    raise self._mixed_workers_error(source)
+                await asyncio.sleep(_LEAVING_POLL_S)
+            await (self._from_offsets if self._is_queue else self._from_queue)(source, views)
+
+    async def check(self) -> None:
+        """Raise ConfigError if workers of the other kind are running. Call this before each commit.
+
+        Two workers that start together both pass :meth:`take_over`. Each is known to the brokers by the time
+        of its first commit, so at least one of them notices the other here.
+        """
+        now = asyncio.get_running_loop().time()
+        if now < self._check_at:
+            return
+        self._check_at = now + CHECK_S
+        for source in self._work.source:
+            try:
+                async with asyncio.timeout(_CHECK_TIMEOUT_S):
+                    topic = await self._cluster.topic(source, timeout=LOOKUP_TIMEOUT_S)
+                    is_mixed = await self._has_other_workers(topic.partitions[0])
+            except (RaftlogError, TimeoutError) as error:  # the commit may not need that broker
+                log.info("group %s: cannot look for workers with another order: %r", self._group, error)
+            else:
+                if is_mixed:
+                    raise self._mixed_workers_error(source)
+
+    async def _has_other_workers(self, first: PartitionView) -> bool:
+        if not self._is_queue:
+            row = await self._queue_row(first)
+            return row is not None and bool(row.workers)
+        if not await is_listed(self._cluster, GROUPS_TOPIC):  # looking up a coordinator would create it
+            return False
+        view = await coordinator(self._cluster, GROUPS_TOPIC, self._group, timeout=LOOKUP_TIMEOUT_S)
+        request = DescribeGroupsRequest(view.topic_id, view.index, [self._group])
+        response, _ = await self._cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
+        return any(first.topic in member.topics for row in response.groups for member in row.members)
+
+    async def _queue_row(self, view: PartitionView) -> QueueRow | None:
+        try:
+            return await QueuePartition(self._cluster, view, self._group).status()
+        except (IncompatibleVersion, NeedsUpgrade):  # these brokers have no queues
+            return None
+
+    async def _committed(self, views: Sequence[PartitionView]) -> dict[int, int]:
+        places = [(view.topic, view.index) for view in views]
+        found = await GroupAdmin(self._cluster).committed(self._group, places, LOOKUP_TIMEOUT_S)
+        return {index: offset for (_, index), offset in found.items()}
+
+    async def _not_dead(self, view: PartitionView, offsets: list[int]) -> list[int]:
+        """Return the offsets, of records that the other order has finished, which are not dead letters."""
+        if offsets and view.topic not in self._dead:
+            self._dead[view.topic] = {
+                place
+                for name in await self._dead_letter_topics(view.topic)
+                for place in await self._read_dead_letters(view.topic, name)
+            }
+        others = [each for each in offsets if (view.index, each) not in self._dead[view.topic]]
+        if offsets and not others:
+            log.warning(
+                "group %s: offsets %d to %d of %s became dead letters under another order, and are processed "
+                "again. Retrying those dead letters would repeat their results",
+                *(self._group, offsets[0], offsets[-1], view),
+            )
+        return others
+
+    async def _dead_letter_topics(self, source: str) -> list[str]:
+        """Return where the group may have dead letters. The other order may have used another topic."""
+        default, survey = dead_letter_topic_for(source), await count_dead_letters(self._cluster)
+        counted = (each.dead_letter_topic for each in survey.of_group(self._group) if each.topic == source)
+        return sorted({default, self._work.config.dead_letters or default, *counted})
+
+    async def _read_dead_letters(self, source: str, name: str) -> set[tuple[int, int]]:
+        cluster, found = self._cluster, set[tuple[int, int]]()
+        wanted = self._group.encode(), source.encode()
+        with suppress(PermissionDenied):  # The caller then reports the two positions.
+            views = (
+                (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).partitions
+                if await exists(cluster, name)
+                else ()
+            )
+            for view in views:
+                first, end = [
+                    await OffsetFinder(cluster).find(view, at) for at in (OFFSET_EARLIEST, OFFSET_LATEST)
+                ]
+                start = max(first, end - _DEAD_LETTERS_READ)
+                while start < end:
+                    records, after = await read_from(cluster, view, start)
+                    for headers in (dict(each.headers) for each in records):
+                        index, offset = (
+                            headers.get("dead.partition") or b"",
+                            headers.get("dead.offset") or b"",
+                        )
+                        is_own = (headers.get("dead.group"), headers.get("dead.topic")) == wanted
+                        if is_own and index.isdigit() and offset.isdigit():
+                            found.add((int(index), int(offset)))
+                    start = after if after > start else end
+        return found
+
+    # -- from offsets to a queue -----------------------------------------------------------------------------
+
+    async def _from_offsets(self, source: str, views: Sequence[PartitionView]) -> None:
+        if not await is_listed(self._cluster, GROUPS_TOPIC):
+            return
+        missing = []
+        for index, offset in (await self._committed(views)).items():
+            partition = QueuePartition(self._cluster, views[index], self._group)
+            if (row := await partition.status()) is None:
+                missing.append((partition, offset))
+            elif row.start < offset and await self._has_task_below(partition, views[index], offset):
+                raise self._two_positions_error(source, index, offset, row.start)
+        for partition, offset in missing:
+            await partition.open(start=offset, keeps=True)
+        if missing:
+            log.warning(
+                "group %s: order=%r continues in topic %s at the group's committed offsets. Those no longer "
+                "advance, and will show as lag: unless the group reads other topics, run %s",
+                *(self._group, self._work.config.order, source, self._delete_group),
+            )
+
+    async def _has_task_below(self, partition: QueuePartition, view: PartitionView, offset: int) -> bool:
+        async with aclosing(partition.pages()) as pages:
+            async for page in pages:
+                below = [record.offset for record, _ in page.unfinished if record.offset < offset]
+                if await self._not_dead(view, below):
+                    return True
+                if len(below) < len(page.unfinished):
+                    break
+        return False
+
+    # -- from a queue to offsets -----------------------------------------------------------------------------
+
+    async def _from_queue(self, source: str, views: Sequence[PartitionView]) -> None:
+        if await self._queue_row(views[0]) is None:
+            return
+        committed, missing = await self._committed(views), {}
+        firsts = await OffsetFinder(self._cluster).find_each(list(views), OFFSET_EARLIEST)
+        for view, first in zip(views, firsts, strict=True):
+            row, offset = await self._queue_row(view), committed.get(view.index)
+            if row is None or (offset is not None and offset > row.start):
+                continue
+            if offset is not None and await self._has_record(
+                view, max(offset, first), row.start, partial(self._not_dead, view)
+            ):
+                raise self._two_positions_error(source, view.index, offset, row.start)
+            if await self._has_finished_out_of_order(view, row, first):
+                raise ConfigError(
+                    f"group {self._group} cannot change to order='partition' yet: its queue has finished "
+                    f"records of {source}[{view.index}] behind the unfinished one at offset {row.start}, and "
+                    "they would be processed again",
+                    hint="run the processor with its previous order and until='end', then start it with "
+                    "order='partition'",
+                )
+            if offset is None and row.start > first:
+                missing[view.index] = row.start
+        if missing:
+            await self._commit(source, views, missing)
+
+    async def _has_finished_out_of_order(self, view: PartitionView, row: QueueRow, first: int) -> bool:
+        if offsets_between(row.start, row.end) <= row.waiting + row.running + row.delayed:
+            return False
+        partition = QueuePartition(self._cluster, view, self._group)
+
+        async def finished(offsets: list[int]) -> list[int]:
+            rows = await partition.rows(offsets)
+            return await self._not_dead(view, [at for at, each in rows.items() if each.state == FINISHED])
+
+        # The counts may also differ because of transaction markers, so the records have to be read.
+        return await self._has_record(view, max(row.start, first), row.end, finished)
+
+    async def _has_record(
+        self, view: PartitionView, start: int, end: int, matches: Callable[[list[int]], Awaitable[list[int]]]
+    ) -> bool:
+        """Return whether ``matches`` selects the offsets of some committed records in this range."""
+        while start < end:
+            records, after = await read_from(self._cluster, view, start)
+            offsets = [each.offset for each in records if each.offset < end]
+            for at in range(0, len(offsets), PAGE_RECORDS):
+                if await matches(offsets[at : at + PAGE_RECORDS]):
+                    return True
+            start = after if after > start else end
+        return False
+
+    async def _commit(self, source: str, views: Sequence[PartitionView], offsets: dict[int, int]) -> None:
+        try:
+            await GroupAdmin(self._cluster).commit_offsets(
+                self._group, {(source, index): offset for index, offset in offsets.items()}
+            )
+        except GroupNotEmpty as error:
+            if offsets.keys() <= (await self._committed(views)).keys():
+                return  # another worker has done this, and has joined the group
+            raise ConfigError(
+                f"group {self._group} cannot change to order='partition' in topic {source!r} while it has "
+                "members",
+                hint="stop the group's other programs, start this one, and then start them again",
+            ) from error
+        log.warning(
+            "group %s: order='partition' continues in topic %s where the group's queue was. That queue no "
+            "longer advances, and keeps retention from deleting records: run %s",
+            *(self._group, source, self._delete_queue(source)),
+        )
+
+    # -- errors ----------------------------------------------------------------------------------------------
+
+    @property
+    def _delete_group(self) -> str:
+        return shell_command("raftlog groups delete", self._group)
+
+    def _delete_queue(self, source: str) -> str:
+        return shell_command("raftlog queues delete", source, group=self._group)
+
+    def _mixed_workers_error(self, source: str) -> ConfigError:
+        others = "by partition" if self._is_queue else "as a queue, for example with order='none' or 'key'"
+        return ConfigError(
+            f"group {self._group} cannot run with order={self._work.config.order!r}, because other workers "
+            f"of this group are reading topic {source!r} {others}, and both would process every record",
+            hint="stop those workers first, or use another group if both should get every record",
+        )
+
+    def _two_positions_error(self, source: str, index: int, offset: int, start: int) -> ConfigError:
+        return ConfigError(
+            f"group {self._group} has two positions in {source}[{index}]: offset {offset} for "
+            f"order='partition', and offset {start} for order='none' or 'key'. With "
+            f"order={self._work.config.order!r}, it would process the records in between again",
+            hint=f"to continue at offset {offset}, run {self._delete_queue(source)}; or, to continue at "
+            f"offset {start}, run {self._delete_group}, which also deletes its offsets in other topics",
+        )

@@ -1,0 +1,423 @@
+"""Feeds ``log.process`` from a consumer group, so that workers share partitions.
+
+Calls may finish in any order, but only each partition's finished prefix is written and committed. Outputs
+therefore keep their partition's order, and a committed offset never passes an unfinished call. With a
+backlog, the commit of finished records may be deferred (see ``transaction_budget``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterable, Sequence
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from itertools import chain, groupby, islice, takewhile
+from operator import attrgetter
+from typing import Final
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.consumer.offsets import UNKNOWN_TERM
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.work.work import Work
+from raftlog.errors import RaftlogError
+from raftlog.net.rpc import OFFSET_LATEST
+from raftlog.processing.calls import Calls
+from raftlog.processing.crash_counts import CrashCounts, WorkerDied
+from raftlog.processing.failure_policy import PROBES_MAX
+from raftlog.processing.group_reader import GroupReader
+from raftlog.processing.internal_topics import offsets_at
+from raftlog.processing.item import Item
+from raftlog.processing.source import POLL_S, WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
+from raftlog.processing.state.layout import is_watermark
+from raftlog.processing.transaction_budget import TransactionBudget
+from raftlog.record.types import Record, TopicPartition
+
+ROUND_S: Final = 1.0
+"""A worker with a backlog keeps reading one partition for its share of this time, and for at most a quarter
+of it, before it moves on to the next.
+
+Outputs often keep their key, and thus their partition number. A transaction that writes to the same
+partitions as the previous one needs two rounds of replication, and any other transaction about twice as many.
+"""
+IDLE_COMMIT_S: Final = 2.0
+"""How often an idle worker checks whether its positions have moved without a record."""
+_PLACE_OF: Final = attrgetter("topic", "partition")
+_IS_DONE: Final = attrgetter("is_done")
+
+
+class PartitionSource:
+    """A :class:`~raftlog.processing.source.Source` that finishes records by committing offsets."""
+
+    def __init__(self, cluster: ClusterClient, work: Work, calls: Calls) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._config = work.config
+        self._calls = calls
+        self._regrouped = work.regrouped
+        self._consumer: Consumer
+        self._reader: GroupReader
+        self._crash_counts: CrashCounts | None = None
+        self._pending: dict[tuple[str, int], deque[Item[Record]]] = {}
+        """The records of each partition that are polled but not yet collected, in order."""
+        self._deferred: dict[tuple[str, int], list[Item[Record]]] = {}
+        """The finished records that wait for the next commit. They precede the pending ones."""
+        self._budget = TransactionBudget(work.config)
+        self._may_defer = False
+        """False while the source is told to take no records, and while a rebalance is pending."""
+        self._has_backlog = False
+        """Whether the latest poll has left no room."""
+        self._deadline_timer: asyncio.TimerHandle | None = None
+        self._held: deque[Item[Record]] = deque()
+        """The pending records that are not submitted yet, because their attempts must be counted first."""
+        self._alone: list[Item[Record]] = []
+        """The uncommitted records that have the worker to themselves, because one may kill the process."""
+        self._blocked: set[tuple[str, int]] = set()
+        """The partitions that are paused and take no room, because they wait for one slow call."""
+        self._had_room_at = 0.0
+        """When the worker last made progress, had room for records, or had no use for more."""
+        self._advanced: set[tuple[str, int]] = set()
+        """The partitions of the items that were collected last."""
+        self._committed: dict[TopicPartition, tuple[int, int]] = {}
+        """The offsets that this worker has committed, for partitions that it has owned ever since. They need
+        not be committed again.
+        """
+        self._staged: dict[TopicPartition, tuple[int, int]] = {}
+        """The offsets included in the latest commit."""
+        self._read_to: dict[TopicPartition, int] = {}
+        """The offset after the last record that was polled from each partition."""
+        self._idle_commit_at = 0.0
+        self._has_taken_ahead = False
+        """Whether ``on_step`` has yet to be told of a batch that was polled during the last commit."""
+        self._move_on_at = 0.0
+        """The time after which the next poll no longer begins with the partition that was read last."""
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """Create the consumer, and register its cleanup on ``stack``."""
+        work = self._work
+        config = work.consumer_config(
+            on_revoked=partial(self._give_up, is_lost=False), on_lost=partial(self._give_up, is_lost=True)
+        )
+        self._consumer = await stack.enter_async_context(Consumer(self._cluster, work.source, config))
+        self._reader = GroupReader(self._consumer, self._calls)
+        stack.push_async_exit(self._close)
+        finds_crashes = work.finds_crashes or self._config.failures_max is not None
+        if finds_crashes and self._config.semantics != "at-most-once":
+            self._crash_counts = CrashCounts(self._consumer, work)
+        if work.until_end:
+            core = self._consumer._core
+            core.poll_stop_offsets = await core.assignment.end_offsets()
+            # The previous stage has ended, but the markers of its last commit may still be in flight.
+            for name in self._regrouped:
+                core.poll_stop_offsets |= await offsets_at(self._cluster, name, OFFSET_LATEST)
+
+    async def _close(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if error is None:
+            await self._commit_passed_offsets()
+
+    async def _commit_passed_offsets(self) -> None:
+        """Commit the positions that have only passed transaction markers, aborted records or deleted records.
+
+        If the group stayed before those offsets, its next worker would report them as skipped records once
+        retention has deleted them. No output belongs to them, so the commit needs no transaction.
+        """
+        if self._config.semantics == "at-most-once":
+            return
+        moved = {}
+        for place, each in self._consumer._core.assignment.partitions.items():
+            committed = self._committed[place][0] if place in self._committed else each.committed
+            position = each.position or 0
+            if committed is not None and self._read_to.get(place, 0) <= committed < position:
+                moved[place] = position
+        if moved:
+            if self._crash_counts is not None:
+                self._crash_counts.note_commit(moved)
+            with suppress(RaftlogError):  # the next commit includes these positions
+                await self._consumer.commit({**moved}, IDLE_COMMIT_S)  # type: ignore[dict-item]
+                self._committed |= {place: (offset, UNKNOWN_TERM) for place, offset in moved.items()}
+
+    async def _give_up(self, partitions: Sequence[TopicPartition], *, is_lost: bool) -> None:
+        for each in partitions:
+            self._committed.pop(each, None)
+            self._read_to.pop(each, None)
+            self._blocked.discard(each)
+        if self._config.semantics != "at-most-once":
+            self._discard(partitions)  # the new owner reads these records again
+        if self._crash_counts is not None:
+            await self._crash_counts.release(partitions, is_lost=is_lost)
+
+    def _discard(self, partitions: Sequence[tuple[str, int]]) -> None:
+        for each in partitions:
+            self._deferred.pop(each, None)
+        self._calls.discard([item for each in partitions for item in self._pending.pop(each, ())])
+        self._held = deque(item for item in self._held if not item.is_discarded)
+        self._alone = [item for item in self._alone if not item.is_discarded]
+
+    @property
+    def _pending_count(self) -> int:
+        return sum(map(len, self._pending.values()))
+
+    def _room(self) -> int:
+        """Return how many more records ``batch_records`` leaves room for."""
+        blocked = sum(len(self._pending.get(place, ())) for place in self._blocked)
+        return self._config.batch_records - self._pending_count + blocked
+
+    def _room_for_witnesses(self) -> int:
+        if self._held or self._pending_count >= self._config.batch_records + WITNESS_RECORDS_MAX:
+            return 0
+        size = sum(len(item.record.value or b"") for row in self._pending.values() for item in row)
+        is_full = size >= WITNESS_BYTES_MAX and self._pending_count > self._config.batch_records + PROBES_MAX
+        return 0 if is_full else max(PROBES_MAX, self._config.batch_size or 1)
+
+    def _follow_slow_calls(self) -> None:
+        """Pause a partition whose finished records fill the room behind a slow call while threads are idle,
+        and resume those whose slow calls have ended.
+        """
+        now, core = asyncio.get_running_loop().time(), self._consumer._core
+        wants_witnesses = self._calls.wants_witnesses
+        if resumed := [
+            place
+            for place in self._blocked
+            if place in self._advanced or place not in self._pending or wants_witnesses
+        ]:
+            self._blocked.difference_update(resumed)
+            core.resume([sorted(resumed)])
+        if self._advanced or self._room() > 0 or not self._calls.is_starved or wants_witnesses or self._held:
+            self._had_room_at = now
+        elif now - self._had_room_at >= POLL_S:
+            owned = [place for place in self._pending if place in core.assignment.partitions]
+            owned = [place for place in owned if not self._pending[place][0].is_done]
+            finished = {
+                place: sum(map(_IS_DONE, self._pending[place]))
+                for place in owned
+                if place not in self._blocked
+            }
+            if any(finished.values()):
+                place = max(finished, key=finished.__getitem__)
+                self._blocked.add(place)
+                core.pause([[place]])
+
+    async def take(self, *, is_stopping: bool) -> None:
+        """Poll for as many records as there is room for, and submit them."""
+        self._may_defer = not (is_stopping or self._consumer._core.needs_update)
+        if self._deferred:
+            # Until the commit, only collect() takes records. A poll could follow a rebalance, which would
+            # waste the deferred work, and counting an attempt could commit an offset past it.
+            return
+        if not self._pending:
+            self._budget.begin()
+        self._follow_slow_calls()
+        room = self._room()
+        if room <= 0 and self._calls.wants_witnesses:
+            room = self._room_for_witnesses()
+        items = self._add_pending(await self._reader.poll(0 if is_stopping else room))
+        if items and not self._has_taken_ahead:
+            self._work.note_step("polled")
+        now = asyncio.get_running_loop().time()
+        if self._pending or now >= self._idle_commit_at:
+            self._idle_commit_at = now + IDLE_COMMIT_S
+            if not self._pending:
+                await self._commit_passed_offsets()
+        if self._crash_counts is None:
+            self._calls.submit(items)
+        elif not is_stopping:
+            self._held.extend(items)
+            await self._submit_counted(self._crash_counts)
+
+    def take_ahead(self) -> None:
+        """Submit up to ``batch_records`` buffered records, while those before them are being committed."""
+        # Polling in at-most-once mode takes a commit of its own, and so does counting an attempt.
+        if self._config.semantics == "at-most-once" or self._held or self._alone:
+            return
+        if not self._may_repeat_crash(self._advanced) and self._take_buffered():
+            self._has_taken_ahead = True
+
+    def _take_buffered(self) -> int:
+        """Fill the room with records that the consumer has already fetched, and return their number."""
+        if items := self._add_pending(self._reader.poll_buffered(self._room())):
+            counts = self._crash_counts
+            if counts is None or all(counts.is_cleared(TopicPartition(*place)) for place in self._pending):
+                self._calls.submit(items)
+            else:
+                self._held.extend(items)
+        return len(items)
+
+    def _may_repeat_crash(self, places: Iterable[tuple[str, int]]) -> bool:
+        """Return whether each batch of these partitions must be committed before the next one starts."""
+        counts = self._crash_counts
+        return counts is not None and self._budget.is_enabled and any(map(counts.may_have_crashed, places))
+
+    def _add_pending(self, records: list[Record]) -> list[Item[Record]]:
+        items: list[Item[Record]] = []
+        if self._regrouped and any(map(is_watermark, records)):
+            # Even without event time, there is a start record, and an earlier version may have left more.
+            records = [each for each in records if not (is_watermark(each) and each.topic in self._regrouped)]
+            self._calls.changed.set()  # the room is not used up, so poll again at once
+        for place, run in groupby(records, _PLACE_OF):
+            some = list(map(Item, run))
+            self._pending.setdefault(place, deque()).extend(some)
+            self._read_to[TopicPartition(*place)] = some[-1].record.offset + 1
+            items += some
+        if records:
+            self._stay_on(TopicPartition(*_PLACE_OF(records[-1])))
+        self._has_backlog = self._room() <= 0
+        return items
+
+    def _stay_on(self, place: TopicPartition) -> None:
+        now, assignment = asyncio.get_running_loop().time(), self._consumer._core.assignment
+        if now < self._move_on_at:
+            assignment.read_next(place)
+        else:
+            self._move_on_at = now + ROUND_S / max(len(assignment.round_robin), 4)
+
+    async def _submit_counted(self, counts: CrashCounts) -> None:
+        """Submit held records after counting the attempt. A suspect's records run by themselves."""
+        held, calls = self._held, self._calls
+        if (
+            held
+            and not self._alone
+            and all(counts.is_cleared(TopicPartition(*place)) for place in self._pending)
+        ):
+            calls.submit(list(held))
+            held.clear()
+        ready = []
+        while held and not self._alone:
+            record = held[0].record
+            place = TopicPartition(record.topic, record.partition)
+            if not await counts.is_suspect(place, record.offset):
+                ready.append(held.popleft())
+                continue
+            if self._pending_count == len(held) and calls.is_idle:
+                await self._submit_alone(counts, place)
+            break
+        calls.submit(ready)
+        if held and calls.wants_witnesses and calls.policy.needs_witness:
+            # If this record kills the worker, the crash is counted for one that is failing anyway.
+            calls.submit([held.popleft()], may_wait=False)
+        if calls.is_waiting:
+            await counts.take_back()
+
+    async def _submit_alone(self, counts: CrashCounts, place: TopicPartition) -> None:
+        held, offset = self._held, self._held[0].record.offset
+        if (size := counts.group_size(place)) > 1:
+            size = len(list(takewhile(lambda item: _PLACE_OF(item.record) == place, islice(held, size))))
+            await counts.count_group(place, offset, size)
+        elif (crashes := await counts.count_record(place, offset)) > self._config.retries:
+            self._alone = [held.popleft()]
+            died = WorkerDied(f"{crashes} workers died while they processed this record")
+            self._calls.report.make_dead_letter(self._alone[0], died, crashes)
+            return
+        self._alone = [held.popleft() for _ in range(size)]
+        self._calls.submit(self._alone, may_wait=False)
+
+    def collect(self) -> list[Item[Record]] | None:
+        """Remove and return the finished prefix of each partition, unless its commit is deferred."""
+        if self._has_taken_ahead:
+            self._has_taken_ahead = False
+            self._work.note_step("polled")
+        self._move_finished()
+        self._advanced = set(self._deferred)
+        if not self._deferred:
+            return None
+        if self._extend_transaction():
+            if self._deadline_timer is None:
+                loop = asyncio.get_running_loop()
+                self._deadline_timer = loop.call_at(self._budget.deadline, self._on_deadline)
+            return None
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
+            self._deadline_timer = None
+        self._budget.note_writing()
+        deferred, self._deferred = self._deferred, {}
+        return list(chain.from_iterable(deferred.values()))
+
+    def _on_deadline(self) -> None:
+        self._deadline_timer = None  # if the timer has run early, collect() sets another
+        self._calls.changed.set()
+
+    def _extend_transaction(self) -> bool:
+        """Take further records for the same transaction if possible. Return whether the commit must wait."""
+        calls = self._calls
+        if not self._may_defer or calls.is_winding_down or calls.wants_witnesses:
+            return False
+        if self._held or self._alone or not self._budget.has_room() or self._may_repeat_crash(self._deferred):
+            return False
+        if self._has_backlog and self._take_buffered():
+            # Records that do not fill the room end the backlog, and belong to the next transaction.
+            self._has_taken_ahead = not self._has_backlog
+        return self._has_backlog and not self._held
+
+    def _move_finished(self) -> None:
+        """Move each partition's finished prefix to the deferred records, up to ``batch_records`` in all."""
+        room = None if self._calls.is_winding_down else self._config.batch_records
+        for place, row in list(self._pending.items()):
+            finished = list(islice(takewhile(_IS_DONE, row), room))
+            if not finished:
+                continue
+            if room is not None:
+                room -= len(finished)
+            self._deferred.setdefault(place, []).extend(finished)
+            if self._crash_counts is not None:
+                self._crash_counts.note_finished(place, len(finished))
+            self._budget.spend(finished)
+            if len(finished) == len(row):
+                del self._pending[place]
+            else:
+                for _ in finished:
+                    row.popleft()
+        if all(map(_IS_DONE, self._alone)):
+            self._alone = []
+
+    def _stage(self) -> None:
+        """Choose the offsets to commit: that of the first pending record, or else the consumer's position."""
+        self._staged = {}
+        for place, position in self._consumer.positions_for_commit().items():
+            if row := self._pending.get(place):
+                if place in self._advanced:  # otherwise a commit would only clear the attempt count
+                    self._staged[place] = row[0].record.offset, UNKNOWN_TERM
+            elif self._committed.get(place) != position:
+                self._staged[place] = position
+        if self._crash_counts is not None:
+            self._crash_counts.note_commit(self._staged)
+
+    async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
+        """Do nothing, because only the tasks of a queue have results."""
+        return None
+
+    def note_rejected(self, item: Item[Record], error: RaftlogError) -> None:
+        """Do nothing, because the calls are independent of each other."""
+
+    def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Record]]) -> None:
+        """Add the offsets to the producer's open transaction. They are sent with the commit itself, and the
+        consumer is not polled before then.
+        """
+        self._stage()
+        producer._manager.stage(self._consumer.member, self._staged)
+
+    async def finish(self, done: Sequence[Item[Record]]) -> None:
+        """Commit the offsets in at-least-once mode, and note that they are committed."""
+        if self._config.semantics == "at-least-once":
+            self._stage()
+            await self._consumer.commit({place: offset for place, (offset, _) in self._staged.items()})
+        self._committed |= self._staged
+        self._budget.note_committed()
+
+    async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
+        """Discard all uncommitted work, sleep for ``pause_s`` seconds, and rewind to the committed offsets.
+        In at-most-once mode, only sleep.
+        """
+        rewinds = self._config.semantics != "at-most-once"
+        if rewinds:
+            self._discard([*self._pending, *self._deferred])
+            self._budget.note_failed()
+            self._has_taken_ahead = False
+        await asyncio.sleep(pause_s)
+        if rewinds:
+            await self._consumer.seek_to_committed()
+
+    async def is_over(self) -> bool:
+        """Return whether all records are committed, up to the end offsets that the partitions had when the
+        consumer was opened.
+        """
+        return not (self._pending or self._deferred) and self._consumer._core.all_stopped()

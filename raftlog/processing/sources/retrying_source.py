@@ -1,0 +1,302 @@
+"""Adds retried dead letters to the input of ``log.process`` without state.
+
+Every worker of the group takes tasks from the retry topics. A worker alternates between its source and the
+retries: when retries arrive, it finishes the records that it has, processes the retries, and continues. A
+retried record that kills the process is therefore counted by its own queue, and casts no suspicion on others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, aclosing, suppress
+from functools import partial
+from itertools import takewhile
+from typing import Any, Final
+
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.work.dead_letters import dead_letter, dead_letter_topic_for
+from raftlog.client.work.retries import retried_record
+from raftlog.client.work.work import Work
+from raftlog.config import QueueConfig
+from raftlog.errors import RaftlogError, UnknownTopic
+from raftlog.processing.calls import Calls
+from raftlog.processing.item import Item
+from raftlog.processing.source import POLL_S, RejectedOutput, Source
+from raftlog.processing.sources.order_change import OrderGuard
+from raftlog.processing.sources.retry_topics import RetryTopic, RetryTopics, still_in_source
+from raftlog.processing.sources.task_results import send_task_results
+from raftlog.queues.browsing import QueuePartition
+from raftlog.queues.core import QueueCore
+from raftlog.queues.receiver import CHUNK_MAX, TaskReceiver
+from raftlog.queues.task import Task, detached_task
+from raftlog.record.runs import Runs
+from raftlog.record.types import Record
+
+_TURN_S: Final = 0.5
+"""A worker takes about as many retries at once as it can process in this time."""
+
+
+class _RetryQueue:
+    """Receives the tasks of one retry topic."""
+
+    def __init__(self, cluster: ClusterClient, work: Work, source: str, topic: RetryTopic) -> None:
+        config = QueueConfig(
+            group=work.group,
+            retries=max(work.config.retries, 1),
+            dead_letters=work.config.dead_letters or dead_letter_topic_for(source),
+            order="none" if work.config.order == "none" else "key",
+            results="none" if work.config.order == "partition" else "keep",
+        )
+        self.source: Final = source
+        self.view: Final = topic.view
+        self.core: Final = QueueCore(
+            cluster, topic.view.name, config, asyncio.get_running_loop().call_soon_threadsafe
+        )
+        # The queue writes a dead letter itself when a task has killed too many workers.
+        self.core.context.dead_letter = lambda record, *why: dead_letter(retried_record(record, source), *why)
+        self._receiver: TaskReceiver | None = None
+        self._is_asking = False
+
+    async def receive(self, room: int, calls: Calls) -> list[Task]:
+        """Return the tasks that have arrived. If there are none, ask for up to ``room``."""
+        if self._receiver is None:
+            if (worker := await self.core.worker_within(POLL_S)) is None:
+                return []
+            self._receiver = TaskReceiver(worker, room)
+        receiver = self._receiver
+        if not self._is_asking:
+            self._is_asking, receiver.room = True, room
+            self.core.settler.ask(receiver, calls.changed.set)
+        if receiver.arrived is not None:
+            return []
+        self._is_asking = False
+        error, receiver.error = receiver.error, None
+        if error is not None:
+            raise error
+        return [task for task in receiver.chunk if not task.is_lost]
+
+
+class RetryingSource:
+    """A :class:`~raftlog.processing.source.Source` that adds retries to the records of another."""
+
+    def __init__(self, cluster: ClusterClient, work: Work, calls: Calls, source: Source[Any]) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._config = work.config
+        self._calls = calls
+        self._source = source
+        self._order = OrderGuard(cluster, work)
+        self._topics = RetryTopics(cluster, work)
+        self._queues: dict[str, _RetryQueue] = {}
+        self._queue: _RetryQueue
+        """The queue of the retries that the worker holds."""
+        self._held: dict[Item[Any], Task] = {}
+        """The retries that are not finished yet, in order, each with its task in the retry topic."""
+        self._submitted_at: float | None = None
+        """When the held retries were submitted, or None while they wait for the source's records."""
+        self._is_paused = False
+        """Whether the source was last told to submit no more records."""
+        self._is_drained = False
+        """Whether all of the source's records that were submitted are finished."""
+        self._is_writing_retries = False
+        """Whether the items that were collected last are retries."""
+        self._room = self._room_min = min((work.config.batch_size or 1) * work.config.threads, CHUNK_MAX)
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """Open the source, and watch for retries."""
+        await self._order.take_over()
+        await self._topics.open(stack)
+        for source, topic in list(self._topics.by_source.items()):
+            await self._drop_rewound(source, topic)
+        await self._source.open(stack)
+        stack.push_async_callback(self._close_queues)
+
+    async def _close_queues(self) -> None:
+        for queue in self._queues.values():
+            await queue.core.close()
+
+    # -- retries that the group would process twice ----------------------------------------------------------
+
+    async def _drop_rewound(self, source: str, topic: RetryTopic) -> None:
+        """Drop the retries of records that the group will read again, before it can get past them."""
+        for view in topic.view.partitions:
+            partition = QueuePartition(self._cluster, view, self._work.group)
+            async with aclosing(partition.pages()) as pages:
+                async for page in pages:
+                    stored = [each for each, _ in page.unfinished]
+                    await partition.finish(Runs.of(sorted(await self._rewound(source, view.index, stored))))
+
+    async def _rewound(self, source: str, index: int, stored: Sequence[Record]) -> set[int]:
+        """Return the offsets of those records of a retry partition that the group has yet to read."""
+        cluster, group = self._cluster, self._work.group
+        views = (await cluster.topic(source, timeout=LOOKUP_TIMEOUT_S)).partitions
+        if not stored or index >= len(views):
+            return set()
+        records = [retried_record(each, source) for each in stored]
+        if self._config.order != "partition":
+            ahead = [
+                each for each, _ in await QueuePartition(cluster, views[index], group).unfinished(records)
+            ]
+        else:
+            committed = await GroupAdmin(cluster).committed(group, [(source, index)], LOOKUP_TIMEOUT_S)
+            if not committed and self._work.consumer_config().auto_offset_reset != "earliest":
+                return set()
+            ahead = [each for each in records if each.offset >= committed.get((source, index), 0)]
+        found = set(map(id, await still_in_source(cluster, ahead)))
+        return {each.offset for each, record in zip(stored, records, strict=True) if id(record) in found}
+
+    # -- taking records --------------------------------------------------------------------------------------
+
+    async def take(self, *, is_stopping: bool) -> None:
+        """Take the source's records, unless it is the turn of some retries."""
+        calls, is_paused = self._calls, False
+        if self._held:
+            if self._submitted_at is None and self._is_drained and not is_stopping:
+                await self._submit()
+            # The source's failing records need witnesses, and a hung call must not stop all partitions.
+            needs_witnesses = self._submitted_at is None and bool(calls.policy.suspects)
+            is_paused = not needs_witnesses and calls.running.stuck is None
+        self._is_paused = is_paused
+        await self._source.take(is_stopping=is_stopping or is_paused)
+        if (self._topics.by_source or self._queues) and not (self._held or is_stopping):
+            await self._receive()
+
+    async def _receive(self) -> None:
+        topics = self._topics.by_source
+        for source in [source for source, topic in topics.items() if topic.view.partitions[0].deleted]:
+            del topics[source]
+        for source, queue in list(self._queues.items()):
+            if source not in topics or topics[source].view is not queue.view:
+                await self._queues.pop(source).core.close()
+        for source, topic in list(topics.items()):
+            if source not in self._queues:
+                self._queues[source] = _RetryQueue(self._cluster, self._work, source, topic)
+            queue = self._queues[source]
+            try:
+                tasks = await queue.receive(self._room, self._calls)
+            except UnknownTopic:  # the retry topic was deleted
+                topics.pop(source, None)
+                continue
+            if tasks:
+                records = [retried_record(task, source) for task in tasks]
+                if self._config.order != "partition":
+                    records = list(map(detached_task, records))
+                items = [Item(record, was_judged=True) for record in records]
+                self._held = dict(zip(items, tasks, strict=True))
+                self._calls.changed.set()
+                self._queue, self._submitted_at, self._is_drained = queue, None, False
+                return
+
+    async def _submit(self) -> None:
+        queue, tasks = self._queue, list(self._held.values())
+        # In at-least-once mode, a dead letter is visible before its record counts as finished.
+        checked = () if self._config.semantics == "at-least-once" else tasks
+        for index in sorted({task.partition for task in checked}):
+            some = [task for task in tasks if task.partition == index]
+            rewound = await self._rewound(queue.source, index, some)
+            for task in some:
+                if task.offset in rewound and not task.is_lost:
+                    task.done()
+        self._held = {item: task for item, task in self._held.items() if not (task.is_over or task.is_lost)}
+        self._submitted_at = asyncio.get_running_loop().time()
+        if self._config.semantics == "at-most-once":
+            held, self._held = self._held, {}
+            for task in held.values():
+                task.done()
+            await queue.core.flush()
+            self._held = held
+        self._work.note_step("polled")
+        self._calls.submit(list(self._held), may_wait=False)
+
+    def take_ahead(self) -> None:
+        """Let the source take ahead, unless retries are waiting for it to finish."""
+        if not self._held:
+            self._source.take_ahead()
+
+    # -- writing ---------------------------------------------------------------------------------------------
+
+    def collect(self) -> list[Item[Any]] | None:
+        """Return finished records of the source or, if there are none, finished retries."""
+        self._is_writing_retries = False
+        done = self._source.collect()
+        if not self._held:
+            return done
+        if self._submitted_at is None:
+            self._is_drained = self._is_paused and done is None and self._calls.is_idle
+            if self._is_drained:
+                self._calls.changed.set()
+        elif done is None:
+            if lost := [item for item, task in self._held.items() if task.is_lost]:
+                self._calls.discard(lost)
+                self._held = {item: task for item, task in self._held.items() if not item.is_discarded}
+            done = list(takewhile(lambda item: item.is_done, self._held)) or None
+            self._is_writing_retries = done is not None
+        return done
+
+    async def send_results(self, producer: Producer, done: Sequence[Item[Any]]) -> RejectedOutput | None:
+        """Send the results of tasks. A task has one outcome, so that of a retry goes to its own queue."""
+        await self._order.check()
+        if not self._is_writing_retries:
+            return await self._source.send_results(producer, done)
+        if self._config.order == "partition":
+            return None
+        return await send_task_results(
+            self._queue.core, producer, [(item, self._held[item]) for item in done]
+        )
+
+    def note_rejected(self, item: Item[Any], error: RaftlogError) -> None:
+        """Tell the source that an output was rejected."""
+        self._source.note_rejected(item, error)
+
+    def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Any]]) -> None:
+        """Finish these records as part of the producer's open transaction."""
+        if not self._is_writing_retries:
+            self._source.finish_in_transaction(producer, done)
+            return
+        settler, tasks = self._queue.core.settler, [self._held[item] for item in done]
+        producer._manager.finish(
+            settler.owner, settler.in_transaction(tasks), partial(settler.committed, tasks)
+        )
+
+    async def finish(self, done: Sequence[Item[Any]]) -> None:
+        """Finish these records, now that their outputs are written."""
+        if not self._is_writing_retries:
+            await self._source.finish(done)
+            return
+        tasks = [self._held.pop(item) for item in done]
+        if not self._held and self._submitted_at is not None:
+            is_quick = asyncio.get_running_loop().time() - self._submitted_at < _TURN_S
+            room = min(2 * self._room, self._config.batch_records, CHUNK_MAX) if is_quick else self._room // 2
+            self._room = max(room, self._room_min)
+        if self._config.semantics == "at-least-once":
+            for task in tasks:
+                task.done()
+            await self._queue.core.flush()
+        self._is_writing_retries = False
+
+    async def give_back(self, left: Sequence[Item[Any]], pause_s: float) -> None:
+        """Arrange for these records to be processed again. Return after ``pause_s`` seconds."""
+        if not self._is_writing_retries:
+            await self._source.give_back(left, pause_s)
+            return
+        self._is_writing_retries = False
+        for item in left:
+            if (task := self._held.pop(item, None)) is not None and not task.is_lost:
+                task.release()
+        await asyncio.sleep(pause_s)
+
+    async def is_over(self) -> bool:
+        """Return whether all records and all retries that existed at the start are processed."""
+        if self._held or not await self._source.is_over():
+            return False
+        for topic in self._topics.by_source.values():
+            for view, end in zip(topic.view.partitions, topic.ends, strict=False):
+                with suppress(UnknownTopic):
+                    row = await QueuePartition(self._cluster, view, self._work.group).status()
+                    if row is not None and row.start < end and row.waiting + row.running + row.delayed:
+                        return False
+        return True

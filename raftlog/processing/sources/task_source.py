@@ -1,0 +1,264 @@
+"""Feeds ``log.process`` from a task queue, so that workers share individual records instead of partitions.
+
+A batch holds about 50 ms of work. A function that takes seconds per record therefore gets one record at a
+time, and any number of workers can be kept busy. With ``batch_size`` or ``threads``, a worker instead holds
+enough tasks for its running calls and for the next ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Hashable, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any, Final
+
+from raftlog.client.admin.queues import QueueAdmin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.work.dead_letters import dead_letter
+from raftlog.client.work.work import Work
+from raftlog.errors import RaftlogError
+from raftlog.processing.calls import Calls
+from raftlog.processing.item import Item
+from raftlog.processing.source import POLL_S, WITNESS_RECORDS_MAX, RejectedOutput, Source
+from raftlog.processing.sources.partition_source import PartitionSource
+from raftlog.processing.sources.retrying_source import RetryingSource
+from raftlog.processing.sources.state_retries import RetryingStateSource
+from raftlog.processing.sources.task_results import send_task_results
+from raftlog.processing.trials import Trials
+from raftlog.queues.browsing import read_from
+from raftlog.queues.core import QueueCore
+from raftlog.queues.receiver import CHUNK_MAX, PREFETCH_S, TaskReceiver
+from raftlog.queues.task import Task, detached_task
+from raftlog.queues.worker import STUCK_CHECK_INTERVAL_S
+from raftlog.record.types import Record
+
+_FAILING_TASKS_MAX: Final = 500
+_PEEK_AFTER_S: Final = 0.02
+"""How long a worker waits for the queue to deliver a witness before it tries a record that is withheld."""
+
+
+def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:
+    """Return the record source that provides the state and the ordering which ``work`` requests."""
+    if work.config.is_stateful:
+        return RetryingStateSource(cluster, work, calls)
+    source = (PartitionSource if work.config.order == "partition" else TaskSource)(cluster, work, calls)
+    return RetryingSource(cluster, work, calls, source)
+
+
+def _trial_of(record: Record) -> tuple[Hashable, Item[Task]]:
+    """Return the identity of a record, and a trial whose task belongs to no worker."""
+    return (record.partition, record.offset), Item(detached_task(record))
+
+
+class TaskSource:
+    """A :class:`~raftlog.processing.source.Source` for ``order="none"`` or ``"key"``."""
+
+    def __init__(self, cluster: ClusterClient, work: Work, calls: Calls) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._config = work.config
+        self._calls = calls
+        self._pending: list[Item[Task]] = []
+        """The tasks that are submitted but not yet collected."""
+        self._held: deque[Item[Task]] = deque()
+        """Tasks that may have killed a worker. Each waits until it can be processed alone."""
+        self._asked_at: float | None = None
+        """When the receiver asked for tasks, or None if it is not waiting for any."""
+        self._queue: QueueCore
+        self._view: TopicView
+        self._receiver: TaskReceiver
+        self._ends: dict[int, int] = {}
+        """The end offset of each partition when the source was opened."""
+        self._received_at = 0.0
+        self._trials = Trials(calls)
+        self._peeked: dict[int, int] = {}
+        """How far each partition has been read for trials."""
+        self._peek_at = 0.0
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """Open the queue, and register its cleanup on ``stack``."""
+        work, config = self._work, self._config
+        call_soon = asyncio.get_running_loop().call_soon_threadsafe
+        queue = self._queue = QueueCore(self._cluster, work.source[0], work.queue_config(), call_soon)
+        queue.context.dead_letter = dead_letter
+        stack.push_async_callback(queue.close)
+        # Unlike queue.worker(), this call times out, so the caller can still stop the loop.
+        self._view = await queue.context.open()
+        room = None if self._calls.is_sequential else 1
+        self._receiver = TaskReceiver(await queue.worker(), room, config.batch_records, PREFETCH_S)
+        self._calls.running.check_s = STUCK_CHECK_INTERVAL_S
+        if work.until_end:
+            described = await QueueAdmin(self._cluster).describe_queue(work.source[0], work.group)
+            self._ends = {each.partition: each.end for each in described.partitions}
+
+    async def take(self, *, is_stopping: bool) -> None:
+        """Submit the tasks that have arrived, and ask for more if there is room."""
+        queue, receiver, clock = self._queue, self._receiver, asyncio.get_running_loop().time
+        if self._asked_at is not None:
+            if receiver.arrived is not None and not is_stopping and clock() < self._asked_at + POLL_S:
+                return
+            # Ask again from time to time even without an answer, in case the topic was recreated.
+            self._asked_at = receiver.arrived = None
+            receiver._worker.cancel_wait(receiver)
+            await self._receive()
+        if is_stopping:
+            return
+        calls = self._calls
+        needs_witness = calls.wants_witnesses and calls.policy.needs_witness
+        if self._held and (needs_witness or not self._pending):
+            self._submit([self._held.popleft()], may_wait=False)
+        elif needs_witness and self._config.order == "key":
+            await self._try_withheld_records()
+        room = self._room()
+        if room > 0 and await queue.worker_within(POLL_S) is not None:
+            receiver.measure(clock())
+            if not self._calls.is_sequential:
+                receiver.room = min(room, CHUNK_MAX)
+            # any unsettled tasks of the previous chunk were already released
+            receiver.chunk.at = len(receiver.chunk.tasks)
+            self._asked_at = clock()
+            queue.settler.ask(receiver, self._calls.changed.set)
+
+    def _room(self) -> int:
+        """Return the number of tasks to ask for. For sequential calls, the receiver chooses the number."""
+        config = self._config
+        if self._calls.wants_witnesses and not self._held and len(self._pending) < self._failing_tasks_max:
+            # Asking ends the previous chunk, whose last task may be just about to start.
+            is_starting = any(item.needs_permit for item in self._pending)
+            return 0 if is_starting else config.batch_size or config.threads
+        if self._calls.is_sequential:
+            return int(not self._pending)
+        if self._held or any(item.record.failed for item in self._pending):
+            return 0
+        return min(config.batch_records, 2 * (config.batch_size or 1) * config.threads) - len(self._pending)
+
+    @property
+    def _failing_tasks_max(self) -> int:
+        """The number of tasks that a failing worker may withhold from others, which may be healthy."""
+        return self._config.batch_records + _FAILING_TASKS_MAX
+
+    async def _try_withheld_records(self) -> None:
+        """Find witnesses among the later records of the failing keys, if the queue has no other task.
+
+        The queue withholds those records until the failing ones are finished, so no worker has processed
+        them, and they will be delivered for real afterwards.
+        """
+        now = asyncio.get_running_loop().time()
+        if now < max(self._received_at + _PEEK_AFTER_S, self._peek_at) or not self._trials.are_wanted:
+            return
+        if not self._trials.current:
+            self._peeked.clear()
+        failing = [item.record for item in self._pending if item in self._calls.policy.suspects]
+        for index in sorted({task.partition for task in failing}):
+            first = {task.key: task.offset for task in failing if task.partition == index and task.key}
+            if not first:
+                continue
+            start = self._peeked.get(index, min(first.values()) + 1)
+            records, end = await read_from(self._cluster, self._view.partitions[index], start)
+            later = [each for each in records if each.offset > first.get(each.key or b"", each.offset)]
+            if self._calls.wants_witnesses and self._trials.submit(map(_trial_of, later)):
+                return
+            self._peeked[index] = end
+            if start < end < min(first.values()) + WITNESS_RECORDS_MAX:
+                self._calls.changed.set()
+                return
+        self._peek_at = now + POLL_S
+
+    async def _receive(self) -> None:
+        receiver, calls = self._receiver, self._calls
+        error, receiver.error = receiver.error, None
+        if error is not None:
+            raise error
+        chunk, receiver.began_at = receiver.chunk, asyncio.get_running_loop().time()
+        chunk.tasks = [task for task in chunk.tasks if not task.is_lost]
+        items = [Item(task) for task in chunk.tasks]
+        if not items:
+            return
+        self._received_at = receiver.began_at
+        if self._config.semantics == "at-most-once":
+            for task in chunk:
+                task.done()
+            await self._queue.flush()
+        elif calls.is_sequential and not (calls.policy.suspects or self._trials.verdicts()):
+            # If one task is unusually slow, the worker takes back those behind it for other workers.
+            unstarted = iter(chunk)
+            calls.may_begin = lambda: next(unstarted, None) is not None
+            for item in items:
+                item.needs_permit = True
+        else:
+            chunk.at = len(chunk.tasks)
+            self._held.extend(item for item in items if item.record.failed)
+            items = [item for item in items if not item.record.failed]
+        self._work.note_step("polled")
+        self._submit(items, may_wait=not calls.is_sequential)
+
+    def _submit(self, items: list[Item[Task]], *, may_wait: bool) -> None:
+        self._pending += items
+        if verdicts := self._trials.verdicts():
+            for item in items:
+                if (trial := verdicts.pop((item.record.partition, item.record.offset), None)) is not None:
+                    item.adopt_verdict(trial)
+        self._calls.submit([item for item in items if not item.is_done], may_wait=may_wait)
+
+    def take_ahead(self) -> None:
+        """Do nothing, because tasks that are taken early would be withheld from idle workers."""
+
+    def collect(self) -> list[Item[Task]] | None:
+        """Remove and return all tasks whose calls have finished."""
+        if self._calls.policy.suspects:
+            self._calls.discard([item for item in self._calls.policy.suspects if item.record.is_lost])
+        done = [item for item in self._pending if item.is_done]
+        pending = [item for item in self._pending if not (item.is_done or item.is_discarded)]
+        if len(pending) < len(self._pending):
+            self._calls.changed.set()  # there is room again, even if there is nothing to write
+        self._pending = pending
+        return done or None
+
+    async def send_results(self, producer: Producer, done: Sequence[Item[Task]]) -> RejectedOutput | None:
+        """Send each task's result record: the result that the function set, or the reason for its failure."""
+        return await send_task_results(self._queue, producer, [(item, item.record) for item in done])
+
+    def note_rejected(self, item: Item[Task], error: RaftlogError) -> None:
+        """Do nothing, because the calls are independent of each other."""
+
+    def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Task]]) -> None:
+        """Finish these tasks as part of the producer's open transaction."""
+        queue, tasks = self._queue, [item.record for item in done]
+        producer._manager.finish(
+            queue.settler.owner, queue.settler.in_transaction(tasks), partial(queue.settler.committed, tasks)
+        )
+
+    async def finish(self, done: Sequence[Item[Task]]) -> None:
+        """Acknowledge the tasks in at-least-once mode. In the other modes they are already finished."""
+        if self._config.semantics == "at-least-once":
+            for item in done:
+                item.record.done()
+            await self._queue.flush()
+
+    async def give_back(self, left: Sequence[Item[Task]], pause_s: float) -> None:
+        """Release the tasks that this worker still holds, then sleep for ``pause_s`` seconds."""
+        for item in left:
+            if not item.record.is_lost:
+                item.record.release()
+        await asyncio.sleep(pause_s)
+
+    async def is_over(self) -> bool:
+        """Return whether all tasks that existed when the source was opened have been finished, by any
+        worker.
+        """
+        if self._view.partitions[0].deleted:
+            return True
+        if self._pending or self._held or (self._asked_at is not None and self._receiver.arrived is None):
+            return False
+        ends = self._ends
+        described = await QueueAdmin(self._cluster).describe_queue(self._work.source[0], self._work.group)
+        left = {
+            each.partition
+            for each in described.partitions
+            if each.start < ends.get(each.partition, 0) and each.waiting + each.running + each.delayed
+        }
+        return not left and len(described.partitions) >= len(ends)

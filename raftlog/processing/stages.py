@@ -1,0 +1,258 @@
+"""Turns the arguments of ``log.process`` into the stages that ``regroup`` asks for. This module does no I/O.
+
+Each stage is an ordinary processor. It forwards its watermarks through its internal topic.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from raftlog.client.work.work import COUNTERS, ProcessStats, Stage, Work
+from raftlog.config import ProcessConfig
+from raftlog.errors import ConfigError, InvalidTopic
+from raftlog.processing.arguments import describe_work
+from raftlog.processing.state.function import CopyRecord
+from raftlog.processing.state.named_windows import NamedWindows
+from raftlog.processing.state.operator import Operator
+from raftlog.processing.state.window_operators import Window
+from raftlog.record.state_records import (
+    REGROUPED_SUFFIX,
+    STAGE_PREFIX,
+    STAGE_TOPIC_SUFFIXES,
+    pipeline_of,
+    stage_group,
+)
+from raftlog.regrouping import Regrouped, Source, sources_of
+from raftlog.stateful import EventTime
+from raftlog.util.names import validate_topic_name
+
+_SHARED: Final = frozenset(
+    {"semantics", "retries", "retry_delay", "time_limit", "on_error", "dead_letters", "failures_max"}
+    | {"batch_records", "batch_bytes", "batch_ms", "transaction_timeout_ms", "consumer", "producer"}
+    | {"value_deserializer", "inherit_metadata", "on_step"}
+)
+"""The settings of ``log.process`` that apply to every stage. The others describe the last function."""
+_OF_LAST_STAGE: Final = ("records_in", "records_out", "succeeded", "timers_fired")
+
+
+class PlannedStage(NamedTuple):
+    """What is needed to start one stage."""
+
+    work: Work
+    function: Callable[..., Any]
+
+
+def plan_stages(
+    source: Source,
+    sink: str | None,
+    group: str,
+    fn: Callable[..., Any],
+    until: str | None,
+    settings: Mapping[str, Any],
+    *,
+    actors: tuple[int, int] | None = None,
+    is_autoscaled: bool = False,
+) -> list[PlannedStage]:
+    """Validate the arguments of ``log.process``, and return its stages. The last one runs ``fn``.
+
+    Raises:
+        ConfigError, InvalidTopic.
+    """
+    if isinstance(group, str) and group.startswith(STAGE_PREFIX):
+        raise ConfigError(f"groups that begin with {STAGE_PREFIX!r} are reserved for regroup, got {group!r}")
+    describe = partial(describe_work, until=until, actors=actors, is_autoscaled=is_autoscaled)
+    sources = sources_of(source)
+    if len(plain := [each for each in sources if isinstance(each, str)]) == len(sources):
+        return [PlannedStage(describe(plain, sink, group, fn, settings=settings), fn)]
+    given = ProcessConfig._by_field_name(dict(settings))
+    planner = _Planner(group, given, describe, taken=set())
+    planner.check(sources)
+    topics = planner.add_sources(sources, fn, feeds_table=False)
+    if (time := planner.time) is not None:
+        given = {**given, "event_time": _time_for(sources, time, forward=time.forward, hold_ms=time.hold_ms)}
+    planned = [*planner.planned, PlannedStage(describe(topics, sink, group, fn, settings=given), fn)]
+    stages = (*planner.stages, Stage(group, topics, sink))
+    return [PlannedStage(replace(work, stages=stages), function) for work, function in planned]
+
+
+@dataclass(slots=True)
+class _Planner:
+    """Collects the earlier stages of one pipeline, each after those that it reads."""
+
+    group: str
+    settings: Mapping[str, Any]
+    describe: Callable[..., Work]
+    taken: set[str]
+    unnamed: Counter[str] = field(default_factory=Counter)
+    """For each default name, the number of stages that would have it."""
+    planned: tuple[PlannedStage, ...] = ()
+    stages: tuple[Stage, ...] = ()
+
+    @property
+    def time(self) -> EventTime | None:
+        time = self.settings.get("event_time")
+        if not (time is None or isinstance(time, EventTime)):
+            raise ConfigError(f"event_time must be a raftlog.EventTime, got {time!r}")
+        return time
+
+    def check(self, sources: Sequence[str | Regrouped]) -> None:
+        """Reject what cannot be combined with ``regroup``, and reserve the names that the user has chosen."""
+        if self.settings.get("order", "partition") != "partition":
+            raise ConfigError(f"regroup requires order='partition', got {self.settings['order']!r}")
+        for each in _walk(sources):
+            if isinstance(each, str):
+                if pipeline_of(each) == self.group:
+                    raise ConfigError(
+                        f"{each!r} is an internal topic of this pipeline, and not a valid source"
+                    )
+            elif each.name is None:
+                self.unnamed.update({_base_name(each), _name_with_function(each)})
+            elif (name := _with_field(each.name, each)) in self.taken:
+                raise ConfigError(f"each regroup of a pipeline needs its own name, got {name!r} twice")
+            else:
+                self.taken.add(name)
+
+    def add_sources(
+        self, sources: Sequence[str | Regrouped], reader: object, *, feeds_table: bool
+    ) -> tuple[str, ...]:
+        """Add the stages behind the sources of the function ``reader``, and return the topics to read."""
+        if isinstance(reader, NamedWindows) and _has_early_results(sources):
+            raise ConfigError(
+                "named aggregates cannot read a window with early=True, because they would add each early "
+                "result as well as the final one",
+                hint="remove early=True, or regroup with a function that keeps only the final results",
+            )
+        table = reader.table_input if isinstance(reader, Operator) else None
+        return tuple(
+            each if isinstance(each, str) else self._add(each, feeds_table=feeds_table or index == table)
+            for index, each in enumerate(sources)
+        )
+
+    def _add(self, node: Regrouped, *, feeds_table: bool) -> str:
+        topics = self.add_sources(node.source, node.fn, feeds_table=feeds_table)
+        name = self._default_name(node) if node.name is None else _with_field(node.name, node)
+        group = stage_group(self.group, name)
+        sink = group + REGROUPED_SUFFIX
+        try:
+            for suffix in STAGE_TOPIC_SUFFIXES:
+                validate_topic_name(group + suffix)
+        except InvalidTopic as error:
+            raise ConfigError(
+                f"regroup names its topic after the group and the stage: {error.message}",
+                hint="choose another group, or pass a shorter name= to regroup",
+            ) from None
+        function, settings = node.fn, self._settings_of(node, name)
+        if not callable(function):
+            given = ProcessConfig(value_deserializer=settings.get("value_deserializer"))
+            function = CopyRecord(function, given.value_deserializer)
+            if self.time is None:
+                settings.pop("value_deserializer", None)
+        work = self.describe(topics, sink, group, function, settings=settings)
+        self.planned += (PlannedStage(work, function),)
+        self.stages += (Stage(group, topics, sink, feeds_table),)
+        return sink
+
+    def _default_name(self, node: Regrouped) -> str:
+        base = _base_name(node)
+        if self.unnamed[base] > 1:
+            base = _name_with_function(node)
+        total = self.unnamed[base]
+        # The total is part of the name, so that adding a stage renames its namesakes. Otherwise a new first
+        # stage would inherit the state and the topic of another function.
+        suffix = "" if total == 1 else f"of{total}"
+        names = (base if number == total == 1 else f"{base}-{number}{suffix}" for number in count(1))
+        self.taken.add(name := next(each for each in names if each not in self.taken))
+        return name
+
+    def _settings_of(self, node: Regrouped, stage_name: str) -> dict[str, Any]:
+        given, time = self.settings, self.time
+        settings = {name: value for name, value in given.items() if name in _SHARED}
+        serialize = getattr(given.get("value_deserializer"), "serialize", None)
+        if serialize is not None and callable(node.fn) and not isinstance(node.fn, Window):
+            settings["value_serializer"] = partial(_serialized, serialize)
+        if given.get("transactional_id") is not None:
+            settings["transactional_id"] = f"{given['transactional_id']}-{stage_name}"
+        if "runtime_env" in (options := given.get("actor_options") or {}):  # but no GPU for each stage
+            settings["actor_options"] = {"runtime_env": options["runtime_env"]}
+        settings |= node.settings
+        if time is not None:
+            settings["event_time"] = _time_for(node.source, time, forward=True, hold_ms=node.hold_ms)
+        if callable(node.fn) and not isinstance(node.fn, Window | Operator):
+            settings["inherit_metadata"] = True
+        return settings
+
+
+def _base_name(node: Regrouped) -> str:
+    topic = next(each for each in _walk(node.source) if isinstance(each, str)).replace(".", "-")
+    return _with_field(topic, node)
+
+
+def _with_field(name: str, node: Regrouped) -> str:
+    """Add the field to a stage's name, so that the state for one field never continues with another."""
+    return f"{name}-by-{_as_name(node.fn)}" if isinstance(node.fn, str) else name
+
+
+def _name_with_function(node: Regrouped) -> str:
+    """Return a name that tells the stages of one topic apart wherever they stand, unless they are lambdas."""
+    function = str(getattr(node.fn, "__name__", ""))
+    return _base_name(node) + (f"-{_as_name(function)}" if function.isidentifier() else "")
+
+
+def _as_name(text: str) -> str:
+    name = text.replace(".", "-")
+    return name if re.fullmatch(r"[a-zA-Z0-9_-]{1,60}", name) else f"{zlib.crc32(text.encode()):08x}"
+
+
+def _walk(sources: Sequence[str | Regrouped]) -> Iterator[str | Regrouped]:
+    for each in sources:
+        yield each
+        if isinstance(each, Regrouped):
+            yield from _walk(each.source)
+
+
+def _has_early_results(sources: Sequence[str | Regrouped]) -> bool:
+    """Return whether a window's early results arrive from these sources, with no function to drop them."""
+    stages = (each for each in sources if isinstance(each, Regrouped))
+    return any(
+        each.fn._early
+        if isinstance(each.fn, Window)
+        else not callable(each.fn) and _has_early_results(each.source)
+        for each in stages
+    )
+
+
+def _time_for(
+    sources: Sequence[str | Regrouped], time: EventTime, *, forward: bool, hold_ms: int
+) -> EventTime:
+    """Return a stage's event time. The user's lateness and timestamp function apply only to plain topics."""
+    hold = f"{hold_ms}ms"
+    if not any(isinstance(each, str) for each in sources):
+        return EventTime("upstream", forward=forward, hold=hold)
+    lateness = "upstream" if time.lateness_ms is None else f"{time.lateness_ms}ms"
+    idle = None if time.idle_ms is None else f"{time.idle_ms}ms"
+    return EventTime(lateness, time.timestamp, idle, forward, hold)
+
+
+def _serialized(serialize: Callable[[Any], bytes], value: Any) -> bytes:
+    return value if isinstance(value, bytes) else serialize(value)
+
+
+def combined_stats(started: Sequence[ProcessStats], stages: int) -> ProcessStats:
+    """Return the counters of a pipeline with this many stages, given those of the stages that have started.
+
+    The records, their rate and the watermarks are those of the last stage. Everything else is summed.
+    """
+    total = replace(started[-1]) if len(started) == stages else ProcessStats()
+    for name in (*COUNTERS, "workers"):
+        if name not in _OF_LAST_STAGE:
+            setattr(total, name, sum(getattr(each, name) for each in started))
+    lags = [each.lag for each in started if each.lag is not None]
+    total.lag = sum(lags) if len(lags) == len(started) else None
+    return total

@@ -1,0 +1,111 @@
+"""Combines the named aggregates of a window into the ``add`` and ``merge`` that any window has."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from itertools import compress, repeat
+from operator import is_not
+from typing import Any, Final
+
+from raftlog.errors import ConfigError, InvalidField
+from raftlog.processing.state.aggregates import Aggregate, ByKey
+from raftlog.record.fields import FieldReader
+from raftlog.record.types import Record
+
+
+class AggregateSet:
+    """One aggregate, whose stored form is the window's, or several, whose stored forms are kept in a dict.
+
+    Raises:
+        ConfigError: the dict is empty, or does not map strings to aggregates.
+    """
+
+    def __init__(self, given: Aggregate | Mapping[str, Aggregate]) -> None:
+        self._is_bare = isinstance(given, Aggregate)
+        named = {"": given} if isinstance(given, Aggregate) else dict(given)
+        if not named or not all(type(name) is str and isinstance(named[name], Aggregate) for name in named):
+            raise ConfigError(
+                f'the aggregates must be a dict such as {{"revenue": agg.sum("amount")}}, got {given!r}'
+            )
+        fields = list(dict.fromkeys(each._field for each in named.values() if each._field is not None))
+        self.reader: Final = FieldReader(fields)
+        self._members = [
+            (name, each, None if each._field is None else fields.index(each._field))
+            for name, each in named.items()
+        ]
+        """Each aggregate with its name, and the position of its field among those of the reader."""
+        empty = {name: each._empty for name, each in named.items()}
+        self.empty: Final[Any] = empty[""] if self._is_bare else empty
+        pairs = (f"{json.dumps(name, ensure_ascii=False)}: {named[name]!r}" for name in sorted(named))
+        self.identity: Final = repr(given) if self._is_bare else "{" + ", ".join(pairs) + "}"
+
+    def __len__(self) -> int:
+        return len(self._members)
+
+    def add(self, stored: Any, record: Record[Any]) -> Any:
+        """Return the stored form with one more record, or raise InvalidField."""
+        return self.add_fields(self.reader.read(record.value), stored, record)
+
+    def add_fields(self, fields: Sequence[Any], stored: Any, record: Record[Any]) -> Any:
+        """Do the same as :meth:`add` with the fields that the reader has already returned."""
+        added = {}
+        for name, aggregate, position in self._members:
+            own = stored if self._is_bare else stored[name]
+            value = True if position is None else fields[position]
+            try:
+                added[name] = own if value is None else aggregate._add(own, value, record.timestamp_ms)
+            except OverflowError:
+                raise _overflow(aggregate) from None
+        return added[""] if self._is_bare else added
+
+    def merge(self, earlier: Any, later: Any) -> Any:
+        """Combine the stored forms of two sessions, or raise InvalidField."""
+        merged = {}
+        for name, aggregate, _ in self._members:
+            first, second = (earlier, later) if self._is_bare else (earlier[name], later[name])
+            try:
+                if aggregate._empty in (first, second):
+                    merged[name] = second if first == aggregate._empty else first
+                else:
+                    merged[name] = aggregate._merge(first, second)
+            except OverflowError:
+                raise _overflow(aggregate) from None
+        return merged[""] if self._is_bare else merged
+
+    def fold(
+        self, stored: ByKey, keys: Sequence[bytes], times: Sequence[int], columns: Sequence[Sequence[Any]]
+    ) -> ByKey:
+        """Add many records to one window, and return the new stored form of each of their keys.
+
+        Args:
+            stored: the stored form of exactly these keys, which is :attr:`empty` for a new one.
+            keys, times: the key and the event time of each record.
+            columns: for each field of the reader, its value in each record.
+
+        Raises:
+            OverflowError: :meth:`add` would raise InvalidField for one of the records.
+        """
+        present = [_without_nulls(keys, column, times) for column in columns]
+        folded = []
+        for name, aggregate, position in self._members:
+            own = stored if self._is_bare else {key: each[name] for key, each in stored.items()}
+            aggregate._fold(own, *((keys, keys, times) if position is None else present[position]))
+            folded.append(own.values())
+        if self._is_bare:
+            return stored
+        rows = map(zip, repeat(self.empty), zip(*folded, strict=True))
+        return dict(zip(stored, map(dict, rows), strict=True))
+
+
+def _without_nulls(
+    keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
+) -> tuple[Sequence[bytes], Sequence[Any], Sequence[int]]:
+    if all(values) or None not in values:  # the first test is several times as fast
+        return keys, values, times
+    kept = list(map(is_not, values, repeat(None)))
+    return list(compress(keys, kept)), list(compress(values, kept)), list(compress(times, kept))
+
+
+def _overflow(aggregate: Aggregate) -> InvalidField:
+    return InvalidField(f"the record would make {aggregate!r} too large for a float")

@@ -1,0 +1,227 @@
+"""Calls the operator for one record or timer, without changing any state."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from operator import index
+from typing import Any, Final
+
+import msgspec
+
+from raftlog.client.work.dead_letters import TIMER_HEADER
+from raftlog.client.work.runner import Raised, retry_signal
+from raftlog.client.work.work import Output, Work
+from raftlog.errors import InvalidField, InvalidRecord
+from raftlog.processing.evidence import blame, recheck
+from raftlog.processing.output import Converter
+from raftlog.processing.state.closing import Closer
+from raftlog.processing.state.folding import Folder
+from raftlog.processing.state.function import KeyedFunction, PlainFunction
+from raftlog.processing.state.layout import MAIN, address_of, split_address, value_of
+from raftlog.processing.state.operator import LATE, Effect, Operator, Scope, Update
+from raftlog.processing.state.partition import RETRIED_SLOT, PartitionState, TimerRecord
+from raftlog.processing.state.window_operators import FixedWindows, WindowOperator
+from raftlog.record.time_field import TimeField
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER
+from raftlog.util.units import timestamp_unit_warning
+
+log = logging.getLogger("raftlog.client")
+
+AHEAD_MS: Final = 60_000
+"""A time further ahead of the worker's clock is invalid, because it would make all other records late."""
+RECORD_OVERHEAD_BYTES: Final = 128
+"""An upper bound on what a record batch adds to the key and value of a single record."""
+
+
+class StateCall:
+    """Makes the calls of one worker with state or event time. Its methods run on the function's thread.
+
+    Args:
+        work: the arguments of ``log.process``.
+        function: the argument ``fn``, already constructed if it is a class.
+        converter: applies the serializers.
+        check: returns outputs if the log will accept them, and raises otherwise.
+        sink_accepts: returns True for a value and a key that need no further check.
+    """
+
+    def __init__(
+        self,
+        work: Work,
+        function: Callable[..., Any],
+        converter: Converter,
+        check: Callable[[list[Output]], list[Output]] = lambda outputs: outputs,
+        sink_accepts: Callable[[bytes, bytes | None], bool] | None = None,
+    ) -> None:
+        config = work.config
+        self.work: Final = work
+        self._converter = converter
+        self._deserialized = converter.input_of
+        self._outputs_of = self._effect_of
+        self._check = check
+        self.sink_accepts: Final = sink_accepts or (lambda value, key: False)
+        # With event time, an output also needs the timestamp of its record.
+        self._keeps_bytes = converter.keeps_bytes and config.event_time is None
+        self._event_time = config.event_time
+        self._regrouped = work.regrouped
+        self.time_max = FOREVER - 1
+        """The highest valid event time."""
+        self.bytes_max = 0
+        """The size limit of an entry together with its address."""
+        self._last_timed: Record | None = None
+        """The latest record for which the timestamp function has worked."""
+        self._has_slots = isinstance(function, Operator)
+        self.operator: Operator
+        if isinstance(function, Operator):
+            self.operator = function
+        elif config.state is None:
+            forwards = config.event_time is not None and config.event_time.forward
+            self.operator = PlainFunction(function, forwards=forwards)
+        else:
+            has_time = config.event_time is not None
+            self.operator = KeyedFunction(function, config.state, has_event_time=has_time)
+        self.folder = Folder.of(self.operator, work)
+        """The shortcut for runs of records, if the operator has one."""
+        self.closer = Closer(function) if isinstance(function, WindowOperator) and sink_accepts else None
+        """The shortcut for due windows. Its outputs have no other check than ``sink_accepts``."""
+
+    def update_limits(self, now_ms: int, record_bytes_max: int) -> None:
+        """Take note of the worker's clock, and of the current size limit of the state topic."""
+        self.bytes_max = record_bytes_max - RECORD_OVERHEAD_BYTES
+        if self._event_time is not None and self._event_time.lateness_ms is not None:
+            self.time_max = now_ms + AHEAD_MS
+
+    # -- records ---------------------------------------------------------------------------------------------
+
+    def time_of(self, record: Record) -> int:
+        """Return a record's event time. This may run user code."""
+        extract = None if self._event_time is None else self._event_time.timestamp
+        if extract is None or record.topic in self._regrouped:
+            return record.timestamp_ms
+        if record.value is None and isinstance(extract, TimeField) and self._is_table(record.topic):
+            return record.timestamp_ms  # a tombstone has no fields, but must still delete its row
+        given = self._deserialized(record)
+        try:
+            at = index(extract(given))
+        except InvalidField as error:
+            # An earlier record is no witness, because the producer may have renamed the field since.
+            blame(error, "timestamp")
+            raise
+        except Exception as error:  # noqa: BLE001  the timestamp function is user code, and may raise anything
+            at = self._extract_again(extract, record, error)
+        if self._last_timed is None and (doubt := timestamp_unit_warning(at)):
+            log.warning("group %s: the timestamp function's result %s", self.work.group, doubt)
+        self._last_timed = record
+        return at
+
+    def _is_table(self, topic: str) -> bool:
+        position = self.operator.table_input
+        return self.work.feeds_table or (position is not None and topic == self.work.source[position])
+
+    def _extract_again(self, extract: Callable[[Record], int], record: Record, first: Exception) -> int:
+        """Return the time if a retry of the timestamp function succeeds, and raise its error if not."""
+        retries = 0 if retry_signal(first) else self._converter.rechecks
+        outcome, is_proven = recheck(
+            lambda each: index(extract(self._deserialized(each))), record, first, self._last_timed, retries
+        )
+        if type(outcome) is not Raised:
+            return index(outcome)
+        blame(outcome.error, "timestamp", is_proven=is_proven)
+        raise outcome.error
+
+    def time_error(self, at: int, *, is_regrouped: bool) -> InvalidRecord | None:
+        """Return the reason why no record can have this time, or None if the time is valid."""
+        # A drain of an earlier stage closes windows that end in the future.
+        if 0 <= at <= (FOREVER - 1 if is_regrouped else self.time_max):
+            return None
+        problem = "is negative" if at < 0 else "is more than a minute ahead of the worker's clock"
+        return InvalidRecord(f"the record's time {at} {problem}")
+
+    def call(self, part: PartitionState, record: Record, at: int | None = None) -> Effect:
+        """Return the effect of a timer, or of a record whose event time is ``at`` or else its timestamp."""
+        scope = Scope(part, record.key or b"", self.bytes_max, self._deserialized, self._outputs_of)
+        if type(record) is TimerRecord:
+            effect = self._effect_of(self._on_timer(scope, record), record)
+        else:
+            if at is not None and at != record.timestamp_ms:
+                record = msgspec.structs.replace(record, timestamp_ms=at)
+            if (made := self.operator.on_record(scope, record)) is None:
+                return scope
+            if type(made) is bytes and self._keeps_bytes and self.sink_accepts(made, record.key):
+                scope.value = made
+                return scope
+            if made is LATE:
+                effect = Effect()
+                effect.changes, effect.ran_user_code = None, False
+                return effect
+            effect = self._effect_of(made, record)
+        effect.changes, effect.ran_user_code = scope.changes, scope.ran_user_code
+        return effect
+
+    def _on_timer(self, scope: Scope, timer: TimerRecord) -> Any:
+        if timer.slot == RETRIED_SLOT:
+            return self.operator.on_retried_window(scope, timer.value or b"")
+        made = self.operator.on_timer(scope, timer.slot, timer.timestamp_ms)
+        if (address := address_of(scope.key, timer.slot)) not in scope.changes:
+            value = scope.get(timer.slot)
+            scope.changes[address] = None if value is None else b" " + value
+        return made
+
+    def updater(self, part: PartitionState) -> Update | None:
+        """Return the operator's shortcut for simple records, or None if it has none."""
+        if not isinstance(self.operator, FixedWindows):
+            return None
+        deserialized = None if self.work.config.value_deserializer is None else self._deserialized
+        return self.operator.updater(part, self.bytes_max, deserialized)
+
+    def _effect_of(self, made: Any, record: Record) -> Effect:
+        if made is None:
+            return Effect()
+        if type(made) is Effect:
+            return made
+        if type(made) is bytes and self._converter.keeps_bytes:  # the usual case, so it takes a shortcut
+            time = None if self._event_time is None else record.timestamp_ms
+            return Effect((Output(made, record.key, None, (), None, time),))
+        outputs = self._converter.outputs_of(made, record)
+        if self._event_time is None:
+            return Effect(outputs)
+        at = record.timestamp_ms
+        return Effect(
+            Output(each.value, each.key, each.topic, each.headers, each.partition, at)
+            if each.timestamp_ms is None
+            else each
+            for each in outputs
+        )
+
+    def checked(self, effect: Effect, _record: Record) -> list[Output]:
+        """Return the effect if the log will accept its outputs."""
+        return self._check(effect) if effect else effect
+
+    # -- timers and housekeeping -----------------------------------------------------------------------------
+
+    def timer_record(self, part: PartitionState, at: int, address: bytes) -> TimerRecord:
+        """Return the record that stands for an entry's timer. It has no value."""
+        key, slot = split_address(address) if self._has_slots else (address[1:], MAIN)
+        return part.timer_record(at, key, slot)
+
+    def with_value(self, part: PartitionState, timer: TimerRecord) -> TimerRecord:
+        """Return a timer's record with the value and the header that its dead letter would need."""
+        value = value_of(part.store.entries.get(address_of(timer.key or b"", timer.slot)))
+        value = None if value is None else self.operator.dead_letter_value(timer.slot, value)
+        return msgspec.structs.replace(
+            timer, value=value, headers=((TIMER_HEADER, self.operator.timer_kind),)
+        )
+
+    def after_failed_timer(self, part: PartitionState, timer: TimerRecord) -> dict[bytes, bytes | None]:
+        """Return the changes that dispose of a timer which has become a dead letter."""
+        scope = Scope(part, timer.key or b"", sys.maxsize, self._deserialized, self._outputs_of)
+        self.operator.on_failed_timer(scope, timer.slot)
+        return scope.changes
+
+    def converted(self, part: PartitionState, key: bytes) -> dict[bytes, bytes | None]:
+        """Return the changes that bring a key from the old format to the new one."""
+        scope = Scope(part, key, sys.maxsize, self._deserialized, self._outputs_of)
+        self.operator.convert(scope)
+        return scope.changes

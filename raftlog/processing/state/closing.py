@@ -1,0 +1,85 @@
+"""Closes windows on the bytes of their entries, which is a shortcut for ``WindowOperator.on_timer``.
+
+An aggregate that is stored as plain JSON is already encoded as its output needs it, so it is only copied.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from raftlog.processing.state.aggregates import TAG_START, result_of
+from raftlog.processing.state.named_windows import NamedWindows
+from raftlog.processing.state.window_blocks import Bounds, bounds_in, entry_start_of
+from raftlog.processing.state.window_operators import WindowOperator
+
+Closed: TypeAlias = tuple[bytes, bytes | None, bytes | None] | Literal[False]
+"""The value and the key of a window's output, and what remains of its entry. False means that the window
+needs ``on_timer``.
+"""
+
+_SHAPES_MAX: Final = 1024
+_BRACKET: Final = ord("[")
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder().decode
+_split: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
+
+
+class _Shape(msgspec.Struct, gc=False):
+    """What follows from the timer and the header of an entry, which many keys have in common."""
+
+    bounds: Bounds
+    output_format: bytes
+    rest_start: bytes | None
+    """How the entry begins without its first window, or None if it has no other."""
+
+
+class Closer:
+    """Closes the windows of one worker, without changing any state."""
+
+    def __init__(self, window: WindowOperator) -> None:
+        self.runs_user_code: Final = window.has_window_serde or window._key is not None
+        self._window = window
+        self._is_named = isinstance(window, NamedWindows)
+        self._shapes: dict[bytes, _Shape] = {}
+
+    def close_plain(self, key: bytes, entry: bytes) -> Closed:
+        """Do the same as :meth:`close` for a block of plain JSON, but keep the key. This cannot fail."""
+        head, _, data = entry.partition(b";")
+        if data[0] != _BRACKET or (shape := self._shapes.get(head) or self._shape_of(head)) is None:
+            return False
+        if (rest := shape.rest_start) is None:
+            result = data[1:-1]
+        else:
+            end = len(_split(data)[0]) + 1
+            result, rest = data[1:end], b"%s[%s" % (rest, data[end + 1 :])
+        if self._is_named and result.find(TAG_START) >= 0:
+            result = _encode(result_of(_decode(result)))
+        return shape.output_format % result, key, rest
+
+    def close(self, key: bytes, entry: bytes) -> Closed:
+        """Close the first window of a block in a slot, whose timer is due. This may run user code."""
+        window, (head, _, data) = self._window, entry.partition(b";")
+        if (shape := self._shapes.get(head) or self._shape_of(head)) is None:
+            return False
+        if closed := self.close_plain(key, entry):  # a list in MessagePack does not begin with a bracket
+            value, _, rest = closed
+        else:
+            first, *others = window._codec.decode_list(data)
+            value = window._output_value(*shape.bounds, window._codec.load(first))
+            rest = shape.rest_start and shape.rest_start + window._codec.encode_list(others)
+        return value, window._output_key(key, *shape.bounds), rest
+
+    def _shape_of(self, head: bytes) -> _Shape | None:
+        (start, end), *others = bounds_in(head)
+        if others and others[0][1] == end:  # after a change of the clocks, one timer closes several windows
+            return None
+        if len(self._shapes) >= _SHAPES_MAX:
+            self._shapes.clear()
+        final = b',"final":true' if self._window._early else b""
+        output_format = b'{"start":%d,"end":%d,"value":%%s%s}' % (start, end, final)
+        shape = self._shapes[head] = _Shape(
+            (start, end), output_format, entry_start_of(others) if others else None
+        )
+        return shape

@@ -1,0 +1,115 @@
+"""Parses the waiting records of a window with named aggregates into one list for each field."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from raftlog import serde as serdes
+from raftlog.client.work.work import Work
+from raftlog.errors import InvalidField
+from raftlog.processing.state.aggregate_set import AggregateSet
+from raftlog.processing.state.layout import is_watermark
+from raftlog.record.fields import PARSE_ERRORS, FieldReader
+from raftlog.record.time_field import TimeField, are_milliseconds
+from raftlog.record.types import Record
+
+
+@dataclass(slots=True)
+class Columns:
+    """Consecutive records of one input. All lists but ``irregular`` have an element for each record."""
+
+    records: list[Record]
+    keys: list[Any]
+    times: list[int]
+    fields: list[list[Any]]
+    """A column for each field of the aggregates."""
+    irregular: list[int]
+    """The sorted positions of the records that lack a key, have invalid fields, or hold watermarks."""
+    value_bytes_max: int
+    """The size of the longest value."""
+
+    def position_of(self, record: Record) -> int:
+        """Return the position of a record, or the number of records if it comes after them."""
+        return bisect_left(self.records, record.offset, key=lambda each: each.offset)
+
+    def next_irregular(self, start: int) -> int:
+        """Return the first irregular position from ``start`` on, or else the number of records."""
+        index = bisect_left(self.irregular, start)
+        return self.irregular[index] if index < len(self.irregular) else len(self.records)
+
+    def has_valid_after(self, record: Record) -> bool:
+        """Return whether one of the records that follow this one has valid fields."""
+        start = self.position_of(record) + 1
+        return len(self.records) - start > len(self.irregular) - bisect_left(self.irregular, start)
+
+
+class ColumnParser:
+    """Parses each record once, for both its time and its aggregates. It runs no user code."""
+
+    def __init__(self, aggregates: AggregateSet, time: TimeField | None, *, checks_all: bool) -> None:
+        self._paths = [each.path for each in aggregates.reader.fields]
+        self._time = time
+        self._reader = FieldReader([*aggregates.reader.fields, *([] if time is None else [time.field])])
+        row_type: Any = self._reader.row_type
+        self._decode: Callable[[Any], Any] | None = None
+        if checks_all:  # like the deserializer, this also rejects invalid UTF-8 in the other fields
+            self._decode = lambda value: msgspec.convert(msgspec.json.decode(value), row_type)
+        elif self._reader.fields:
+            self._decode = msgspec.json.Decoder(row_type).decode
+
+    @classmethod
+    def of(cls, aggregates: AggregateSet, work: Work) -> ColumnParser | None:
+        """Return the parser for these arguments of ``log.process``, or None if it cannot handle them."""
+        assert work.config.event_time is not None, "a window requires event time"
+        time = None if work.regrouped else work.config.event_time.timestamp
+        deserializer = work.config.value_deserializer
+        if not (time is None or isinstance(time, TimeField)) or deserializer not in (
+            None,
+            serdes.json.deserialize,
+        ):
+            return None
+        parser = cls(aggregates, time, checks_all=deserializer is not None)
+        return None if parser._reader.row_type is None else parser
+
+    def parse(self, records: list[Record]) -> Columns:
+        """Return the columns of these records."""
+        keys = [each.key for each in records]
+        irregular: set[int] = set()
+        if not all(keys) or [each for each in records if each.headers]:
+            irregular.update(at for at, each in enumerate(records) if each.key is None or is_watermark(each))
+        rows: list[Any] = []
+        longest = 0
+        if self._decode is not None:
+            values = [each.value for each in records]
+            longest = max(set(map(len, filter(None, values))), default=0)
+            rows = _convert_all(self._decode, values, PARSE_ERRORS, irregular)
+        if self._time is None:
+            times = [each.timestamp_ms for each in records]
+        else:
+            times = self._reader.column(rows, self._time.field.path)
+            present = [at for at in times if at is not None] if irregular else times
+            if set(map(type, present)) != {int} or not are_milliseconds(min(present), max(present)):
+                times = _convert_all(self._time.to_ms, times, (InvalidField, TypeError), irregular)
+        fields = [self._reader.column(rows, path) for path in self._paths]
+        return Columns(records, keys, times, fields, sorted(irregular), longest)
+
+
+def _convert_all(
+    convert: Callable[[Any], Any], values: list[Any], errors: tuple[type[Exception], ...], failed: set[int]
+) -> list[Any]:
+    """Convert each value. For one that raises, the result is None, and ``failed`` receives its position."""
+    results: list[Any] = []
+    left = map(convert, values)
+    while True:
+        try:
+            results.extend(left)  # after an error, the list keeps its results, and the iterator can continue
+        except errors:
+            failed.add(len(results))
+            results.append(None)
+        else:
+            return results

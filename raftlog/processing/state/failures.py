@@ -1,0 +1,136 @@
+"""Finds out what becomes of a call with state that has failed, while its step is paused.
+
+The failed call is retried on the state as it is, and only its own success is applied afterwards. Later
+records and timers serve as witnesses in a ``rehearsal``, whose outputs and state changes are discarded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from msgspec import UNSET
+
+from raftlog.client.work.dead_letters import TIMER_OFFSET
+from raftlog.processing.calls import Calls
+from raftlog.processing.evidence import Code, Success
+from raftlog.processing.item import Item
+from raftlog.processing.output_check import Inconclusive
+from raftlog.processing.state.call import StateCall
+from raftlog.processing.state.operator import Effect
+from raftlog.processing.state.partition import PartitionState
+from raftlog.processing.state.rehearsal import Rehearsal
+from raftlog.processing.state.values import NeedsNewFormat
+from raftlog.processing.state.verdicts import Verdicts, call_id
+from raftlog.processing.trials import Trials
+from raftlog.record.types import Record
+from raftlog.stateful import NEVER
+
+
+def _success_of(items: list[Item[Any]], effects: list[Any]) -> Success:
+    """Return what the successful retries and trials of calls with state have shown."""
+    ran: set[Code] = set()
+    with_outputs: set[Code] = set()
+    for item, effect in zip(items, effects, strict=True):
+        code: Code = "timer" if item.kind == "timer" else "function"
+        if code == "function":
+            ran.add("timestamp")
+        if effect.ran_user_code:
+            ran.add(code)
+        # A join deserializes the records that it only buffers, but nothing deserializes a late record.
+        if code == "function" and item.record.value is not None and effect.changes is not None:
+            ran.add("deserializer")
+        if effect or effect.value is not None:
+            with_outputs.add(code)
+    return Success(tuple(ran), tuple(with_outputs), len(items))
+
+
+class StateFailures:
+    """The failed call of one worker with state.
+
+    Args:
+        calls: retries the call, and makes the trials.
+        call: calls the operator.
+        parts: the partitions that the worker owns, by index.
+    """
+
+    def __init__(self, calls: Calls, call: StateCall, parts: Mapping[int, PartitionState]) -> None:
+        self.verdicts: Final = Verdicts()
+        self._config = call.work.config
+        self._calls = calls
+        self._call = call
+        self._parts = parts
+        self._trials = Trials(calls)
+        self._failed: Item[Record] | None = None
+        self._rehearsal: Rehearsal | None = None
+        calls.replacement = self._try, call.checked
+        calls.outcomes.success_of = _success_of
+        if self._config.event_time is not None:
+            calls.policy.history.has_had_valid_record = self._has_had_valid_record
+
+    def _has_had_valid_record(self, topic: str) -> bool:
+        # The progress names a former owner until a call of this operator has succeeded.
+        return any(
+            part.input_of(topic).newest > NEVER and (part.has_succeeded or part.saved.former is UNSET)
+            for part in self._parts.values()
+        )
+
+    def begin(self, item: Item[Record]) -> None:
+        """Note that a step has paused at this call, which is then passed to the failure policy."""
+        self._failed = item
+        # The trial may have seen other state, so its verdict only counts now that the call has failed too.
+        if (trial := self._trials.take_verdict(call_id(item.record))) is not None:
+            item.was_judged, item.attempts = True, trial.attempts
+
+    def is_open(self) -> bool:
+        """Return whether the outcome of the failed call is still unknown. Otherwise the step may continue."""
+        failed = self._failed
+        if failed is None:
+            return False
+        if not (failed.is_done or failed.is_discarded) or self._calls.running:
+            return True
+        self._failed = self._rehearsal = None
+        self._trials.verdicts()  # ends the trials
+        if not failed.is_discarded and (part := self._parts.get(failed.record.partition)) is not None:
+            self.verdicts.add_provisional(part, failed)
+        return False
+
+    def give_up(self, partition: int | None = None) -> None:
+        """Forget what concerns a partition that was revoked. Without one, prepare for a rollback."""
+        if self._failed is not None:
+            self._calls.discard([self._failed])  # its trials may concern any partition
+        if partition is None:
+            self.verdicts.note_rollback()
+        else:
+            self.verdicts.note_revoked(partition)
+
+    # -- trials ----------------------------------------------------------------------------------------------
+
+    def lacks_trials(self, now_ms: int) -> bool:
+        """Submit a trial if the failure policy wants one, and return whether more records must be polled."""
+        if self._failed is None or not self._trials.are_wanted:
+            return False
+        if self._rehearsal is None or not self._trials.current:
+            self._rehearsal = Rehearsal(self._call, self._parts, self._failed.record)
+        if self._rehearsal.is_busy:
+            return False
+        if (trial := self._rehearsal.next_trial(now_ms)) is not None:
+            self._trials.submit(iter([(call_id(trial.record), trial)]))
+        return trial is None
+
+    def _try(self, record: Record) -> Effect:
+        """Make a call without applying its effect. This runs on the function's thread."""
+        call, at = self._call, record.timestamp_ms
+        scene = None if self._rehearsal is None else self._rehearsal.scene_of(record)
+        if (part := self._parts.get(record.partition) if scene is None else scene.part) is None:
+            raise Inconclusive
+        if record.offset != TIMER_OFFSET and self._config.event_time is not None:
+            at = call.time_of(record)
+            if call.time_error(at, is_regrouped=record.topic in call.work.regrouped) is not None:
+                raise Inconclusive
+            if scene is not None:
+                scene.event_time = at
+        try:
+            return call.call(part, record, at)
+        except NeedsNewFormat:  # the step stops the worker when it makes this call
+            raise Inconclusive from None

@@ -1,0 +1,203 @@
+"""Computes the effect of many records on fixed windows with named aggregates, without changing any state.
+
+A *run* is a series of consecutive records during which no window closes, so each entry has to be decoded and
+encoded only once. A run must give exactly the entries that one call for each record would give. It therefore
+ends before any record whose call might fail, and after the first record that makes a timer due.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, compress
+from operator import itemgetter
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from raftlog.client.work.work import Work
+from raftlog.processing.state.aggregates import ByKey, result_of
+from raftlog.processing.state.columns import ColumnParser, Columns
+from raftlog.processing.state.layout import SLOT_PREFIX, timer_of
+from raftlog.processing.state.named_windows import NamedFixedWindows
+from raftlog.processing.state.operator import Operator
+from raftlog.processing.state.partition import PartitionState
+from raftlog.processing.state.window_blocks import Bounds, bounds_in, by_end, entry_start_of
+from raftlog.stateful import FOREVER
+
+_NUMBERS_BYTES_MAX: Final = 400
+"""An upper bound on the numbers in a stored form that can become shorter, such as the sum of a mean."""
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder().decode
+
+_Selection: TypeAlias = tuple[Sequence[bytes], Sequence[int], list[Sequence[Any]]]
+"""The keys, times and fields of the records that count in one window, in their order of arrival."""
+
+
+@dataclass(slots=True)
+class Run:
+    """The records at some positions of ``Columns``, sorted into their windows."""
+
+    start: int
+    stop: int
+    late: list[int] = field(default_factory=list)
+    """The positions of the late records."""
+    grains: dict[int, list[int]] = field(default_factory=dict)
+    """The positions of the records in each *grain*, which is a span whose times have the same windows."""
+    blocks: dict[bytes, dict[Bounds, list[int]]] = field(default_factory=dict)
+    """The grains of each open window, by the bytes that follow the key in the address of its block."""
+
+
+class SlotChanges(NamedTuple):
+    """The new entries that some keys have in the same slot."""
+
+    entries: dict[bytes, bytes]
+    timer: int | None
+    """The timer that all entries in this slot always have, or None for hopping windows."""
+
+
+class Folder:
+    """Finds the runs of one worker's records, and their changes."""
+
+    def __init__(self, window: NamedFixedWindows, parser: ColumnParser) -> None:
+        self.parse: Final = parser.parse
+        self._window = window
+        self._aggregates = window.aggregates
+
+    @classmethod
+    def of(cls, operator: Operator, work: Work) -> Folder | None:
+        """Return a folder, or None if the records have to be processed one at a time."""
+        if not isinstance(operator, NamedFixedWindows) or operator._early or len(work.source) > 1:
+            return None
+        parser = ColumnParser.of(operator.aggregates, work)
+        return None if parser is None else cls(operator, parser)
+
+    def find_run(self, part: PartitionState, times: list[int], start: int, stop: int, time_max: int) -> Run:
+        """Return the longest run from ``start`` up to ``stop``, which may be empty. No timer may be due."""
+        run, grain_ms, watermark = Run(start, stop), self._window.grain_ms, part.watermark
+        lag = FOREVER if (lateness_ms := part.inputs[0].lateness_ms) is None else lateness_ms
+        timer = part.store.first_timer(FOREVER)
+        closing_at = (FOREVER if timer is None else timer[0] + 1) + lag
+        # A time from `low` to `high` is valid, closes no window, and is in the grain of the previous record.
+        low = high = 0
+        positions, noted = run.late, start
+        for position in range(start, stop):
+            if low <= times[position] < high:
+                positions.append(position)
+                continue
+            if not 0 <= (at := times[position]) <= time_max:
+                run.stop = position
+                break
+            if (grain := at // grain_ms) not in run.grains:
+                # The watermark may have passed windows that have no entries, and thus no timers.
+                watermark, noted = max(watermark, max(times[noted : position + 1]) - lag), position
+                closing_at = min(closing_at, self._add_grain(run, grain, at, watermark) + lag)
+            (positions := run.grains[grain]).append(position)
+            if at >= closing_at:
+                run.stop = position + 1
+                break
+            low = grain * grain_ms
+            high = min(low + grain_ms, closing_at, time_max + 1)
+        return run
+
+    def _add_grain(self, run: Run, grain: int, at: int, watermark: int) -> int:
+        """Add a grain to its open windows, and return their earliest end, or FOREVER if it is late."""
+        first_end = FOREVER
+        for share in self._window.plan(at):
+            for bounds in share.bounds:
+                if bounds[1] > watermark:
+                    run.blocks.setdefault(share.address_end, {}).setdefault(bounds, []).append(grain)
+                    first_end = min(first_end, bounds[1])
+        run.grains[grain] = run.late if first_end == FOREVER else []
+        return first_end
+
+    def changes(
+        self, entries: Mapping[bytes, bytes], columns: Columns, run: Run, bytes_max: int
+    ) -> list[SlotChanges] | None:
+        """Return the changes in each slot, or None if a sum or an entry may become too large."""
+        fold = self._fold_tumbling if self._window.is_tumbling else self._fold_blocks
+        changes = []
+        selections: dict[tuple[int, ...], _Selection] = {}  # hopping windows often have the same records
+        for address_end, grains_of in run.blocks.items():
+            added = {}
+            for bounds, listed in grains_of.items():
+                if (grains := tuple(listed)) not in selections:
+                    selections[grains] = _select(columns, [run.grains[each] for each in grains])
+                added[bounds] = selections[grains]
+            different = {id(each): each[0] for each in added.values()}
+            keys = list(dict.fromkeys(chain.from_iterable(different.values())))
+            addresses = [SLOT_PREFIX + key + address_end for key in keys]
+            old = list(map(entries.get, addresses))
+            try:
+                new = fold(keys, old, added)
+            except (OverflowError, ValueError):  # Python does not encode integers with thousands of digits
+                return None
+            # A later record may have replaced a long value, with which the entry would have been too large.
+            # That value came from one of the records, or was among the results of the old entry.
+            replaced = (columns.value_bytes_max + _NUMBERS_BYTES_MAX) * len(self._aggregates) * len(added)
+            room = bytes_max - max(map(len, addresses)) - max(map(len, new)) - replaced
+            if room < 0 or any(_results_bytes(each) > room for each in old if each and len(each) > room):
+                return None
+            timer = timer_of(new[0]) if self._window.is_tumbling else None
+            changes.append(SlotChanges(dict(zip(addresses, new, strict=True)), timer))
+        return changes
+
+    def _fold_tumbling(
+        self, keys: list[bytes], old: list[bytes | None], added: dict[Bounds, _Selection]
+    ) -> list[bytes]:
+        """Do the same as :meth:`_fold_blocks`, but faster, because each block has only one window."""
+        ((bounds, selection),) = added.items()
+        start = entry_start_of([bounds]) + b"["
+        skipped, empty = len(start), _encode(self._aggregates.empty)
+        forms = _decode(b"[%s]" % b",".join([each[skipped:-1] if each else empty for each in old]))
+        folded = self._aggregates.fold(dict(zip(keys, forms, strict=True)), *selection)
+        return [start + each + b"]" for each in map(_encode, folded.values())]
+
+    def _fold_blocks(
+        self, keys: list[bytes], old: list[bytes | None], added: dict[Bounds, _Selection]
+    ) -> list[bytes]:
+        """Return the new entry of each key in one slot, given its old entry and each window's records."""
+        windows: defaultdict[Bounds, ByKey] = defaultdict(dict)
+        alike: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
+        for key, entry in zip(keys, old, strict=True):
+            if entry is not None:
+                head, _, forms = entry.partition(b";")
+                alike[head][key] = forms
+        for head, some in alike.items():
+            by_window = zip(*map(_decode, some.values()), strict=True)
+            for bounds, column in zip(bounds_in(head), by_window, strict=True):
+                windows[bounds].update(zip(some, column, strict=True))
+        empty = self._aggregates.empty
+        for bounds, selection in added.items():
+            window = windows[bounds]
+            stored = {key: window.get(key, empty) for key in set(selection[0])}
+            window.update(self._aggregates.fold(stored, *selection))
+        return _encode_blocks(keys, {bounds: windows[bounds] for bounds in sorted(windows, key=by_end)})
+
+
+def _select(columns: Columns, grains: list[list[int]]) -> _Selection:
+    positions = grains[0] if len(grains) == 1 else sorted(chain.from_iterable(grains))
+    pick: Callable[[list[Any]], Sequence[Any]]
+    if positions[-1] - positions[0] < len(positions):
+        pick = itemgetter(slice(positions[0], positions[-1] + 1))
+    else:
+        pick = itemgetter(*positions)
+    return pick(columns.keys), pick(columns.times), list(map(pick, columns.fields))
+
+
+def _encode_blocks(keys: list[bytes], windows: dict[Bounds, ByKey]) -> list[bytes]:
+    """Return the entry of each key, which has those of these sorted windows that contain the key."""
+    starts: dict[tuple[bool, ...], bytes] = {}
+    entries = []
+    presence = zip(*(map(each.__contains__, keys) for each in windows.values()), strict=True)
+    rows = zip(*(map(each.get, keys) for each in windows.values()), strict=True)
+    for has, forms in zip(presence, rows, strict=True):
+        if (start := starts.get(has)) is None:
+            start = starts[has] = entry_start_of(list(compress(windows, has)))
+        entries.append(start + _encode(list(compress(forms, has))))
+    return entries
+
+
+def _results_bytes(entry: bytes) -> int:
+    return len(_encode(list(map(result_of, _decode(entry.partition(b";")[2])))))

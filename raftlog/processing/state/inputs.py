@@ -1,0 +1,180 @@
+"""The source partitions that feed a partition's state, and how their watermarks combine."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from raftlog.client.work.runner import Raised
+from raftlog.processing.state.layout import Forwarded, InputProgress
+from raftlog.record.types import Record, TopicPartition
+from raftlog.stateful import FOREVER, NEVER
+
+
+def combined(watermarks: Sequence[int], limits: Sequence[int]) -> int:
+    """Return the watermark that follows from several inputs, or from several upstream partitions.
+
+    The *limit* of an active input is its watermark, so the result is usually the lowest watermark. An idle
+    input has a higher limit. If all are idle, the result is the highest watermark that is not a drain's.
+    """
+    return min(*limits, max((each for each in watermarks if each < FOREVER), default=FOREVER))
+
+
+class Input:
+    """One source partition. A join has several for each partition of its state.
+
+    Args:
+        is_regrouped: whether an earlier stage of the same pipeline writes the topic.
+        lateness_ms: how far the watermark stays behind the records, or None if it does not follow them.
+    """
+
+    def __init__(
+        self, place: TopicPartition, saved: InputProgress, *, is_regrouped: bool, lateness_ms: int | None
+    ) -> None:
+        self.place: Final = place
+        self.is_regrouped: Final = is_regrouped
+        self.lateness_ms: Final = lateness_ms
+        self.waiting: Final[deque[Record]] = deque()
+        self.end = 0
+        """The high watermark at the latest lookup."""
+        self.is_end_known = False
+        """Whether a lookup of the end has been applied since the partition was loaded."""
+        self.stop: int | None = None
+        """The offset at which a run with ``until`` stops reading."""
+        self.restore(saved)
+
+    def restore(self, saved: InputProgress) -> None:
+        """Return to a committed position, and drop the waiting records."""
+        self.topic_id = saved.topic_id
+        self.offset = saved.offset
+        self.watermark = saved.watermark
+        self.newest = max(saved.newest, saved.watermark if saved.watermark < FOREVER else NEVER)
+        self.quiet_since_ms = saved.quiet_since_ms
+        self.idle_ms = saved.idle_ms
+        self.load_until = saved.load_until
+        """If this is not 0, the input is a table that holds the watermark back until it has this offset."""
+        self.found_empty_ms = NEVER
+        """When the input was last found to be idle."""
+        self.idle_limit = NEVER
+        """How far the partition's watermark may pass this input's own, because the input is idle."""
+        self.upstream: Forwarded | None = None
+        self.waiting.clear()
+        self.retried = 0
+        """How many of the first waiting records are retried dead letters, which do not move the offset."""
+        self.first_time: int | Raised | None = None
+        """The time of the first waiting record, or why it has none. The value is None until it is needed."""
+        self.has_lag = False
+        if saved.upstream is not None:
+            self.accept_forwarded(saved.upstream)
+
+    def progress(self, *, keeps_quiet_time: bool) -> InputProgress:
+        """Return what :meth:`restore` needs."""
+        quiet = (self.quiet_since_ms, self.idle_ms) if keeps_quiet_time else (None, 0)
+        return InputProgress(
+            self.topic_id, self.offset, self.watermark, self.upstream, self.newest, *quiet, self.load_until
+        )
+
+    @property
+    def limit(self) -> int:
+        """The time up to which this input lets the partition's watermark advance."""
+        return NEVER if self.load_until else max(self.watermark, self.idle_limit)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether ``idle`` applies to this input. It never does to one that follows an earlier stage."""
+        return self.lateness_ms is not None and self.limit == FOREVER
+
+    @property
+    def promised_limit(self) -> int:
+        """The limit that the next stage may rely on, even if this stage stops now.
+
+        An idle input may receive a record at any moment, so it vouches only for the time at which it was last
+        found empty.
+        """
+        if self.lateness_ms is None or not self.is_idle:
+            return self.limit
+        return max(self.watermark, self.found_empty_ms - self.lateness_ms)
+
+    def receive(self, records: Iterable[Record], now_ms: int) -> None:
+        """Append records that have been polled."""
+        self.waiting.extend(records)
+        self.note_active(now_ms)
+
+    def pass_records(self, count: int) -> None:
+        """Move past the first waiting records, none of which is a retried dead letter."""
+        waiting = self.waiting
+        self.offset, self.first_time = waiting[count - 1].offset + 1, None
+        if count == len(waiting):
+            waiting.clear()
+        else:
+            for _ in range(count):
+                waiting.popleft()
+
+    def add_retried(self, records: list[Record]) -> None:
+        """Put retried dead letters ahead of the waiting records."""
+        self.waiting.extendleft(reversed(records))
+        self.retried, self.first_time = self.retried + len(records), None
+
+    def note_active(self, now_ms: int) -> None:
+        """Note that the input has records, even if they cannot be read yet."""
+        self.quiet_since_ms, self.idle_ms = now_ms, 0
+        if self.upstream is None:
+            self.idle_limit = NEVER
+
+    def note_quiet(self, now_ms: int, idle_after_ms: int) -> None:
+        """Apply ``idle`` to an input that had been read to its end at this time."""
+        if self.quiet_since_ms is None:
+            self.quiet_since_ms = now_ms
+        if (quiet_ms := now_ms - self.quiet_since_ms) >= idle_after_ms:
+            self.idle_limit, self.found_empty_ms = FOREVER, now_ms
+            if NEVER < self.watermark < FOREVER and quiet_ms > self.idle_ms:
+                self.watermark += quiet_ms - self.idle_ms
+                self.idle_ms = quiet_ms
+
+    # -- watermarks from upstream ----------------------------------------------------------------------------
+
+    def has_other_writer(self, new: Forwarded) -> bool:
+        """Return whether these watermarks show that two stages write to the topic.
+
+        One stage may change its sources, or be replaced by another group that has the same sources.
+        """
+        old = self.upstream
+        if old is None or None in (old.source, new.source):
+            return False
+        if new.group is not None and new.group in (old.group, old.former_group):
+            return new.group != old.group
+        return old.source != new.source
+
+    def accept_forwarded(self, new: Forwarded) -> None:
+        """Note upstream watermarks, and follow them once every upstream partition has reported."""
+        old = self.upstream or Forwarded(0, {})
+        self.upstream = Forwarded(
+            max(old.partitions, new.partitions),
+            old.watermarks | new.watermarks,
+            {index: at for index, at in old.idle.items() if index not in new.watermarks} | new.idle,
+            [*(index for index in old.ended if index not in new.watermarks), *new.ended],
+            new.source,
+            new.group,
+            new.former_group or (old.former_group if old.group == new.group else old.group),
+        )
+        limits = self.upstream_limits()
+        marks = [NEVER if each is None else each for each in self.upstream.watermarks.values()]
+        self.watermark = max(self.watermark, combined(marks, limits))
+        self.idle_limit = min(limits)
+
+    def upstream_limits(self) -> list[int]:
+        """Return the limit of each upstream partition, which is NEVER if it has not reported yet."""
+        known = self.upstream or Forwarded(1, {})
+        marks = (known.watermarks.get(index, NEVER) for index in range(max(known.partitions, 1)))
+        return [known.idle.get(index, FOREVER if at is None else at) for index, at in enumerate(marks)]
+
+    @property
+    def has_upstream_ended(self) -> bool:
+        """Whether the upstream stage has finished its last run, or is of a kind that would not say so."""
+        if (known := self.upstream) is None:
+            return self.newest > NEVER  # a forwarding stage writes watermarks with its first outputs
+        return known.source is None or all(
+            index in known.ended or known.watermarks.get(index) == FOREVER
+            for index in range(known.partitions)
+        )

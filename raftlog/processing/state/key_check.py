@@ -1,0 +1,110 @@
+"""Checks on a sample of records that equal keys arrive in the same partition, as keyed state requires.
+
+A worker sees only its own partitions, so it compares their keys with the hashes that Kafka's clients use. The
+check stays silent about topics that all have a partitioner of the user's own.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import zlib
+from collections.abc import Callable, Sequence
+from itertools import permutations
+from typing import Final, NamedTuple
+
+from raftlog.client.work.work import Work
+from raftlog.record.partitioner import murmur2
+from raftlog.record.types import Record
+
+log = logging.getLogger("raftlog.client")
+
+ROUND_S: Final = 60.0
+"""The sample is discarded after this long, so that a change of the producers is noticed."""
+_RECORDS_MAX: Final = 256
+"""The number of records of each topic that are sampled in a round."""
+_RECORDS_PER_POLL: Final = 48
+_KEY_BYTES_MAX: Final = 256
+_KEYS_MIN: Final = 32
+"""With two partitions, this many keys match a hash by chance once in four billion samples."""
+
+
+class _Sample(NamedTuple):
+    partition: int
+    hashes: tuple[int, int]
+    """The hashes of raftlog and the Java client, and of librdkafka."""
+
+
+class KeyCheck:
+    """Samples the keys of one worker, and logs and calls ``on_found`` once if equal keys cannot meet."""
+
+    def __init__(self, work: Work, on_found: Callable[[], None]) -> None:
+        self._work = work
+        self._on_found = on_found
+        self._is_active = work.config.state is not None
+        self._samples: dict[str, dict[bytes, _Sample]] = {}
+        self._room: dict[str, int] = {}
+        self._round_ends_at = -math.inf
+
+    def sample(self, records: Sequence[Record], partitions: int, now: float) -> None:
+        """Look at some of these records, which are from one partition of topics with this many."""
+        if not self._is_active or partitions == 1 or not records:
+            return
+        if now >= self._round_ends_at:
+            self._round_ends_at = now + ROUND_S
+            self._samples = {name: {} for name in self._work.source}
+            self._room = dict.fromkeys(self._work.source, _RECORDS_MAX)
+        topic = records[0].topic
+        if self._room[topic] <= 0:
+            return
+        samples, before = self._samples[topic], len(self._samples[topic])
+        for record in records[:: math.ceil(len(records) / _RECORDS_PER_POLL)]:
+            self._room[topic] -= 1
+            if (key := record.key) and len(key) <= _KEY_BYTES_MAX and key not in samples:
+                samples[key] = _Sample(record.partition, (murmur2(key) & 0x7FFFFFFF, zlib.crc32(key)))
+        if len(samples) == before:
+            return
+        if problem := self._disagreement(partitions) or self._enlargement(topic, partitions):
+            self._is_active, self._samples = False, {}
+            log.warning(
+                "group %s: equal keys do not meet, so the results are incomplete: %s. Pass "
+                "raftlog.regroup(topic) in place of each source topic, and rewind the group",
+                *(self._work.group, problem),
+            )
+            self._on_found()
+
+    def _disagreement(self, count: int) -> str | None:
+        """Describe two sources that send a key to different partitions, or return None."""
+        for (name, samples), (other_name, others) in permutations(self._samples.items(), 2):
+            kinds = [kind for kind in (0, 1) if _follow(samples, kind, count)]
+            is_known = bool(kinds) and len(samples) >= _KEYS_MIN
+            if name in self._work.regrouped and 0 in kinds:
+                kinds, is_known = [0], True
+            if is_known and not any(_follow(others, kind, count) for kind in kinds):
+                return f"the producers of {name!r} and {other_name!r} choose partitions differently"
+            shared = samples.keys() & others.keys()
+            if 2 * sum(samples[key].partition != others[key].partition for key in shared) > len(shared) > 2:
+                return f"{name!r} and {other_name!r} have the same keys in different partitions"
+        return None
+
+    def _enlargement(self, topic: str, count: int) -> str | None:
+        """Describe a topic whose older records were spread over fewer partitions, or return None."""
+        samples = self._samples[topic].values()
+        if len(samples) < _KEYS_MIN:
+            return None
+        for kind in (0, 1):
+            misplaced = [each for each in samples if each.hashes[kind] % count != each.partition]
+            if not misplaced:
+                return None
+            for former in range(max(each.partition for each in misplaced) + 1, count):
+                if any(each.hashes[kind] % former != each.partition for each in misplaced):
+                    continue
+                # Every key in partition 0 fits a topic of one partition, so only other keys are evidence.
+                if former > 1 or sum(each.partition > 0 for each in samples) >= _KEYS_MIN:
+                    return f"{topic!r} has records from when it had {former} partitions instead of {count}"
+        return None
+
+
+def _follow(samples: dict[bytes, _Sample], kind: int, count: int) -> bool:
+    """Return whether this kind of hash explains the partitions of all samples."""
+    return all(each.hashes[kind] % count == each.partition for each in samples.values())

@@ -1,0 +1,206 @@
+"""The interface between the engine and what it runs: the user's function, a window or a join."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, Literal, TypeAlias
+
+from raftlog.client.work.work import Output, Work
+from raftlog.errors import InvalidRecord, RecordTooLarge
+from raftlog.processing.state.layout import address_of, timer_of, value_of
+from raftlog.processing.state.partition import PartitionState
+from raftlog.record.types import Record
+from raftlog.stateful import KeyState, State
+
+LATE: Final = object()
+"""What :meth:`Operator.on_record` returns for a record that comes too late."""
+
+Update: TypeAlias = Callable[[Record], tuple[bytes, bytes] | Literal[False]]
+"""A cheaper form of :meth:`Operator.on_record`, for a record that only creates or changes one entry.
+
+The function returns the entry's address and the new entry. An existing entry must keep its timer. For any
+other record, it returns False without running user code. It is called only while no timer is due.
+"""
+
+
+def entry_too_large(size: int, bytes_max: int) -> RecordTooLarge:
+    """Build the error for an entry that does not fit in a record of the state topic."""
+    return RecordTooLarge(
+        f"the key and its state have {size} bytes, but the limit is {bytes_max}",
+        hint="keep less for each key, or raise max_message_bytes of the state topic",
+    )
+
+
+class Effect(list[Output]):
+    """The outputs of a call, together with the entries that it changes."""
+
+    __slots__ = ("changes", "ran_user_code")
+    ran_user_code: bool
+    changes: dict[bytes, bytes | None] | None
+    """The new entry of each address, or None if the record was late."""
+    value: bytes | None = None
+    """Plain bytes that stand for the call's only output, as in ``Item.value``."""
+
+
+class Scope(Effect):
+    """The state of one key during one call.
+
+    Reads return the state as it was before the call. Writes are collected in ``changes``, which the engine
+    applies only if the call succeeds and is not a trial. A call without outputs returns it as its effect.
+    """
+
+    __slots__ = ("_bytes_max", "deserialized", "key", "outputs_of", "part", "value", "watermark")
+    changes: dict[bytes, bytes | None]
+
+    def __init__(
+        self,
+        part: PartitionState,
+        key: bytes,
+        bytes_max: int,
+        deserialized: Callable[[Record], Record],
+        outputs_of: Callable[[Any, Record], Effect],
+    ) -> None:
+        self.part: Final = part
+        self.key: Final = key
+        self.watermark: Final = part.watermark
+        """All timers before this time have fired. Flink's watermark is one millisecond lower."""
+        self.deserialized: Final = deserialized
+        """Applies ``value_deserializer`` to a record."""
+        self.outputs_of: Final = outputs_of
+        """Converts what user code has returned for a record. An operator may return the result as it is."""
+        self.ran_user_code = True
+        """Whether a success of this call shows the failure policy that the user's code works."""
+        self.changes = {}
+        self.value = None
+        self._bytes_max = bytes_max
+
+    def get(self, slot: bytes) -> bytes | None:
+        """Return the value of an entry, or None if it has none."""
+        return value_of(self.part.store.entries.get(address_of(self.key, slot)))
+
+    def timer(self, slot: bytes) -> int | None:
+        """Return the timer of an entry, or None if it has none."""
+        return timer_of(self.part.store.entries.get(address_of(self.key, slot)))
+
+    def slots(
+        self, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[bytes]:
+        """Yield the key's slots from ``start`` up to but excluding ``stop``. This needs ``is_ordered``."""
+        slots = self.part.store.slots_of(self.key)
+        positions = range(bisect_left(slots, start), len(slots) if stop is None else bisect_left(slots, stop))
+        return map(slots.__getitem__, reversed(positions) if reverse else positions)
+
+    def put(self, slot: bytes, value: bytes | None, timer: int | None = None) -> None:
+        """Replace an entry's value and its timer. An entry with neither is deleted.
+
+        Raises:
+            RecordTooLarge: the entry does not fit in a record of the state topic.
+        """
+        if timer is None:
+            entry = b"" if value is None else b" " + value
+        else:
+            entry = b"%d" % timer if value is None else b"%d %s" % (timer, value)
+        self.put_entry(address_of(self.key, slot), entry)
+
+    def put_entry(self, address: bytes, entry: bytes) -> None:
+        """Do the same as :meth:`put` for an address and an entry that are already encoded."""
+        if len(entry) + len(address) > self._bytes_max:
+            raise entry_too_large(len(entry) + len(address), self._bytes_max)
+        self.changes[address] = entry or None
+
+    def delete(self, slot: bytes) -> None:
+        """Delete an entry and its timer."""
+        self.changes[address_of(self.key, slot)] = None
+
+
+class Operator(ABC):
+    """Turns the records and timers of a key into outputs and changes of its entries.
+
+    An operator keeps nothing between calls except through the :class:`Scope`, because any call may be
+    repeated or discarded. Its methods return what the function of ``log.process`` may return.
+    """
+
+    needs_new_format = False
+    """Whether the operator cannot run before ``raftlog upgrade``. Only the new format has slots."""
+    is_ordered = False
+    """Whether the operator uses :meth:`Scope.slots`."""
+    output_delay_ms = 0
+    """How much older than the watermark, or than its timer, an output may be. The forwarded watermark is held
+    back by this much, so that the output is not late in the next stage.
+    """
+    advances_first = False
+    """Whether a record advances the watermark, and fires timers, before its own call and not after it."""
+    timers_have_outputs = True
+    """Whether the forwarded watermark must wait for timers."""
+    has_fixed_timers = False
+    """Whether a timer does the same at any watermark, so that one which is not yet due can be a witness."""
+    timer_kind = b"function"
+    """What the dead letters of this operator's timers have in their header ``dead.timer``."""
+    has_window_serde: bool | None = None
+    """For a window, whether it has a serde of the user's, which changes the encoding of its entries."""
+    converts_main_entries = False
+    """Whether :meth:`convert` must be called for a key with a main entry, once the format is the new one."""
+    table_input: int | None = None
+    """The position of the source whose keys the operator keeps as rows until a tombstone deletes them. Such
+    an operator implements :meth:`delete_row`, so that its table can be rebuilt (see ``table_rebuild``).
+    """
+
+    @property
+    @abstractmethod
+    def identity(self) -> str:
+        """Describes everything that gives the entries their meaning. State with another identity raises
+        ``StateMismatch``, so the text must stay the same in later releases.
+        """
+
+    def identity_for(self, sources: Sequence[str]) -> str:
+        """Return the identity to store. An operator for which the order of the sources matters adds them."""
+        return self.identity
+
+    @property
+    def state(self) -> State:
+        """The value for the setting ``state``, which marks the pipeline as keyed."""
+        return State()
+
+    def __call__(self, record: Record, state: KeyState) -> Any:
+        """Raise TypeError, because an operator is passed as ``fn`` but is not called like a function."""
+        raise TypeError(f"{self.identity} can only be passed to log.process, and cannot be called directly")
+
+    def check(self, work: Work) -> None:  # noqa: B027  most operators accept all settings
+        """Raise ConfigError if the operator cannot run with these arguments of ``log.process``."""
+
+    @abstractmethod
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Process a record, or return :data:`LATE`. Its timestamp is its event time, and its value is raw."""
+
+    @abstractmethod
+    def on_timer(self, scope: Scope, slot: bytes, at: int) -> Any:
+        """Process a timer. If the call does not write the entry, the engine clears the timer."""
+
+    def delete_row(self, scope: Scope, tombstone: Record) -> bool:
+        """Apply a tombstone if the key has a row, and return whether it has. This must not run user code."""
+        return False
+
+    def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
+        """Remove what a timer has failed to process for good. This must not run user code."""
+        scope.delete(slot)
+
+    def on_retried_window(self, scope: Scope, value: bytes) -> Any:
+        """Return the results of the windows in a dead letter's value."""
+        raise InvalidRecord(f"only a window can write a retried window, but the group runs {self.identity}")
+
+    def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
+        """Return the part of an entry's value that the dead letter of its timer should hold."""
+        return value
+
+    def adopts(self, value: bytes) -> bool:
+        """Return whether a value that release 1.1 has stored, without an identity, can be this operator's."""
+        return False
+
+    def convert(self, scope: Scope) -> None:  # noqa: B027  see converts_main_entries
+        """Move the key's main entry into slots. This must not run user code."""
+
+    def repaired(self, entry: bytes) -> bytes:
+        """Return what to load in place of a stored entry that has no timer."""
+        return entry

@@ -1,0 +1,324 @@
+"""Loads and drops partitions as the group assigns them, reads their inputs, and notices where those end."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack
+from operator import attrgetter
+from typing import Final
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.consumer.group_membership import OwnedPositions, positions_of
+from raftlog.client.consumer.missed_tombstones import MissedTombstones
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.client.work.work import Work
+from raftlog.errors import RaftlogError
+from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.processing.calls import Calls
+from raftlog.processing.group_reader import GroupReader
+from raftlog.processing.state.inputs import Input
+from raftlog.processing.state.key_check import KeyCheck
+from raftlog.processing.state.partition import PartitionState
+from raftlog.processing.state.peers import Peers
+from raftlog.processing.state.table_rebuild import TableRebuilds
+from raftlog.processing.state.topic import StateTopic
+from raftlog.record.types import Record, TopicPartition
+from raftlog.stateful import FOREVER
+
+log = logging.getLogger("raftlog.client")
+
+LOOKUP_S: Final = 1.0
+"""The interval at which the topics' metadata and the inputs' ends are refreshed."""
+UPSTREAM_GRACE_MS: Final = 10_000
+"""How long a drain waits for a previous stage whose last run was not a drain, in case it is just starting."""
+_PLACE: Final = attrgetter("topic", "partition")
+
+
+def _by_partition(records: list[Record]) -> Iterator[list[Record]]:
+    """Split the records of one poll, in which those of each partition are adjacent."""
+
+    def is_elsewhere(record: Record) -> bool:
+        return _PLACE(record) != _PLACE(records[start])
+
+    start = 0
+    while start < len(records):
+        stop = bisect_left(records, True, start, key=is_elsewhere)
+        yield records[start:stop]
+        start = stop
+
+
+class OwnedPartitions:
+    """The partitions of one worker with state.
+
+    Args:
+        parts: receives the loaded partitions, by index.
+        on_revoked: called with the index of a partition whose state has been dropped.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        work: Work,
+        calls: Calls,
+        topic: StateTopic,
+        parts: dict[int, PartitionState],
+        on_revoked: Callable[[int], None],
+    ) -> None:
+        self.has_backlog = False
+        """Whether the latest poll has returned a full batch."""
+        self._cluster = cluster
+        self._work = work
+        self._calls = calls
+        self._topic = topic
+        self._parts = parts
+        self._note_revoked = on_revoked
+        time = self._event_time = work.config.event_time
+        # The stages of a pipeline with regroup are drained in order, so only hand-built ones have to wait.
+        follows_upstream = time is not None and time.lateness_ms is None
+        self._drains_with_upstream = (
+            work.drains and follows_upstream and len(work.regrouped) < len(work.source)
+        )
+        self._peers = Peers(work, topic, parts)
+        self._keys = KeyCheck(work, calls.report.note_scattered_keys)
+        self._consumer: Consumer
+        self._reader: GroupReader
+        self._rebuilds: TableRebuilds
+        self._assigned: set[TopicPartition] = set()
+        self._loading: dict[int, asyncio.Task[PartitionState]] = {}
+        self._stops: dict[TopicPartition, int] = {}
+        """Where a run with ``until`` stops, even if a partition leaves and returns."""
+        self._ends: dict[Input, tuple[int, int]] = {}
+        """The high watermarks that have not been applied yet, each with the time when its lookup began."""
+        self._clock = asyncio.get_running_loop().time
+        self._received_at = self._clock()
+        self._epoch_ms = cluster.runtime.wall_ms() - int(self._clock() * 1000)
+
+    def _now_ms(self) -> int:
+        """Return the time for ``idle``. Unlike the wall clock, it does not jump while the worker runs."""
+        return self._epoch_ms + int(self._clock() * 1000)
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """Join the group, and register the cleanup on ``stack``."""
+        work = self._work
+        # The state decides where reading starts. The consumer resets only if retention has overtaken it.
+        settings = {"auto_offset_reset": "earliest"} | ({"assignor": "range"} if len(work.source) > 1 else {})
+        config = work.consumer_config(on_assigned=self._on_assigned, on_revoked=self._on_revoked, **settings)
+        self._consumer = await stack.enter_async_context(Consumer(self._cluster, work.source, config))
+        self._reader = GroupReader(self._consumer, self._calls)
+        core = self._consumer._core
+        self._rebuilds = TableRebuilds(self._cluster, self._topic.operator, self._calls, core, self._reader)
+        core.on_missed_tombstones = self._on_missed_tombstones
+        stack.callback(lambda: self._on_revoked(list(self._assigned)))
+        stack.callback(asyncio.create_task(self._keep_looking_up()).cancel)
+        stack.callback(self._peers.close)
+
+    # -- the group -------------------------------------------------------------------------------------------
+
+    async def follow_group(self) -> None:
+        """Follow the group's rebalances, without reading records."""
+        await self._reader.poll(0)
+
+    def positions(self) -> OwnedPositions:
+        """Return the positions and the identity for a commit, or raise StaleMember if a partition is lost."""
+        return positions_of(self._consumer)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the worker has loaded its whole share of the partitions, and no rebalance is pending."""
+        member = self._consumer._core.in_group.member
+        is_loaded = {place.partition for place in self._assigned} == self._parts.keys()
+        return is_loaded and member.has_full_assignment and not member.has_change
+
+    @property
+    def is_rebalancing(self) -> bool:
+        """Whether the next poll may change the worker's partitions."""
+        return self._consumer._core.needs_update
+
+    def _on_assigned(self, places: Sequence[TopicPartition]) -> None:
+        self._assigned.update(places)
+        self._consumer._core.pause([places])
+        self._calls.changed.set()
+
+    def _on_revoked(self, places: Sequence[TopicPartition]) -> None:
+        """Drop the state of these partitions, because another owner may change it before they return."""
+        self._assigned.difference_update(places)
+        for _, index in places:
+            if (part := self._parts.pop(index, None)) is not None:
+                self._rebuilds.drop(part)
+            self._note_revoked(index)
+            if (loading := self._loading.pop(index, None)) is not None and not loading.cancel():
+                loading.exception()  # the result no longer matters
+        if idle := [place for place in self._assigned if place.partition not in self._parts]:
+            self._consumer._core.pause([idle])  # the other inputs of a join
+
+    # -- loading ---------------------------------------------------------------------------------------------
+
+    def load_assigned(self) -> None:
+        """Start loading each partition that this worker holds of every source, and adopt the loaded ones."""
+        for index, task in list(self._loading.items()):
+            if task.done():
+                del self._loading[index]
+                part = self._parts[index] = task.result()
+                self._seek(part)
+        for index in sorted({place.partition for place in self._assigned} - {*self._parts, *self._loading}):
+            if all((name, index) in self._assigned for name in self._work.source):
+                task = self._loading[index] = asyncio.create_task(self._load(index))
+                task.add_done_callback(lambda _: self._calls.changed.set())
+
+    async def _load(self, index: int) -> PartitionState:
+        core, places = self._consumer._core, [TopicPartition(name, index) for name in self._work.source]
+        if self._work.until_end and not self._work.drains:
+            plain = [place for place in places if place.topic not in self._work.regrouped]
+            self._stops = dict(await core.assignment.end_offsets([plain]) if plain else {}) | self._stops
+        part = await self._topic.load(index, core.in_group.member)
+        for source, (end, _) in (ends := await self._find_ends([part])).items():
+            if end < source.offset:
+                raise self._topic.advice.went_back(source.place)
+            if self._work.drains and not self._drains_with_upstream:
+                # A drain is final, so it also waits for the records behind an open transaction.
+                self._stops.setdefault(source.place, end)
+            elif self._work.until_end and source.is_regrouped:
+                # The previous stage has ended, but the markers of its last commit may still be in flight.
+                self._stops.setdefault(source.place, end)
+            source.end, source.stop = end, self._stops.get(source.place)
+        self._ends |= ends
+        return part
+
+    def _seek(self, part: PartitionState) -> None:
+        for source in part.inputs:
+            self._consumer._core.seek(source.place, source.offset)
+
+    def roll_back(self) -> None:
+        """Return all partitions to their last commit."""
+        for part in self._parts.values():
+            part.roll_back()
+            self._rebuilds.roll_back(part)
+            self._seek(part)
+
+    # -- reading ---------------------------------------------------------------------------------------------
+
+    def _position(self, source: Input) -> int:
+        return self._consumer._core.assignment.find(source.place).position or 0
+
+    def _has_stopped(self, source: Input) -> bool:
+        return source.stop is not None and self._position(source) >= source.stop
+
+    def _on_missed_tombstones(self, missed: MissedTombstones) -> None:
+        part = self._parts[missed.place.partition]
+        if self._rebuilds.is_table(part, part.input_of(missed.place.topic)):
+            self._consumer._core.pause([missed.place])
+            self._rebuilds.begin(part, missed)
+        else:
+            self._reader.skip_tombstones(missed)
+
+    async def poll(self, *, reads_ahead: bool = False) -> None:
+        """Poll the inputs that have no waiting records, or with ``reads_ahead`` all inputs."""
+        core = self._consumer._core
+        if not reads_ahead:  # otherwise a step is still open
+            self._rebuilds.apply_finished()
+        for part in self._parts.values():
+            for source in part.inputs:
+                is_paused = (bool(source.waiting) and not reads_ahead) or self._has_stopped(source)
+                is_paused = is_paused or self._rebuilds.holds_back(part, source)
+                if core.assignment.find(source.place).paused != is_paused:
+                    (core.pause if is_paused else core.resume)([source.place])
+        records = await self._reader.poll(self._work.config.batch_records)
+        self.has_backlog = len(records) == self._work.config.batch_records
+        for some in _by_partition(records):
+            source = self._parts[some[0].partition].input_of(some[0].topic)
+            if some[0].offset < source.offset:
+                raise self._topic.advice.went_back(source.place)
+            if source.stop is not None and some[-1].offset >= source.stop:
+                some = [record for record in some if record.offset < source.stop]
+            source.receive(some, self._now_ms())
+            self._keys.sample(some, self._topic.partitions, self._clock())
+        if records:
+            self._calls.changed.set()  # a join may have to poll again before it has work
+            self._received_at = self._clock()
+        for part in self._parts.values():
+            # Commit a position that has only passed transaction markers or deleted records. Otherwise the
+            # next owner would report those offsets as skipped records once retention has deleted them.
+            for source in part.inputs:
+                if self._clock() - self._received_at >= LOOKUP_S or self._has_stopped(source):
+                    end = (
+                        self._position(source)
+                        if source.stop is None
+                        else min(self._position(source), source.stop)
+                    )
+                    part.is_changed |= not source.waiting and source.offset < end
+
+    # -- the ends of the inputs ------------------------------------------------------------------------------
+
+    async def _find_ends(self, parts: Sequence[PartitionState]) -> dict[Input, tuple[int, int]]:
+        """Look up high watermarks, so that an input behind an open transaction does not seem to be idle."""
+        pairs = [
+            (source, topic.partitions[part.index])
+            for part in parts
+            for source, topic in zip(part.inputs, self._topic.sources, strict=True)
+        ]
+        finder, now_ms = OffsetFinder(self._cluster, READ_UNCOMMITTED), self._now_ms()
+        ends = await finder.find_each([view for _, view in pairs], OFFSET_LATEST)
+        return {source: (end, now_ms) for (source, _), end in zip(pairs, ends, strict=True)}
+
+    async def _keep_looking_up(self) -> None:
+        while True:
+            await asyncio.sleep(LOOKUP_S)
+            try:
+                await self._topic.refresh()
+                if self._event_time is not None or len(self._work.source) > 1:
+                    self._ends = await self._find_ends(list(self._parts.values()))
+            except RaftlogError as error:
+                log.info("group %s: cannot look up the ends of the sources: %s", self._work.group, error)
+
+    def advance_time(self) -> None:
+        """Advance the watermarks that follow the clock, idleness or a drain instead of records."""
+        for part in self._parts.values():
+            quiet, quiet_at_ms = [], 0
+            for source in part.inputs:
+                source.end, looked_up_ms = self._ends.pop(source, (source.end, None))
+                is_at_end = self._position(source) >= source.end and not self._rebuilds.holds_back(
+                    part, source
+                )
+                source.has_lag = not (is_at_end or self._has_stopped(source))
+                if source.load_until and self._is_loaded(source):
+                    source.load_until, part.is_changed = 0, True
+                    part.follow_inputs()
+                if looked_up_ms is None:
+                    continue
+                if is_at_end:
+                    quiet.append(source)
+                    quiet_at_ms = looked_up_ms
+                elif source.is_end_known:  # a new owner may only have to pass a transaction marker
+                    source.note_active(looked_up_ms)
+                source.is_end_known = True
+            part.follow_clock(
+                self._cluster.runtime.wall_ms() if self._event_time is None else quiet_at_ms, quiet
+            )
+            if self._drains_with_upstream:
+                part.has_ended = all(self._has_upstream_ended(part, each) for each in part.inputs)
+            else:
+                part.has_ended = all(self._has_stopped(each) and not each.waiting for each in part.inputs)
+            if part.has_ended and self._work.drains:
+                part.drain()
+        self._peers.advance_idle_partitions(self._now_ms())
+
+    def _is_loaded(self, source: Input) -> bool:
+        """Return whether a table has been processed up to the end that it had at the start."""
+        if source.waiting:
+            return source.offset >= source.load_until
+        return self._position(source) >= source.load_until or self._has_stopped(source)
+
+    def _has_upstream_ended(self, part: PartitionState, source: Input) -> bool:
+        if source.waiting or source.has_lag:
+            return False
+        if FOREVER in (part.watermark, source.watermark):
+            return True
+        if source.quiet_since_ms is None:
+            source.note_active(self._now_ms())
+        return (
+            source.has_upstream_ended and self._now_ms() - (source.quiet_since_ms or 0) >= UPSTREAM_GRACE_MS
+        )

@@ -1,0 +1,223 @@
+"""The state of one partition: its entries, its inputs and its watermark. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple, Protocol
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from raftlog.client.work.dead_letters import TIMER_OFFSET
+from raftlog.client.work.work import Work
+from raftlog.processing.state.inputs import Input, combined
+from raftlog.processing.state.layout import NEW_FORMAT, InputProgress, Progress
+from raftlog.processing.state.store import Store
+from raftlog.record.types import Record, TopicPartition
+from raftlog.stateful import FOREVER, NEVER
+
+RETRIED_SLOT: Final = b"retried"
+"""The slot of a timer that has no entry, because its value is a window from a retried dead letter."""
+
+
+class OperatorTraits(Protocol):
+    """The parts of an :class:`~.operator.Operator` that a partition needs."""
+
+    is_ordered: bool
+    output_delay_ms: int
+    timers_have_outputs: bool
+    table_input: int | None
+
+    def identity_for(self, sources: Sequence[str]) -> str: ...
+
+
+class TimerRecord(Record[bytes], frozen=True, gc=False):
+    """Stands for a timer wherever the failure policy expects a record."""
+
+    slot: bytes = b""
+
+
+class Promise(NamedTuple):
+    """What a partition tells the next stage about its future outputs. See :class:`~.layout.Forwarded`."""
+
+    watermark: int | None
+    idle_limit: int | None
+    has_ended: bool
+
+
+class PartitionState:
+    """The state of partition ``index``, as loaded into ``store`` and ``saved``."""
+
+    def __init__(
+        self, index: int, work: Work, operator: OperatorTraits, store: Store, saved: Progress
+    ) -> None:
+        self.index: Final = index
+        self.store: Final = store
+        lateness_ms = None if work.config.event_time is None else work.config.event_time.lateness_ms
+        self.inputs: Final = [
+            Input(
+                TopicPartition(name, index),
+                saved.inputs[name],
+                is_regrouped=name in work.regrouped,
+                lateness_ms=None if name in work.regrouped else lateness_ms,
+            )
+            for name in work.source
+        ]
+        self.table: Final = None if operator.table_input is None else self.inputs[operator.table_input]
+        """The input that a join keeps as a table, if there is one."""
+        self.input_of: Final = {each.place.topic: each for each in self.inputs}.__getitem__
+        """Returns the input for a source topic."""
+        self.version = saved.version
+        """The format in which the partition is written."""
+        self.watermark = saved.watermark
+        self.is_changed = False
+        """Whether the next transaction must include this partition, even if it has no outputs."""
+        self.has_succeeded = False
+        """Whether a call has succeeded, which is only noted while the progress names a former owner."""
+        self.has_ended = False
+        """Whether a run with ``until`` has read all of its records."""
+        self.overrun: Record | None = None
+        """A record that cannot be processed, because it follows a drain or comes from a second writer."""
+        self.forwarded: Promise | None = None
+        """What this worker has last written to the sink."""
+        self.saved = saved
+        """The progress of the last commit."""
+        self._operator = operator
+        self._identity = operator.identity_for(work.source)
+        self._event_time = work.config.event_time
+
+    @classmethod
+    def empty(cls, index: int, work: Work, operator: OperatorTraits) -> PartitionState:
+        """Return a partition in the new format that has had no records."""
+        inputs = {name: InputProgress("", 0) for name in work.source}
+        saved = Progress(NEW_FORMAT, index + 1, NEVER, inputs, operator.identity_for(work.source))
+        return cls(index, work, operator, Store(is_ordered=operator.is_ordered), saved)
+
+    def timer_record(self, at: int, key: bytes, slot: bytes = b"", value: bytes | None = None) -> TimerRecord:
+        """Return the record that stands for a timer."""
+        return TimerRecord(self.inputs[0].place.topic, self.index, TIMER_OFFSET, at, key, value, (), slot)
+
+    # -- time ------------------------------------------------------------------------------------------------
+
+    @property
+    def newest(self) -> int:
+        """The highest event time so far."""
+        return max(each.newest for each in self.inputs)
+
+    def note_time(self, source: Input, at: int) -> None:
+        """Advance the watermarks for a record of this input."""
+        if at > source.newest:
+            source.newest = at
+        if (lateness_ms := source.lateness_ms) is not None and (mark := at - lateness_ms) > source.watermark:
+            source.watermark = mark
+            if len(self.inputs) > 1 or source.load_until:
+                self.follow_inputs()
+            elif mark > self.watermark:
+                self.watermark = mark
+
+    def follow_inputs(self) -> None:
+        """Advance the watermark as far as the inputs allow."""
+        marks, limits = [each.watermark for each in self.inputs], [each.limit for each in self.inputs]
+        self.watermark = max(self.watermark, combined(marks, limits))
+
+    def follow_clock(self, now_ms: int, quiet: Collection[Input] | None = None) -> None:
+        """Advance the watermark with the clock: always without event time, and otherwise for ``idle``.
+
+        Args:
+            quiet: the inputs that had been read to their ends at this time. By default, these are all inputs
+                without waiting records.
+        """
+        if self._event_time is None:
+            self.watermark = max(self.watermark, now_ms)
+        elif self._event_time.idle_ms is not None:
+            for each in self.inputs if quiet is None else quiet:
+                if not (each.waiting or each.is_regrouped):
+                    self.is_changed |= each.quiet_since_ms is None
+                    each.note_quiet(now_ms, self._event_time.idle_ms)
+            self.follow_inputs()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all inputs are idle."""
+        return all(each.is_idle for each in self.inputs)
+
+    def drain(self) -> None:
+        """Advance the watermark past all timers, for good."""
+        if self.watermark < FOREVER:
+            self.watermark, self.is_changed = FOREVER, True
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether a drain has fired all timers."""
+        return self.watermark == FOREVER and self.store.first_timer(FOREVER) is None
+
+    def promise(self) -> Promise:
+        """Return the time before which this partition will have no more outputs, and whether it is idle."""
+        assert self._event_time is not None, "only a stage with event time forwards watermarks"
+        delay_ms = self._operator.output_delay_ms + self._event_time.hold_ms
+        # An idle partition still holds the next stage back for the outputs of its own timers.
+        timer = self.store.first_timer(FOREVER) if self._operator.timers_have_outputs else None
+        first = FOREVER if timer is None else timer[0]
+        limits = [each.promised_limit for each in self.inputs]
+        mark, limit = (
+            at - delay_ms if NEVER < at < FOREVER else at
+            for at in (min(self.watermark, first), min(first, *limits))
+        )
+        if mark == NEVER < limit:
+            return Promise(None, limit, self.has_ended)
+        return Promise(mark, limit if limit > mark else None, self.has_ended)
+
+    def must_forward_now(self, promise: Promise) -> bool:
+        """Return whether the next stage should receive this promise without the usual delay."""
+        if self.forwarded is None or self.has_ended or self.is_drained:
+            return True
+        # Until the next stage hears that the partition is active again, it does not wait for its records.
+        return self.forwarded.idle_limit is not None and promise.idle_limit is None
+
+    def has_work(self) -> bool:
+        """Return whether a timer is due, or a record can be processed."""
+        return self.store.first_timer(self.watermark) is not None or self.has_next_record()
+
+    def has_next_record(self) -> bool:
+        """Return whether a record is waiting, and no other input is about to deliver an older one."""
+        inputs = self.inputs
+        if self.table is not None and self.table.load_until:
+            inputs = [self.table]  # the other records would only fill the state
+        return (
+            self.overrun is None
+            and any(each.waiting for each in inputs)
+            and all(each.waiting or not each.has_lag for each in inputs)
+        )
+
+    # -- transactions ----------------------------------------------------------------------------------------
+
+    def progress(self) -> Progress:
+        """Return the current progress. A watermark that only follows the clock is not kept."""
+        time = self._event_time
+        has_idle = time is not None and time.idle_ms is not None
+        inputs = {each.place.topic: each.progress(keeps_quiet_time=has_idle) for each in self.inputs}
+        watermark = self.saved.watermark if time is None else self.watermark
+        return replace(
+            self.saved,
+            version=self.version,
+            watermark=watermark,
+            inputs=inputs,
+            identity=self._identity,
+            former=UNSET if self.has_succeeded else self.saved.former,
+            is_drained=self.is_drained,
+            has_timers=self.store.first_timer(FOREVER) is not None,
+            is_idle=time is not None and time.forward and self.is_idle,
+        )
+
+    def note_committed(self, progress: Progress) -> None:
+        """Make the current state the one to which :meth:`roll_back` returns."""
+        self.saved, self.is_changed = progress, False
+        self.store.clear_undo()
+
+    def roll_back(self) -> None:
+        """Return to the last committed state, including its timers and watermarks."""
+        self.store.roll_back()
+        self.watermark = self.saved.watermark
+        self.overrun, self.has_ended, self.has_succeeded = None, False, False
+        for each in self.inputs:
+            each.restore(self.saved.inputs[each.place.topic])

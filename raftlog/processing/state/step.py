@@ -1,0 +1,534 @@
+"""Applies records and timers to keyed state. A *step* makes the calls for one batch.
+
+:meth:`Step.run` runs on the thread of the user's function, and has the partitions to itself meanwhile. The
+watermark advances record by record, so the results do not depend on where one step ends and the next begins.
+A step pauses at a call that fails, and ``failures`` finds out what becomes of that call.
+
+``_consume`` and ``_fire`` can process any record and timer. Windows have shortcuts with the same results,
+which leave everything unusual to those two methods.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterable
+from dataclasses import replace
+from functools import partial
+from itertools import chain, islice
+from operator import attrgetter
+from typing import Any, Final
+
+import msgspec
+
+from raftlog.client.work.dead_letters import TIMER_HEADER, TIMER_OFFSET
+from raftlog.client.work.runner import Convert, Raised, unconverted
+from raftlog.client.work.work import Output
+from raftlog.errors import InvalidField, InvalidRecord
+from raftlog.processing.call_watch import CallWatch
+from raftlog.processing.evidence import Code, Success
+from raftlog.processing.item import Item
+from raftlog.processing.state.call import StateCall
+from raftlog.processing.state.closing import Closed, Closer
+from raftlog.processing.state.columns import Columns
+from raftlog.processing.state.folding import Folder
+from raftlog.processing.state.inputs import Input
+from raftlog.processing.state.layout import (
+    KEY_PREFIX,
+    LATE_SUFFIX,
+    NEW_FORMAT,
+    SLOT_PREFIX,
+    forwarded_in,
+    is_watermark,
+    timer_of,
+)
+from raftlog.processing.state.operator import Effect, Update
+from raftlog.processing.state.partition import PartitionState, TimerRecord
+from raftlog.processing.state.values import NeedsNewFormat
+from raftlog.processing.state.verdicts import Verdicts
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER, NEVER
+from raftlog.util.names import name_with_suffix
+
+_OUTPUTS: Final = attrgetter("outputs")
+_VALUE: Final = attrgetter("value")
+_SLOT_AT: Final = -9
+"""The address of a window ends with a slot of eight bytes, and one byte for that length."""
+
+
+class _Paused(Exception):
+    """Unwinds :meth:`Step.run` when a call has failed or was abandoned."""
+
+
+class Step:
+    """One step over some partitions.
+
+    Args:
+        call: calls the operator.
+        verdicts: the outcomes of calls that have failed before.
+        partitions: the partitions that have work.
+        reject: makes a dead letter of a record that cannot be passed to the operator.
+    """
+
+    def __init__(
+        self,
+        call: StateCall,
+        verdicts: Verdicts,
+        partitions: Iterable[PartitionState],
+        reject: Callable[[Item[Record], BaseException], None],
+    ) -> None:
+        config = call.work.config
+        self.items: Final[dict[PartitionState, list[Item[Record]]]] = {each: [] for each in partitions}
+        self.is_cut_short = False
+        """Set by the event loop, to make a slow step commit what it has."""
+        self.current: Item[Record]
+        """The item of the latest call."""
+        self.failure: Raised | None = None
+        """The failure at which the latest run has paused."""
+        self.successes = 0
+        """The number of calls that have succeeded in the latest run."""
+        self.folded_entries: Final = Counter[PartitionState]()
+        """How many entries runs of records have added to the next commit."""
+        self._columns: dict[PartitionState, Columns] = {}
+        self._unfoldable_to: dict[PartitionState, int] = {}
+        """The last offset of a run that was discarded, and whose records are processed one at a time."""
+        self._timer_successes = 0
+        self._timers_had_outputs = False
+        self._state_call = call
+        self._operator = call.operator
+        self._verdicts = verdicts
+        self._reject = reject
+        self._late_topic = name_with_suffix(call.work.pipeline, LATE_SUFFIX)
+        self._has_state = config.state is not None
+        self._event_time = time = config.event_time
+        self._extracts_time = time is not None and time.timestamp is not None
+        self._left = deque(self.items)
+        self._room = config.batch_records
+        self._permits = 0
+        self._converts = False
+        self._call_in_partition: Callable[..., Effect]
+        self._watch: CallWatch
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether another run would make no call."""
+        return not self._left or self._room <= 0 or self.is_cut_short
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the step has ``batch_records`` items, which suggests a backlog."""
+        return self._room <= 0
+
+    def run(self, watch: CallWatch, permits: int) -> None:
+        """Make up to this many calls, until the step is complete or a call fails. Another run continues.
+
+        Raises:
+            NeedsUpgrade: a call has stored a value that the old format cannot hold.
+        """
+        self._watch, self._permits, self.failure, self.successes = watch, permits, None, 0
+        self._timer_successes = 0
+        try:
+            while self._left and self._run_partition(self._left[0]):
+                self._left.popleft()
+        except _Paused:
+            pass
+
+    def success(self, known_outputs: Container[Code]) -> Success:
+        """Return what the successful calls of the latest run have shown.
+
+        Args:
+            known_outputs: the code that is known to have outputs, so that none need to be searched for.
+        """
+        ran: list[Code] = ["timer"] if self._timer_successes else []
+        with_outputs: list[Code] = ["timer"] if self._timers_had_outputs else []
+        if self.successes > self._timer_successes:
+            ran += "function", "timestamp", "deserializer"
+            if "function" in known_outputs or self._records_had_outputs():
+                with_outputs.append("function")
+        return Success(tuple(ran), tuple(with_outputs), self.successes)
+
+    def _records_had_outputs(self) -> bool:
+        items = list(chain.from_iterable(self.items.values()))
+        # With event time, only the results of windows are plain values.
+        return (self._event_time is None and any(map(_VALUE, items))) or any(
+            item.kind == "record" and not item.is_dead for item in filter(_OUTPUTS, items)
+        )
+
+    def _run_partition(self, part: PartitionState) -> bool:
+        """Process a partition's timers and records, and return whether none are left."""
+        items, inputs, first_timer = self.items[part], part.inputs, part.store.first_timer
+        self._converts = self._operator.converts_main_entries and part.version >= NEW_FORMAT
+        self._call_in_partition = partial(self._state_call.call, part)
+        only = inputs[0] if len(inputs) == 1 else None
+        folder, closer, verdicts = self._state_call.folder, self._state_call.closer, self._verdicts
+        update = self._state_call.updater(part) if folder is None else None
+        while self._room > 0 and self.successes < self._permits and not self.is_cut_short:
+            item: Item[Record] | None
+            if (timer := first_timer(part.watermark)) is not None:
+                if closer is not None and verdicts.are_all_used and self._close_windows(part, closer):
+                    continue
+                item = self._fire(part, *timer)
+            elif only is not None and only.waiting and part.overrun is None:
+                if folder is not None and verdicts.are_all_used and self._consume_run(part, only, folder):
+                    continue
+                if (
+                    update is not None
+                    and verdicts.are_all_used
+                    and not self._consume_simple(part, only, update)
+                ):
+                    continue
+                item = self._consume(part, only)
+            elif part.has_next_record():
+                item = self._consume(part, self._next_input(part))
+            else:
+                return True
+            if item is not None:
+                items.append(item)
+                self._room -= 1
+        return False
+
+    # -- records ---------------------------------------------------------------------------------------------
+
+    def _consume(self, part: PartitionState, source: Input) -> Item[Record] | None:
+        """Process an input's first record. Return None if it stays there, as when timers are due first."""
+        record = source.waiting[0]
+        item = Item(record)
+        if record.headers and (is_watermark(record) or type(record) is TimerRecord):
+            if type(record) is TimerRecord:  # a retried window
+                item.kind = "timer"
+                self._call_timer(part, item)
+            elif not self._accept_watermarks(part, source, item):
+                part.overrun = record
+                return None
+        elif record.key is None and self._has_state:
+            self._reject(
+                item,
+                InvalidRecord("a record needs a key to have state", hint="raftlog.regroup can give it one"),
+            )
+        elif part.watermark == FOREVER and not source.retried:
+            part.overrun = record
+            return None
+        elif self._event_time is None:
+            self._call(part, item, record.timestamp_ms)
+        elif not isinstance(at := self._time_of(source) if self._extracts_time else record.timestamp_ms, int):
+            if not (self._adopt_verdict(part, item) or self._reject_if_witnessed(part, item, at)):
+                source.first_time = None
+                self.current, self.failure = item, at
+                raise _Paused
+        elif not 0 <= at <= self._state_call.time_max and (
+            error := self._state_call.time_error(at, is_regrouped=source.is_regrouped)
+        ):
+            self._reject(item, error)
+        elif self._operator.advances_first:
+            part.note_time(source, at)
+            if part.store.first_timer(part.watermark) is not None:
+                return None
+            self._call(part, item, at)
+        else:
+            if self._converts and KEY_PREFIX + (key := record.key or b"") in part.store.entries:
+                self._convert(part, key)
+            self._call(part, item, at)
+            if source is part.table and not item.is_dead and at < part.watermark:
+                self._report_late_row(part, item, at)
+            part.note_time(source, at)
+        source.waiting.popleft()
+        source.first_time = None
+        if source.retried:
+            source.retried -= 1
+        else:
+            source.offset = record.offset + 1
+        return item
+
+    def _consume_simple(self, part: PartitionState, source: Input, update: Update) -> bool:
+        """Process an input's first records for as long as ``update`` accepts them and no timer is due.
+
+        This is the usual path for the records of a tumbling window, and costs half as much as ``_consume``.
+        Return True if the next record needs ``_consume``, and False if the loop has ended for another reason.
+        """
+        waiting, items, store, call = source.waiting, self.items[part], part.store, self._watch.call
+        if source.retried or (timer := store.first_timer(FOREVER)) is None:
+            return True
+        due_at, time_max = timer[0], self._state_call.time_max
+        for _ in range(min(len(waiting), self._room, self._permits - self.successes)):
+            record = timed = waiting[0]
+            if record.key is None or (record.headers and is_watermark(record)):
+                return True
+            at = self._time_of(source) if self._extracts_time else record.timestamp_ms
+            if type(at) is not int or not 0 <= at <= time_max:
+                return True
+            if self._extracts_time:
+                timed = msgspec.structs.replace(record, timestamp_ms=at)
+            item = self.current = Item(record)
+            if type(change := call(update, timed, unconverted)) is not tuple:
+                if change is False:
+                    return True
+                if change is not None:  # see _run
+                    self.failure = change
+                raise _Paused
+            if store.update(change[0], change[1]):
+                due_at = min(due_at, timer_of(change[1]) or 0)
+            part.note_time(source, at)
+            waiting.popleft()
+            source.first_time, source.offset = None, record.offset + 1
+            items.append(item)
+            self.successes += 1
+            self._room -= 1
+            if part.watermark > due_at or self.is_cut_short:
+                break
+        return False
+
+    def _consume_run(self, part: PartitionState, source: Input, folder: Folder) -> bool:
+        """Add a run of the input's first records to named aggregates, and return whether there was one."""
+        waiting, store, call = source.waiting, part.store, self._state_call
+        if source.retried or not source.watermark <= part.watermark < FOREVER:
+            return False
+        if waiting[0].offset <= self._unfoldable_to.get(part, -1):
+            return False
+        count_max = min(self._room, self._permits - self.successes)
+        columns = self._columns.get(part)
+        if columns is None or waiting[0].offset > columns.records[-1].offset:
+            columns = self._columns[part] = folder.parse(list(islice(waiting, count_max)))
+        start = columns.position_of(waiting[0])
+        stop = min(columns.next_irregular(start), start + count_max)
+        run = folder.find_run(part, columns.times, start, stop, call.time_max)
+        if not (count := run.stop - start):
+            return False
+        last = columns.records[run.stop - 1]
+        if (changes := folder.changes(store.entries, columns, run, call.bytes_max)) is None:
+            self._unfoldable_to[part] = last.offset
+            return False
+        changed_before = len(store.undo)
+        for entries, timer in changes:
+            if timer is not None:
+                store.update_all(timer, entries)
+            else:
+                for address, entry in entries.items():
+                    store.put(address, entry)
+        self.folded_entries[part] += len(store.undo) - changed_before
+        for position in run.late:  # the copy of a late record has the watermark that the record has met
+            part.note_time(source, max(columns.times[start : position + 1]))
+            self._set_aside(part, item := Item(columns.records[position]))
+            self.items[part].append(item)
+            start = position
+        part.note_time(source, max(columns.times[start : run.stop]))
+        if added := count - len(run.late):
+            self.items[part].append(Item(last, size=added))
+        source.pass_records(count)
+        self.successes += added
+        self._room -= count
+        return True
+
+    def _reject_if_witnessed(self, part: PartitionState, item: Item[Record], failure: Raised) -> bool:
+        """Make a dead letter of a record with an invalid field if a later record is known to be valid.
+
+        The failure policy would reach the same verdict, but pausing for it costs as much as 1,000 records.
+        """
+        columns = self._columns.get(part)
+        is_invalid = item.kind == "record" and isinstance(failure.error, InvalidField)
+        if (
+            is_invalid
+            and self._state_call.work.waits_out_outages
+            and columns
+            and columns.has_valid_after(item.record)
+        ):
+            self._reject(item, failure.error)
+        return item.is_dead
+
+    def _time_of(self, source: Input) -> int | Raised:
+        """Return the time of an input's first record, or the failure to extract it."""
+        if not self._extracts_time or source.is_regrouped:
+            return source.waiting[0].timestamp_ms
+        if (at := source.first_time) is None:
+            at = source.first_time = self._run(self._state_call.time_of, Item(source.waiting[0]), unconverted)
+        return at
+
+    def _next_input(self, part: PartitionState) -> Input:
+        """Choose the input whose first record comes next. A table that has no watermark yet goes first."""
+        table = part.table
+        if table and table.waiting and (table.load_until or (table.is_regrouped and table.limit == NEVER)):
+            return table
+        return min((each for each in part.inputs if each.waiting), key=self._age)
+
+    def _age(self, source: Input) -> int:
+        """Return the key by which a join orders its inputs. Records without a time come first."""
+        at = NEVER if is_watermark(source.waiting[0]) else self._time_of(source)
+        return at if isinstance(at, int) else NEVER
+
+    def _accept_watermarks(self, part: PartitionState, source: Input, item: Item[Record]) -> bool:
+        """Follow the watermarks in a record. Return False if they come from a second writer."""
+        item.kind = "watermark"
+        if self._event_time is not None and source.lateness_ms is None:
+            try:
+                forwarded = forwarded_in(item.record)
+            except msgspec.DecodeError as error:
+                self._reject(item, error)
+                return True
+            if source.has_other_writer(forwarded):
+                return False
+            source.accept_forwarded(forwarded)
+            part.follow_inputs()
+        return True
+
+    def _report_late_row(self, part: PartitionState, item: Item[Record], at: int) -> None:
+        """Report a row that has been applied behind the watermark, unless no record can have missed it."""
+        if any(each is not part.table and each.newest >= at for each in part.inputs):
+            self._set_aside(part, item)
+
+    def _set_aside(self, part: PartitionState, item: Item[Record]) -> None:
+        """Send a late record to the topic for late records, with headers that say where it came from."""
+        record, item.kind = item.record, "late"
+        origin = {
+            "topic": record.topic,
+            "partition": record.partition,
+            "offset": record.offset,
+            "watermark": max(part.watermark, part.input_of(record.topic).watermark),
+        }
+        headers = (*record.headers, *((f"late.{name}", str(each).encode()) for name, each in origin.items()))
+        item.outputs = [
+            Output(record.value, record.key, self._late_topic, headers, None, record.timestamp_ms)
+        ]
+
+    # -- timers ----------------------------------------------------------------------------------------------
+
+    def _fire(self, part: PartitionState, at: int, address: bytes) -> Item[Record] | None:
+        """Process a timer. Return None if its key had to be converted first, which replaces the timer."""
+        timer = self._state_call.timer_record(part, at, address)
+        if self._converts and self._convert(part, timer.key or b""):
+            return None
+        item: Item[Record] = Item(timer, kind="timer")
+        self._call_timer(part, item)
+        if item.is_dead:
+            if item.outputs and (letter := item.outputs[0]).headers[0][0] != TIMER_HEADER:
+                # The producer has rejected the timer's output when its entry was already gone, so the dead
+                # letter lacks the value.
+                whole = self._state_call.with_value(part, timer)
+                item.outputs = [replace(letter, value=whole.value, headers=(*whole.headers, *letter.headers))]
+            self._apply(part, timer.key or b"", self._state_call.after_failed_timer(part, timer))
+        return item
+
+    def _close_windows(self, part: PartitionState, closer: Closer) -> bool:
+        """Close due windows until one of them needs ``_fire``, and return whether any has closed."""
+        store, items, accepts = part.store, self.items[part], self._state_call.sink_accepts
+        topic, key_at, room = part.inputs[0].place.topic, len(SLOT_PREFIX), self._room
+        call = self._watch.call
+        item: Item[Record]
+        closed: Any  # a guarded call may also return None or a Raised
+
+        def close(timer: Record) -> Closed:
+            return closer.close(key, entry)
+
+        for _ in range(min(room, self._permits - self.successes)):
+            if (due := store.first_timer(part.watermark)) is None or self.is_cut_short:
+                break
+            at, address = due
+            if address[:key_at] != SLOT_PREFIX:  # the key is still in the old format
+                break
+            key, entry = address[key_at:_SLOT_AT], store.entries[address]
+            timer = TimerRecord(topic, part.index, TIMER_OFFSET, at, key, None, (), address[_SLOT_AT:-1])
+            item = self.current = Item(timer, kind="timer")
+            if closer.runs_user_code or not (closed := closer.close_plain(key, entry)):
+                if (closed := call(close, timer, unconverted)) is None:  # see _run
+                    raise _Paused
+                if type(closed) is Raised:
+                    self.failure = closed
+                    raise _Paused
+                if not closed or type(closed[1]) is not bytes:
+                    break
+            value, new_key, rest = closed
+            if not accepts(value, new_key):
+                break
+            if new_key is key:
+                item.value = value
+            else:
+                item.outputs = [Output(value, new_key, timestamp_ms=at)]
+            store.replace_first_timer(rest)
+            items.append(item)
+            self._room -= 1
+            self.successes += 1
+            self._timer_successes += 1
+            self._timers_had_outputs = True
+        return self._room < room
+
+    def _call_timer(self, part: PartitionState, item: Item[Record]) -> None:
+        successes = self.successes
+        self._call(part, item, item.record.timestamp_ms)
+        if self.successes > successes:
+            self._timer_successes += 1
+            self._timers_had_outputs |= bool(item.outputs)
+
+    # -- calls -----------------------------------------------------------------------------------------------
+
+    def _adopt_verdict(self, part: PartitionState, item: Item[Record]) -> bool:
+        """Make the item a dead letter if its call was judged to be bad, and return whether it was."""
+        known = self._verdicts.take(part, item.record)
+        if known is not None and known.is_dead:
+            item.adopt_verdict(known)
+        return item.is_dead
+
+    def _call(self, part: PartitionState, item: Item[Record], at: int) -> None:
+        """Call the operator, unless the outcome of this call is known, and apply its effect."""
+        call = self._state_call
+        if not self._verdicts.is_empty and (known := self._verdicts.take(part, item.record)) is not None:
+            if known.is_dead:
+                item.adopt_verdict(known)
+                return
+            effect = known.outputs
+            assert isinstance(effect, Effect), "every call with state returns an Effect"
+        else:
+            self.current = item
+            function = (
+                partial(self._call_in_partition, at=at) if self._extracts_time else self._call_in_partition
+            )
+            effect = self._watch.call(function, item.record, call.checked)
+            if effect is None:  # see _run, which is too slow for every record
+                raise _Paused
+            if type(effect) is Raised:
+                if isinstance(effect.error, NeedsNewFormat):
+                    raise effect.error.error from None
+                if self._reject_if_witnessed(part, item, effect):
+                    return
+                self.failure = effect
+                raise _Paused
+            self.successes += effect.ran_user_code
+        if effect.changes is None:
+            self._set_aside(part, item)
+            return
+        if effect:
+            item.outputs = effect
+        else:
+            item.value = effect.value
+        if self._verdicts.is_empty:
+            for address, entry in effect.changes.items():
+                part.store.put(address, entry)
+        else:
+            self._apply(part, item.record.key or b"", effect.changes)
+
+    def _apply(self, part: PartitionState, key: bytes, changes: dict[bytes, bytes | None]) -> None:
+        store = part.store
+        if not self._verdicts.is_empty and any(store.entries.get(each) != changes[each] for each in changes):
+            self._verdicts.note_changed(part, key)
+        for address, entry in changes.items():
+            store.put(address, entry)
+
+    def _convert(self, part: PartitionState, key: bytes) -> bool:
+        """Bring a key to the new format, and return whether that was necessary."""
+        if KEY_PREFIX + key not in part.store.entries:
+            return False
+        self._apply(part, key, self._state_call.converted(part, key))
+        return True
+
+    def _run(self, function: Callable[[Record], Any], item: Item[Record], convert: Convert) -> Any:
+        self.current = item
+        # The call may be abandoned, and a later run may continue the step while this thread still hangs. The
+        # thread must not touch the step after that.
+        if (result := self._watch.call(function, item.record, convert)) is None:
+            raise _Paused
+        return result
+
+    def failed_item(self, part: PartitionState) -> Item[Record]:
+        """Return the item at which the step has paused, ready to become a dead letter."""
+        record = self.current.record
+        if any(each.retried and each.waiting[0] is record for each in part.inputs):
+            self.current.was_judged = True
+        elif type(record) is TimerRecord:
+            self.current.record = self._state_call.with_value(part, record)
+        return self.current

@@ -1,0 +1,192 @@
+"""The entries and timers of one partition, with an undo log."""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, insort
+from collections.abc import Collection, Iterable, Iterator, KeysView, Mapping, Sequence
+from itertools import compress
+from typing import Final
+
+from raftlog.processing.state.layout import split_address, timer_of
+
+_STALE_TIMERS_MIN: Final = 10_000
+_TIMER_BYTES: Final = 14
+"""The length of a timer before the year 2286, with the space that follows it."""
+_SPACE: Final = ord(" ")
+
+
+def _growth(address: bytes, old: bytes | None, new: bytes | None) -> int:
+    """Return by how many bytes the state grows when an entry is added, replaced or deleted."""
+    return (0 if new is None else len(address) + len(new)) - (0 if old is None else len(address) + len(old))
+
+
+def _size_of(addresses: Iterable[bytes], entries: Collection[bytes | None]) -> int:
+    """Return the size of those entries that exist, together with their addresses."""
+    return sum(map(len, compress(addresses, entries))) + sum(map(len, filter(None, entries)))
+
+
+class Store:
+    """Maps addresses to entries.
+
+    Args:
+        is_ordered: whether to keep each key's slots in order, for :meth:`slots_of`.
+    """
+
+    def __init__(self, *, is_ordered: bool = False) -> None:
+        self.entries: Final[dict[bytes, bytes]] = {}
+        self.undo: Final[dict[bytes, bytes | None]] = {}
+        """The committed entry of each address that has changed since the last commit."""
+        self.changed_bytes = 0
+        """An estimate of what the next commit writes. Each entry counts as it was after its first change."""
+        self.committed_bytes = 0
+        """The size of all addresses and entries as of the last commit."""
+        self._timers: list[tuple[int, bytes]] = []
+        """A heap of (time, address). A pair is stale, and is skipped, if the entry's timer has changed."""
+        self._slots: Final[dict[bytes, list[bytes]] | None] = {} if is_ordered else None
+
+    def put(self, address: bytes, entry: bytes | None) -> None:
+        """Replace or delete an entry, so that :meth:`roll_back` can undo the change."""
+        if entry != (old := self.entries.get(address)):
+            if address not in self.undo:
+                self.undo[address] = old
+                self.changed_bytes += len(address) + len(entry or b"")
+            if (
+                old
+                and entry
+                and (start := old[:_TIMER_BYTES])[-1] == _SPACE
+                and entry[:_TIMER_BYTES] == start
+            ):
+                self.entries[address] = entry  # only the value has changed
+            else:
+                self._replace(address, old, entry)
+
+    def update(self, address: bytes, entry: bytes) -> bool:
+        """Do the same as :meth:`put`, but faster, for an entry that is new or keeps its timer.
+
+        Return whether the entry is new.
+        """
+        old = self.entries.get(address)
+        if address not in self.undo:
+            self.undo[address] = old
+            self.changed_bytes += len(address) + len(entry)
+        if old is None:
+            self._replace(address, None, entry)
+            return True
+        self.entries[address] = entry
+        return False
+
+    def update_all(self, timer: int, changes: Mapping[bytes, bytes]) -> None:
+        """Do the same as :meth:`update` for many entries with this timer, in a store that is not ordered."""
+        entries, undo, timers = self.entries, self.undo, self._timers
+        for address, entry in changes.items():
+            if (old := entries.get(address)) is None:
+                heapq.heappush(timers, (timer, address))
+            if address not in undo:
+                undo[address] = old
+                self.changed_bytes += len(address) + len(entry)
+            entries[address] = entry
+        if len(timers) > 2 * len(entries) + _STALE_TIMERS_MIN:
+            self._drop_stale_timers()
+
+    def replace_first_timer(self, entry: bytes | None) -> None:
+        """Do the same as :meth:`put`, but faster, for the address that :meth:`first_timer` has just returned.
+
+        The entry must be None, or have another timer.
+        """
+        old = self.entries[address := heapq.heappop(self._timers)[1]]
+        if address not in self.undo:
+            self.undo[address] = old
+            self.changed_bytes += len(address) + len(entry or b"")
+        self._replace(address, old, entry)
+
+    def load(self, address: bytes, entry: bytes | None) -> None:
+        """Apply a committed record of the state topic."""
+        if entry != (old := self.entries.get(address)):
+            self.committed_bytes += _growth(address, old, entry)
+            self._replace(address, old, entry)
+
+    def roll_back(self) -> None:
+        """Return to the entries and timers of the last commit."""
+        for address, entry in self.undo.items():
+            if entry != (old := self.entries.get(address)):
+                self._replace(address, old, entry)
+        self.clear_undo()
+
+    def clear_undo(self) -> None:
+        """Make the current entries those to which :meth:`roll_back` returns."""
+        # Count once for each commit, because doing so in `put` would slow down every call.
+        current = list(map(self.entries.get, self.undo))
+        self.committed_bytes += _size_of(self.undo, current) - _size_of(self.undo, self.undo.values())
+        self.undo.clear()
+        self.changed_bytes = 0
+
+    def _replace(self, address: bytes, old: bytes | None, entry: bytes | None) -> None:
+        if self._slots is not None and (old is None or entry is None):
+            self._index_slot(self._slots, address, is_added=old is None)
+        if entry is None:
+            del self.entries[address]
+            return
+        self.entries[address] = entry
+        if entry[0] != _SPACE:
+            digits = entry[: entry.find(b" ") + 1] or entry + b" "  # with the space that ends them
+            if old is None or not old.startswith(digits):
+                heapq.heappush(self._timers, (int(digits), address))
+                if len(self._timers) > 2 * len(self.entries) + _STALE_TIMERS_MIN:
+                    self._drop_stale_timers()
+
+    # -- slots -----------------------------------------------------------------------------------------------
+
+    @staticmethod
+    def _index_slot(index: dict[bytes, list[bytes]], address: bytes, *, is_added: bool) -> None:
+        key, slot = split_address(address)
+        if not slot:
+            return
+        if is_added:
+            insort(index.setdefault(key, []), slot)
+        elif len(slots := index[key]) == 1:
+            del index[key]
+        else:
+            del slots[bisect_left(slots, slot)]
+
+    @property
+    def keys_with_slots(self) -> KeysView[bytes]:
+        """The keys that have other entries than the main one."""
+        assert self._slots is not None, "an operator that lists slots must set is_ordered"
+        return self._slots.keys()
+
+    def slots_of(self, key: bytes) -> Sequence[bytes]:
+        """Return a key's slots in order, without the main slot."""
+        assert self._slots is not None, "an operator that lists slots must set is_ordered"
+        return self._slots.get(key, ())
+
+    # -- timers ----------------------------------------------------------------------------------------------
+
+    def _drop_stale_timers(self) -> None:
+        timed = ((timer_of(entry), address) for address, entry in self.entries.items())
+        timers = [(at, address) for at, address in timed if at is not None]
+        heapq.heapify(timers)
+        self._timers = timers
+
+    def first_timer(self, before: int) -> tuple[int, bytes] | None:
+        """Return the time and address of the earliest timer, if it is earlier than ``before``."""
+        timers = self._timers
+        while timers and timers[0][0] < before:
+            at, address = timers[0]
+            entry = self.entries.get(address, b"")
+            if entry.startswith(b"%d " % at) or timer_of(entry) == at:  # the first test is only faster
+                return timers[0]
+            heapq.heappop(timers)
+        return None
+
+    def timers(self, before: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the time and address of all timers that are earlier than ``before``, in order."""
+        timers = self._timers
+        # Walk the heap from its root, so that the cost does not depend on the timers that are not yielded.
+        frontier = [(timers[0], 0)] if timers else []
+        while frontier and frontier[0][0][0] < before:
+            (at, address), position = heapq.heappop(frontier)
+            if timer_of(self.entries.get(address)) == at:
+                yield at, address
+            for child in range(2 * position + 1, min(2 * position + 3, len(timers))):
+                heapq.heappush(frontier, (timers[child], child))

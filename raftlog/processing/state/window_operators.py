@@ -1,0 +1,507 @@
+"""The implementation of ``raftlog.windows``: adds records to a key's open windows, and closes them."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from bisect import insort
+from collections.abc import Callable
+from functools import cached_property, partial
+from itertools import groupby
+from math import gcd
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+from raftlog import serde as serdes
+from raftlog.client.work.work import Output
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.errors import ConfigError
+from raftlog.processing.private_copies import IMMUTABLE, copy_of, fingerprint, fixed_bytes
+from raftlog.processing.state import values
+from raftlog.processing.state.layout import (
+    KEY_PREFIX,
+    MAIN,
+    NEW_FORMAT,
+    SLOT_PREFIX,
+    address_of,
+    time_slot,
+)
+from raftlog.processing.state.operator import LATE, Operator, Scope, Update, entry_too_large
+from raftlog.processing.state.partition import PartitionState
+from raftlog.processing.state.window_blocks import BlockCodec, Rows, by_end, entry_start_of
+from raftlog.processing.state.window_bounds import bounds_at
+from raftlog.record.types import Record
+from raftlog.stateful import KeyState, State, check_serde
+
+Add: TypeAlias = Callable[[Any, Record], Any]
+Rekey: TypeAlias = Callable[[bytes, int, int], bytes | None]
+_Bounds: TypeAlias = list[tuple[int, int]]
+
+BLOCK_WINDOWS_MAX: Final = 64
+"""The number of hopping windows that share an entry. This is part of the stored format."""
+_PLANS_MAX: Final = 64
+_ZONE_GRAIN_MS: Final = 30_000
+"""Since 1970, the offsets of all time zones, and the times at which they change, are multiples of this."""
+
+
+@pickled_under_original_path
+class Window(ABC):
+    """A function for ``log.process`` that brings its own state. It requires ``event_time``.
+
+    Your own function may also call a window with a record and a ``KeyState``, and use ``state.on_timer`` to
+    close it. All open windows of the key are then one value, and the rules for your function apply.
+    """
+
+    _early = False  # for instances that an older release has pickled
+
+    def __init__(
+        self, add: Add, initial: Any, serde: serdes.Serde[Any], key: Rekey | None, early: bool = False
+    ) -> None:
+        for name, function in (("add", add), ("key", key or add)):
+            if not callable(function):
+                raise ConfigError(f"{name} must be callable, got {function!r}")
+        if not isinstance(early, bool):
+            raise ConfigError(f"early must be True or False, got {early!r}")
+        self._add = add
+        self._serde = check_serde(serde)
+        self._key = key
+        self._early = early
+        try:
+            self._initial = (
+                None if initial is None else fixed_bytes(values.serde_for(serde).serialize(initial))
+            )
+        except (TypeError, ValueError) as error:
+            raise ConfigError(f"the window's serde cannot serialize initial={initial!r}: {error}") from error
+        self._is_json = serde == serdes.json
+
+    @cached_property
+    def _codec(self) -> BlockCodec:
+        return BlockCodec(self._serde)
+
+    @property
+    def state(self) -> State:
+        """The state that this function needs."""
+        return State(self._close, serdes.json if self._is_json else serdes.Serde(self._encode, self._decode))
+
+    @abstractmethod
+    def __call__(self, record: Record, state: KeyState) -> Any:
+        """Add a record to its windows, and return the early results, if there are any."""
+
+    @staticmethod
+    def _result_of(stored: Any) -> Any:
+        """Return the value that an output has for this aggregate."""
+        return stored
+
+    def _new_aggregate(self) -> Any:
+        """Return a fresh copy of the initial value, because ``add`` may change it in place."""
+        if self._initial is None:
+            return None
+        return values.decode(self._initial) if self._is_json else self._serde.deserialize(self._initial)
+
+    def _encode(self, windows: Rows) -> bytes:
+        return self._codec.encode_list([[*at, self._codec.dump(each)] for *at, each in windows])
+
+    def _decode(self, data: bytes) -> Rows:
+        return [[*at, self._codec.load(each)] for *at, each in self._codec.decode_list(data)]
+
+    def _close(self, key: bytes, state: KeyState) -> list[Output]:
+        windows: Rows = state.value
+        closed = [each for each in windows if each[1] <= state.watermark_ms]
+        state.value = windows[len(closed) :] or None
+        if state.value is not None:
+            state.timer_ms = state.value[0][1] - 1
+        return [self._output(key, *each) for each in closed]
+
+    def _output(self, key: bytes, start: int, end: int, aggregate: Any, is_final: bool = True) -> Output:
+        value = self._output_value(start, end, aggregate, is_final)
+        return Output(value, self._output_key(key, start, end), timestamp_ms=end - 1)
+
+    def _output_key(self, key: bytes, start: int, end: int) -> Any:
+        return key if self._key is None else fixed_bytes(self._key(key, start, end))
+
+    def _output_value(self, start: int, end: int, aggregate: Any, is_final: bool = True) -> bytes:
+        result = {"start": start, "end": end, "value": self._result_of(aggregate)}
+        if self._early:
+            result["final"] = is_final
+        try:
+            return values.as_json(result)
+        except TypeError:  # for example a pydantic model, whose own serde writes JSON
+            if self._is_json:
+                raise
+            result["value"] = serdes.json.deserialize(self._serde.serialize(aggregate))
+            return serdes.json.serialize(result)
+
+
+def _unchanged(aggregate: Any) -> Any:
+    return aggregate
+
+
+class WindowOperator(Window, Operator):
+    """Keeps windows in blocks, each of which has a timer for its first window."""
+
+    converts_main_entries = True
+    has_fixed_timers = True
+    timer_kind = b"window"
+    _block_ms = 1
+    """The windows in a block are those whose ends fall into one multiple of this span."""
+
+    @property
+    def has_window_serde(self) -> bool:  # type: ignore[override]
+        """Whether the window has a serde of the user's."""
+        return not self._is_json
+
+    def _slot_of(self, end: int) -> bytes:
+        return time_slot(end - end % self._block_ms)
+
+    def _store(self, scope: Scope, slot: bytes, rows: Rows) -> None:
+        if rows:
+            scope.put(slot, self._codec.encode(slot, rows, scope.part.version), rows[0][1] - 1)
+        else:
+            scope.delete(slot)
+
+    def _early_results(
+        self, key: bytes | None, rows: Rows, load: Callable[[Any], Any]
+    ) -> list[Output] | None:
+        if not self._early:
+            return None
+        return [self._output(key or b"", start, end, load(each), False) for start, end, each in rows]
+
+    def on_timer(self, scope: Scope, slot: bytes, at: int) -> list[Output]:
+        """Close the block's first window. The others have calls of their own, and so fail on their own."""
+        first, rest = self._split(self._codec.decode(slot, scope.get(slot)))
+        if first and first[0][1] > scope.watermark:  # see repaired()
+            first, rest = [], first + rest
+        scope.ran_user_code = bool(first)
+        self._store(scope, slot, rest)
+        return [self._output(scope.key, start, end, self._codec.load(each)) for start, end, each in first]
+
+    @staticmethod
+    def _split(rows: Rows) -> tuple[Rows, Rows]:
+        """Split off the windows that end first. There are several only if sizes or clocks changed."""
+        count = sum(row[1] == rows[0][1] for row in rows)
+        return rows[:count], rows[count:]
+
+    def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
+        """Drop the window that cannot be written. Its dead letter has the only copy."""
+        self._store(scope, slot, self._split(self._codec.decode(slot, scope.get(slot)))[1])
+
+    def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
+        """Return the failed window as a list of [start, end, aggregate]."""
+        return self._codec.encode_list(self._split(self._codec.decode(slot, value))[0])
+
+    def on_retried_window(self, scope: Scope, value: bytes) -> list[Output]:
+        """Return the results of the windows in a dead letter's value."""
+        rows = self._codec.decode_list(value)
+        return [self._output(scope.key, start, end, self._codec.load(each)) for start, end, each in rows]
+
+    def adopts(self, value: bytes) -> bool:
+        """Return whether a value is a list of windows."""
+        try:
+            return bool(msgspec.convert(self._codec.decode(MAIN, value), list[tuple[int, int, Any]]))
+        except msgspec.DecodeError:
+            return False
+
+    def convert(self, scope: Scope) -> None:
+        """Spread the windows of the main entry over blocks."""
+        rows = sorted(self._codec.decode(MAIN, scope.get(MAIN)), key=by_end)
+        for slot, some in groupby(rows, lambda row: self._slot_of(row[1])):
+            self._store(scope, slot, list(some))
+        scope.delete(MAIN)
+
+    def repaired(self, entry: bytes) -> bytes:
+        """Give a timer back to windows that release 1.1 has left without one, after a failed output."""
+        return b"0" + entry
+
+
+class _ReusedAggregate(Exception):
+    """Adding a record to later windows may have changed the aggregate of the first one."""
+
+
+class _Share(NamedTuple):
+    """The windows of a record that are in one block."""
+
+    slot: bytes
+    bounds: _Bounds
+    address_end: bytes
+    """What follows the key in the block's address."""
+    entry_start: bytes
+    """The timer and the header with which the block's entry begins if it has exactly these windows."""
+
+    @classmethod
+    def of(cls, slot: bytes, bounds: _Bounds) -> _Share:
+        address_end = address_of(b"", slot).removeprefix(SLOT_PREFIX)
+        return cls(slot, bounds, address_end, entry_start_of(bounds))
+
+
+@pickled_under_original_path
+class FixedWindows(WindowOperator):
+    """Tumbling and hopping windows."""
+
+    _offset_ms = 0
+    _zone: str | None = None
+    _needs_copies = False
+    """Whether ``add`` has been seen to change a value that the windows of a record shared."""
+
+    def __init__(self, size_ms: int, step_ms: int, offset_ms: int, zone: str | None, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._size_ms = size_ms
+        self._step_ms = step_ms
+        self._offset_ms = offset_ms % step_ms
+        self._zone = zone
+
+    @property
+    def identity(self) -> str:
+        """The kind of window, and the arguments that decide its bounds."""
+        text = f"tumbling(size={self._size_ms}ms"
+        if self._step_ms != self._size_ms:
+            text = f"hopping(size={self._size_ms}ms, step={self._step_ms}ms"
+        if self._offset_ms:
+            text += f", offset={self._offset_ms}ms"
+        return text + (")" if self._zone is None else f", timezone={self._zone})")
+
+    @property
+    def is_tumbling(self) -> bool:
+        """Whether each time belongs to only one window."""
+        return self._size_ms == self._step_ms
+
+    @cached_property
+    def _block_ms(self) -> int:  # type: ignore[override]
+        count = min(self._size_ms // self._step_ms, BLOCK_WINDOWS_MAX)
+        return 1 if count == 1 else count * self._step_ms
+
+    @cached_property
+    def grain_ms(self) -> int:
+        """All times within one multiple of this span belong to the same windows."""
+        return gcd(self._size_ms, self._step_ms, self._offset_ms, 0 if self._zone is None else _ZONE_GRAIN_MS)
+
+    @cached_property
+    def _plans(self) -> dict[int, list[_Share]]:
+        return {}
+
+    def _bounds_at(self, at: int) -> _Bounds:
+        return bounds_at(at, self._size_ms, self._step_ms, self._offset_ms, self._zone)
+
+    def plan(self, at: int) -> list[_Share]:
+        """Return the windows that contain this time, block by block."""
+        if (plan := self._plans.get(grain := at // self.grain_ms)) is None:
+            if len(self._plans) >= _PLANS_MAX:
+                self._plans.clear()
+            span = self._block_ms
+            blocks = [list(some) for _, some in groupby(self._bounds_at(at), lambda each: each[1] // span)]
+            plan = [_Share.of(self._slot_of(each[0][1]), each) for each in blocks]
+            self._plans[grain] = plan
+        return plan
+
+    def __call__(self, record: Record, state: KeyState) -> list[Output] | None:
+        """Add a record to its windows, and return the early results, if there are any."""
+        rows: Rows = state.value or []
+        bounds = self._bounds_at(record.timestamp_ms)
+        add = self._add if len(bounds) == 1 else self._add_copy
+        changed = self._add_to(rows, bounds, add, record, _unchanged, _unchanged)
+        state.value, state.timer_ms = rows, rows[0][1] - 1
+        return self._early_results(record.key, changed, _unchanged)
+
+    def _add_copy(self, aggregate: Any, record: Record) -> Any:
+        """Call ``add`` with a copy of the record's value, and return a copy of the new aggregate."""
+        if type(record.value) not in IMMUTABLE:
+            record = msgspec.structs.replace(record, value=copy_of(record.value))
+        return copy_of(self._add(aggregate, record))
+
+    def _add_to(
+        self,
+        rows: Rows,
+        bounds: _Bounds,
+        add: Add,
+        record: Record,
+        load: Callable[[Any], Any],
+        dump: Callable[[Any], Any],
+    ) -> Rows:
+        """Add a record to these windows of a block, opening those that are missing. Return their rows."""
+        known, changed = {(row[0], row[1]): row for row in rows}, []
+        for each in bounds:
+            if (row := known.get(each)) is None:
+                insort(rows, row := [*each, dump(add(self._new_aggregate(), record))], key=by_end)
+            else:
+                row[2] = dump(add(load(row[2]), record))
+            changed.append(row)
+        return changed
+
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Add a record to those of its windows that are open. It is late if there is none."""
+        plan = self._plans.get(record.timestamp_ms // self.grain_ms) or self.plan(record.timestamp_ms)
+        if plan[-1].bounds[-1][1] <= scope.watermark:
+            return LATE
+        if self._size_ms <= self._step_ms:
+            return self._add_to_plan(scope, plan, self._add, scope.deserialized(record))
+        if not self._needs_copies:
+            # A copy for each window would cost more than a typical add. The windows therefore share the value
+            # until add is seen to change it, or to reuse an aggregate, and that one record is added again.
+            shared = scope.deserialized(record)
+            before = None if type(shared.value) in IMMUTABLE else fingerprint(shared.value)
+            try:
+                results = self._add_to_plan(scope, plan, self._add, shared)
+            except Exception as error:
+                if type(error) is not _ReusedAggregate and before in (None, fingerprint(shared.value)):
+                    raise
+            else:
+                if before is None or before == fingerprint(shared.value):
+                    return results
+            self._needs_copies = True
+        return self._add_to_plan(scope, plan, partial(self._add_raw, scope), record)
+
+    def _add_raw(self, scope: Scope, aggregate: Any, record: Record) -> Any:
+        """Call ``add`` with a value of its own, and return an aggregate that no later call can change."""
+        aggregate = self._add(aggregate, scope.deserialized(record))
+        if not self._is_json or type(aggregate) in IMMUTABLE:  # the user's serde runs before the next call
+            return aggregate
+        return values.decode(values.encode(aggregate, scope.part.version))
+
+    def _add_to_plan(self, scope: Scope, plan: list[_Share], add: Add, record: Record) -> list[Output] | None:
+        """Add a record to its open windows, and return the early results, if there are any."""
+        part = scope.part
+        if part.version < NEW_FORMAT:
+            bounds = [each for share in plan for each in share.bounds]
+            return self._add_to_block(scope, MAIN, bounds, add, record) or None
+        results = []
+        for slot, bounds, address_end, entry_start in plan:
+            # Usually the block has exactly the record's windows, so all of them are open, and only the
+            # aggregates change. This path is most of the cost of a record, so it works on the raw entry.
+            entry = part.store.entries.get(address := SLOT_PREFIX + scope.key + address_end)
+            if entry is None and self._is_json and bounds[0][1] > scope.watermark:
+                entry = self._empty_block(entry_start, len(bounds))
+            if entry is None or self._early or (data := entry.removeprefix(entry_start)) == entry:
+                results += self._add_to_block(scope, slot, bounds, add, record)
+            elif not self._is_json:
+                codec = self._codec
+                stored = [codec.dump(add(codec.load(each), record)) for each in codec.decode_list(data)]
+                scope.put_entry(address, entry_start + codec.encode_list(stored))
+            else:
+                stored = values.decode(data)
+                first = add(stored[0], record)
+                before = None if type(first) in IMMUTABLE or len(stored) == 1 else fingerprint(first)
+                stored = [first, *[add(each, record) for each in stored[1:]]]
+                if before is not None and add is self._add and before != fingerprint(first):
+                    raise _ReusedAggregate
+                scope.put_entry(address, entry_start + values.encode_list(stored))
+        return results or None
+
+    def _empty_block(self, entry_start: bytes, count: int) -> bytes | None:
+        """Return an entry with this many empty windows, or None if the initial value is not plain JSON."""
+        if (initial := self._initial or b"null").startswith(values.TYPED):
+            return None
+        return b"%s[%s]" % (entry_start, b",".join([initial] * count))
+
+    def updater(
+        self, part: PartitionState, bytes_max: int, deserialized: Callable[[Record], Record] | None
+    ) -> Update | None:
+        """Return a function that adds a record to a tumbling window, unless the record is late."""
+        if not self.is_tumbling or self._early or not self._is_json or part.version < NEW_FORMAT:
+            return None
+        entries, add = part.store.entries, self._add
+        start = end = 0
+        address_end = entry_start = b""
+
+        def update(record: Record) -> tuple[bytes, bytes] | Literal[False]:
+            nonlocal start, end, address_end, entry_start
+            if not start <= record.timestamp_ms < end:
+                _, bounds, address_end, entry_start = self.plan(record.timestamp_ms)[0]
+                start, end = bounds[0]
+            # No timer is due, so a window that still has an entry is open, and the record is not late.
+            entry = entries.get(address := SLOT_PREFIX + (record.key or b"") + address_end)
+            if entry is not None and (data := entry.removeprefix(entry_start)) != entry:
+                aggregate = values.decode(data)[0]
+            elif entry is None and end > part.watermark and KEY_PREFIX + (record.key or b"") not in entries:
+                aggregate = self._new_aggregate()
+            else:  # the record is late, or its key has to be converted from the old format
+                return False
+            aggregate = add(aggregate, record if deserialized is None else deserialized(record))
+            entry = entry_start + values.encode_list([aggregate])
+            if len(entry) + len(address) > bytes_max:
+                raise entry_too_large(len(entry) + len(address), bytes_max)
+            return address, entry
+
+        return update
+
+    def _add_to_block(
+        self, scope: Scope, slot: bytes, bounds: _Bounds, add: Add, record: Record
+    ) -> list[Output]:
+        """Add a record to those of these windows that are open, and return the early results."""
+        if bounds[0][1] <= scope.watermark:
+            bounds = [each for each in bounds if each[1] > scope.watermark]
+        if not bounds:
+            return []
+        rows = self._codec.decode(slot, scope.get(slot))
+        changed = self._add_to(rows, bounds[:1], add, record, self._codec.load, self._codec.dump)
+        if len(bounds) > 1:
+            before = fingerprint(first := changed[0][2])
+            changed += self._add_to(rows, bounds[1:], add, record, self._codec.load, self._codec.dump)
+            if add is self._add and before != fingerprint(first):
+                raise _ReusedAggregate
+        self._store(scope, slot, rows)
+        return self._early_results(scope.key, changed, self._codec.load) or []
+
+
+@pickled_under_original_path
+class SessionWindows(WindowOperator):
+    """Windows that grow and merge. As in Flink, two sessions also merge if they only touch."""
+
+    is_ordered = True
+
+    def __init__(self, gap_ms: int, merge: Callable[[Any, Any], Any], *arguments: Any) -> None:
+        super().__init__(*arguments)
+        if not callable(merge):
+            raise ConfigError(f"merge must be callable, got {merge!r}")
+        self._gap_ms = gap_ms
+        self._merge = merge
+
+    @property
+    def identity(self) -> str:
+        """The kind of window, and its gap."""
+        return f"session(gap={self._gap_ms}ms)"
+
+    def _partition(self, rows: Rows, at: int) -> tuple[Rows, Rows]:
+        """Return the sessions that a record of this time touches, and the others."""
+        touched: Rows = []
+        others: Rows = []
+        for row in rows:
+            (touched if row[0] <= at + self._gap_ms and at <= row[1] else others).append(row)
+        return touched, others
+
+    def _merged(self, touched: Rows, record: Record, load: Callable[[Any], Any]) -> tuple[int, int, Any]:
+        start, end = record.timestamp_ms, record.timestamp_ms + self._gap_ms
+        if not touched:
+            return start, end, self._add(self._new_aggregate(), record)
+        aggregate = self._add(load(touched[0][2]), record)
+        for row in touched[1:]:
+            aggregate = self._merge(aggregate, load(row[2]))
+        return min(start, touched[0][0]), max(end, touched[-1][1]), aggregate
+
+    def __call__(self, record: Record, state: KeyState) -> list[Output] | None:
+        """Add a record to its session, and return the early result, if there is one."""
+        touched, rows = self._partition(state.value or [], record.timestamp_ms)
+        insort(rows, row := list(self._merged(touched, record, _unchanged)), key=by_end)
+        state.value, state.timer_ms = rows, rows[0][1] - 1
+        return self._early_results(record.key, [row], _unchanged)
+
+    def on_record(self, scope: Scope, record: Record) -> Any:
+        """Add a record to its session. It is late if it touches no open one, and its own would be closed."""
+        at, codec, is_old = record.timestamp_ms, self._codec, scope.part.version < NEW_FORMAT
+        touched: Rows = []
+        blocks: dict[bytes, Rows] = {}
+        for slot in (MAIN,) if is_old else scope.slots(time_slot(at)):
+            some, others = self._partition(codec.decode(slot, scope.get(slot)), at)
+            if not (some or is_old):
+                break  # sessions do not overlap, so the later ones begin even later
+            touched += some
+            blocks[slot] = others
+        if not touched and at + self._gap_ms <= scope.watermark:
+            return LATE
+        start, end, aggregate = self._merged(touched, scope.deserialized(record), codec.load)
+        row = [start, end, codec.dump(aggregate)]
+        insort(blocks.setdefault(MAIN if is_old else self._slot_of(end), []), row, key=by_end)
+        for slot, rows in blocks.items():
+            self._store(scope, slot, rows)
+        return self._early_results(scope.key, [row], codec.load)
+
+
+register_original_path(__name__)

@@ -1,0 +1,213 @@
+"""``log.state``: a table that follows the state topic of a pipeline, and hides the format of that topic."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from raftlog import serde as serdes
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.process_client import HasProcessClient
+from raftlog.client.consumer import aio_table, sync_table
+from raftlog.client.consumer.table_view import Format, RowBuilder, Rows
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.errors import ConfigError, StateMismatch
+from raftlog.processing.state import layout, values
+from raftlog.processing.state.aggregates import TAG_START, result_of
+from raftlog.processing.state.function import FUNCTION
+from raftlog.processing.state.named_windows import IDENTITY_START
+from raftlog.processing.state.window_blocks import open_windows
+from raftlog.record.types import Record
+from raftlog.stateful import check_serde
+from raftlog.util.names import name_with_suffix
+
+WINDOW_IDENTITIES: Final = ("tumbling(", "hopping(", "session(", IDENTITY_START)
+
+
+class _Owner(msgspec.Struct):
+    """The fields of a progress record that say how to read the entries."""
+
+    version: int
+    identity: str | None = None
+
+
+class _NamedBlocks(dict[bytes, Any]):
+    """A row with stored forms of named aggregates. The row itself has to say so, because the copies of a
+    table share their rows, and only one of them sees the identity.
+    """
+
+    __slots__ = ()
+
+
+@pickled_under_original_path
+class StateFormat(Format):
+    """Decodes the state of a group. The arguments are those of :meth:`raftlog.Log.state`.
+
+    A row holds a key's encoded value, or with ``windows`` a dict of the encoded value in each of its slots.
+    """
+
+    follows_recreated_topic = False  # after a rewind, every key would silently seem to be absent
+
+    def __init__(
+        self, group: str, windows: bool, serde: serdes.Serde[Any] | None, key_serde: serdes.Serde[Any] | None
+    ) -> None:
+        if not isinstance(group, str) or not group:
+            raise ConfigError(f"group must be a non-empty string, got {group!r}")
+        used = serdes.json if serde is None else check_serde(serde)
+        decode = partial(_decode_windows, used) if windows else values.serde_for(used).deserialize
+        super().__init__(name_with_suffix(group, ".state"), decode, key_serde)
+        self._arguments = group, windows, serde, key_serde
+        self._group = group
+        self._has_windows = windows
+        self._row_type: type[dict[bytes, Any]] = dict
+
+    def __reduce__(self) -> tuple[type[StateFormat], tuple[Any, ...]]:
+        return StateFormat, self._arguments
+
+    def new_builder(self) -> RowBuilder:
+        """Return what turns the state topic's records into rows."""
+        return _StateBuilder(self)
+
+    def memory_of(self, value: Any) -> int:
+        """Return the bytes of memory that the value of a row takes."""
+        parts = (*value, *value.values()) if self._has_windows else ()
+        return sys.getsizeof(value) + sum(map(sys.getsizeof, parts))
+
+    def check_identity(self, identity: str | None) -> None:
+        """Prepare to decode the state of this operator, or raise ConfigError. Release 1.1 stores None."""
+        if identity is None:
+            return
+        if not (is_window := identity.startswith(WINDOW_IDENTITIES)) and identity != FUNCTION:
+            raise ConfigError(
+                f"group {self._group} runs {identity}, but only windows and functions with state have values "
+                "to look up"
+            )
+        if is_window != bool(self._has_windows):
+            raise ConfigError(
+                f"group {self._group} runs {identity if is_window else 'a function, and no window'}",
+                hint=f"pass windows={is_window}",
+            )
+        self._row_type = _NamedBlocks if identity.startswith(IDENTITY_START) else dict
+
+    def apply(self, rows: Rows, entries: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Apply changed entries. Each row is replaced at once, because other threads may be reading it."""
+        changed: Rows = {}
+        for address, entry in entries:
+            value = layout.value_of(entry)
+            if not self._has_windows:
+                changed[address[len(layout.KEY_PREFIX) :]] = value
+                continue
+            key, slot = layout.split_address(address)
+            if key not in changed:
+                changed[key] = self._row_type(rows.get(key, ()))
+            if value is None:
+                changed[key].pop(slot, None)
+            else:
+                changed[key][slot] = value
+        for key, row in changed.items():
+            if row is None or row == {}:
+                rows.pop(key, None)
+            else:
+                rows[key] = row
+
+
+def _decode_windows(serde: serdes.Serde[Any], blocks: Any) -> list[dict[str, Any]]:
+    return [
+        {"start": start, "end": end, "value": result_of(value) if type(blocks) is _NamedBlocks else value}
+        for start, end, value in open_windows(blocks, serde)
+    ]
+
+
+def window_results(record: Record) -> bytes | None:
+    """Return the open windows in a record of a state topic as JSON, or None if it has no readable windows."""
+    if not (record.key and record.value and record.key.startswith(layout.SLOT_PREFIX)):
+        return None
+    blocks = {layout.split_address(record.key)[1]: layout.value_of(record.value)}
+    if TAG_START in record.value:  # a single record does not have the identity
+        blocks = _NamedBlocks(blocks)
+    try:
+        return values.as_json(_decode_windows(serdes.json, blocks))
+    except Exception:  # noqa: BLE001  the record may belong to a join or a serde, or hold anything at all
+        return None
+
+
+class _StateBuilder(RowBuilder):
+    """Applies the records of each transaction together, at the progress record that ends them."""
+
+    def __init__(self, state_format: StateFormat) -> None:
+        super().__init__()
+        self._format = state_format
+        self._pending: dict[int, dict[bytes, bytes | None]] = {}
+        """For each partition, the entries that have changed since its latest progress record."""
+        self._started: set[int] = set()
+        """The partitions that have had a progress record."""
+
+    @property
+    def is_consistent(self) -> bool:
+        """Whether each partition with entries has had a progress record. Compaction may remove that record
+        while the table loads, in favour of one beyond the end that the table has looked up.
+        """
+        return self._pending.keys() <= self._started
+
+    def apply(self, records: list[Record]) -> None:
+        """Apply the next records.
+
+        Raises:
+            ConfigError, StateMismatch: the topic does not hold the kind of state that is expected.
+        """
+        for record in records:
+            if (address := record.key or b"") == layout.PROGRESS_KEY:
+                self._check_progress(record)
+                self._started.add(record.partition)
+                self._format.apply(self.rows, self._pending.pop(record.partition, {}).items())
+            elif address.startswith(layout.KEY_PREFIX):
+                self._pending.setdefault(record.partition, {})[address] = record.value or None
+            else:
+                raise _foreign(record)
+
+    def _check_progress(self, record: Record) -> None:
+        try:
+            owner = msgspec.json.decode(record.value or b"", type=_Owner)
+        except msgspec.DecodeError:
+            raise _foreign(record) from None
+        if owner.version > layout.NEW_FORMAT:
+            raise StateMismatch(
+                f"{record.topic!r} has format version {owner.version}, but this release reads "
+                f"{layout.NEW_FORMAT}",
+                hint="install the newer release of raftlog",
+            )
+        self._format.check_identity(owner.identity)
+
+
+def _foreign(record: Record) -> StateMismatch:
+    return StateMismatch(
+        f"{record.topic}[{record.partition}] has a record at offset {record.offset} that no pipeline wrote",
+        hint="use log.table for a topic that is not the state of a pipeline",
+    )
+
+
+@pickled_under_original_path
+class StateTable(sync_table.Table):
+    """The table of :meth:`raftlog.Log.state`."""
+
+    def __init__(self, log: HasProcessClient, state_format: StateFormat, table_id: str | None = None) -> None:
+        super().__init__(log, state_format.topic, table_id=table_id)
+        self._format = state_format
+
+    def __reduce__(self) -> tuple[type[sync_table.Table], tuple[Any, ...]]:
+        return StateTable, (self._log, self._format, self._id)
+
+
+class AioStateTable(aio_table.Table):
+    """The table of :meth:`raftlog.aio.Log.state`."""
+
+    def __init__(self, cluster: ClusterClient, state_format: StateFormat) -> None:
+        super().__init__(cluster, state_format.topic, None, None)
+        self._format = state_format
+
+
+register_original_path(__name__)

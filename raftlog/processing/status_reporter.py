@@ -1,0 +1,190 @@
+"""Tells the brokers what a worker of ``log.process`` is doing, for ``describe_group``, health and metrics.
+
+Reporting is a side activity. It runs in tasks of its own, and a report that fails is simply followed by the
+next one. It never searches for a leader or closes a connection, so it cannot disturb the worker's requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
+from raftlog.client.work.dead_letters import format_error
+from raftlog.client.work.work import Work
+from raftlog.errors import IncompatibleVersion, PermissionDenied, RaftlogError
+from raftlog.net.connection import RpcConnection
+from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.record.time_status import TimeStatus
+from raftlog.record.worker_status import (
+    FAILED,
+    FINISHED,
+    REPORT_INTERVAL_S,
+    SOURCES_MAX,
+    STOPPED,
+    TEXT_CHARS_MAX,
+    Activity,
+    ProcessorSetup,
+    WorkerReport,
+)
+
+log = logging.getLogger("raftlog.client")
+
+_CHECK_INTERVAL_S: Final = 1.0
+"""How often the reporter checks whether the worker's state has changed."""
+_TIMEOUT_S: Final = 30.0
+_LAST_REPORT_TIMEOUT_S: Final = 1.0
+"""The longest time by which the last report may delay the end of a worker."""
+_DENIED_PAUSE_S: Final = 300.0
+"""How long to send nothing to a broker that has denied a report, since each denial is audited."""
+
+
+@asynccontextmanager
+async def reporting_status(
+    cluster: ClusterClient,
+    work: Work,
+    activity: Callable[[], Activity],
+    is_stopping: Callable[[], bool],
+    event_time: Callable[[], TimeStatus | None],
+) -> AsyncIterator[None]:
+    """Report the worker's activity while the block runs, and then report how the block has ended.
+
+    Args:
+        activity: Returns what the worker is doing.
+        is_stopping: Returns whether the worker was told to stop.
+        event_time: Returns the worker's watermarks and late records, or None if it has no event time.
+    """
+    reporter = _Reporter(cluster, work, activity, event_time)
+    try:
+        yield
+    except Exception as error:
+        await reporter.report_end(FAILED, error)
+        raise
+    else:
+        await reporter.report_end(STOPPED if is_stopping() else FINISHED)
+    finally:
+        reporter.close()  # after a cancellation, the brokers notice the silence
+
+
+class _Reporter:
+    """Sends one worker's reports to every broker that could become the coordinator of its group."""
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        work: Work,
+        activity: Callable[[], Activity],
+        event_time: Callable[[], TimeStatus | None],
+    ) -> None:
+        self._event_time = event_time
+        self._cluster = cluster
+        self._work = work
+        self._activity = activity
+        is_queue = work.config.order != "partition"
+        self._setup = ProcessorSetup(
+            work.source[:SOURCES_MAX],
+            is_queue,
+            work.config.dead_letters,
+            is_queue or work.consumer_config().auto_offset_reset == "earliest",
+            work.sink,
+        )
+        self._sending: dict[int, asyncio.Task[None]] = {}
+        """The latest report to each broker, which may still be in flight."""
+        self._outdated: dict[int, RpcConnection] = {}
+        """The connections to brokers of an older release. An upgraded broker gets a new connection."""
+        self._paused_until: dict[int, float] = {}
+        self._task = cluster.spawn(self._run())
+
+    def close(self) -> None:
+        """Stop reporting."""
+        for task in (self._task, *self._sending.values()):
+            task.cancel()
+
+    async def report_end(self, state: str, error: Exception | None = None) -> None:
+        """Send the worker's last report."""
+        self.close()
+        try:
+            async with asyncio.timeout(_LAST_REPORT_TIMEOUT_S):
+                last = self._current_report()
+                if error is None:
+                    report = WorkerReport(state, error=last.error, error_age_s=last.error_age_s)
+                else:
+                    report = WorkerReport(state, error=_wire_text(format_error(error)))
+                report = replace(report, skipped=last.skipped, skipped_stored=last.skipped_stored)
+                report = replace(report, has_scattered_keys=last.has_scattered_keys)
+                await asyncio.gather(*(self._send(each, report) for each in await self._brokers()))
+        except (RaftlogError, TimeoutError) as failure:
+            log.debug("group %s: a worker cannot report its end: %r", self._work.group, failure)
+        except Exception:  # a bug in reporting must not change the outcome of the worker
+            log.exception("group %s: a worker cannot report its end", self._work.group)
+
+    async def _run(self) -> None:
+        clock = asyncio.get_running_loop().time
+        sent_state, due = None, clock()
+        while True:
+            try:
+                brokers = await self._brokers()
+                report = self._current_report()
+                if report.state != sent_state or clock() >= due:
+                    sent_state, due = report.state, clock() + REPORT_INTERVAL_S
+                    for broker_id in brokers:
+                        if broker_id not in self._sending or self._sending[broker_id].done():
+                            self._sending[broker_id] = self._cluster.spawn(self._send(broker_id, report))
+            except RaftlogError as error:
+                log.debug("group %s: a worker cannot report its status: %s", self._work.group, error)
+                await asyncio.sleep(_DENIED_PAUSE_S if isinstance(error, PermissionDenied) else 0)
+            except Exception:  # a bug in reporting must not stop the worker
+                log.exception("group %s: a worker has stopped reporting its status", self._work.group)
+                return
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+
+    async def _brokers(self) -> list[int]:
+        view = await coordinator(self._cluster, GROUPS_TOPIC, self._work.group, timeout=_TIMEOUT_S)
+        return list(view.replicas)
+
+    def _current_report(self) -> WorkerReport:
+        now = self._activity()
+        return WorkerReport(
+            now.state,
+            max(now.for_s, 0.0),
+            _wire_text(now.record),
+            _wire_text(now.error),
+            max(now.error_age_s, 0.0),
+            now.skipped,
+            now.skipped_stored,
+            now.state_entries,
+            now.state_bytes,
+            now.has_tried_all,
+            now.has_scattered_keys,
+        )
+
+    async def _send(self, broker_id: int, report: WorkerReport) -> None:
+        clock, work = asyncio.get_running_loop().time, self._work
+        if clock() < self._paused_until.get(broker_id, 0.0):
+            return
+        request = ReportWorkerRequest(
+            work.group, work.name[-TEXT_CHARS_MAX:], self._setup, report, self._event_time()
+        )
+        with suppress(RaftlogError):  # the next report follows within seconds
+            connection = await self._cluster.connections.to(broker_id)
+            if self._outdated.get(broker_id) is connection:
+                return
+            try:
+                await connection.call(request, timeout=REPORT_INTERVAL_S)
+            except IncompatibleVersion:
+                self._outdated[broker_id] = connection
+            except PermissionDenied:
+                self._paused_until[broker_id] = clock() + _DENIED_PAUSE_S
+
+
+def _wire_text(text: str | None) -> str | None:
+    """Shorten a string to what a report may hold, and escape characters that UTF-8 cannot encode."""
+    if text is None:
+        return None
+    return text[:TEXT_CHARS_MAX].encode(errors="backslashreplace").decode()[:TEXT_CHARS_MAX]

@@ -1,0 +1,329 @@
+"""The asyncio handle for a task queue."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from types import TracebackType
+from typing import Any, Final, Generic, Self
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.handle import Handle, leaving
+from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
+from raftlog.client.consumer.offsets import check_count, check_timeout
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.config import QueueConfig
+from raftlog.errors import Closed, ConnectionLost, RequestTimeout
+from raftlog.queues.aio_work import AioWork
+from raftlog.queues.core import MIN_OPEN_TIMEOUT_S, PUT_SETTINGS, QueueCore
+from raftlog.queues.encoding import task_id_of, task_ids_of
+from raftlog.queues.lookup import MIN_LOOKUP_TIMEOUT_S
+from raftlog.queues.receiver import TaskReceiver
+from raftlog.queues.running import STOP_S, THREADS, check_work
+from raftlog.queues.task import Task, TaskDescription, TaskStatus
+from raftlog.record.value_types import MaybeNone, ValueT
+from raftlog.util.units import Span
+
+MIN_TAKE_TIMEOUT_S: Final = 0.2
+"""Minimum timeout of ``take``, so that the partition leaders have time to respond."""
+
+
+@pickled_under_original_path
+class Queue(Handle, Generic[ValueT]):
+    """The asyncio version of :class:`raftlog.Queue`, for use with ``async for``, ``async with`` and
+    ``await``. Create one with :meth:`raftlog.aio.Log.queue`.
+    """
+
+    def __init__(self, cluster: ClusterClient, topic: str, config: QueueConfig) -> None:
+        super().__init__("queue")
+        loop = self._loop = asyncio.get_running_loop()
+        self._core = QueueCore(cluster, topic, config, loop.call_soon_threadsafe)
+        self._cluster = cluster
+        self._variables = contextvars.copy_context()
+        """The context variables for closing a dropped queue, which any thread may garbage-collect."""
+        cluster.dependents.add(self._core)
+        self._producer: Producer | None = None
+        self._changed = Waiters()
+        """Wakes calls of :meth:`work` that are waiting, for example for the queue to be stopped."""
+
+    async def put(
+        self,
+        value: Any,
+        key: Any = None,
+        delay: Span | datetime = 0.0,
+        headers: Iterable[tuple[str, bytes | None]] = (),
+        *,
+        priority: int = 0,
+        id: str | None = None,
+    ) -> str:
+        """Add a task and return its id. See :meth:`raftlog.Queue.put`."""
+        self._check_open()
+        record = self._core.encoder.record(value, key, delay, headers, priority)
+        if priority:
+            await self._check_priority(priority)
+        if id is not None:
+            return await self._core.put_once(id, record)
+        producer = await self._writer()
+        return task_id_of(await (await producer.send(*record)))
+
+    async def put_many(
+        self,
+        values: Iterable[Any],
+        keys: Iterable[Any] | None = None,
+        delay: Span | datetime = 0.0,
+        *,
+        priority: int = 0,
+    ) -> list[str]:
+        """Add many tasks at once and return their ids. See :meth:`raftlog.Queue.put_many`."""
+        self._check_open()
+        core = self._core
+        if keys is None and not delay and not priority:
+            encoded, now_ms = core.encoder.encode(values), core.context.now_ms()
+            producer = await self._writer()
+            written = await (await producer.send_batch(core.context.topic, encoded, timestamp_ms=now_ms))
+            return task_ids_of(written, now_ms)
+        records = core.encoder.records(values, keys, delay, priority)
+        if priority:
+            await self._check_priority(priority)
+        producer = await self._writer()
+        sent = [await producer.send(*record) for record in records]
+        return [task_id_of(await each) for each in sent]
+
+    async def _check_priority(self, priority: int) -> None:
+        if self._core.context.config.order != "priority":
+            await self._core.lookup.check_priority(priority)
+
+    async def _writer(self) -> Producer:
+        await self._core.context.open()
+        if self._producer is None:
+            self._producer = Producer(self._cluster, PUT_SETTINGS)
+            self._core.own(self._producer._core)
+        return self._producer
+
+    def __aiter__(self) -> AsyncIterator[Task[ValueT]]:
+        """Iterate over tasks as they arrive, until the queue is stopped or closed."""
+        self._check_open()
+        return Tasks(self)
+
+    async def take(self, count: int = 1, timeout: float | None = None) -> list[Task[ValueT]]:
+        """Wait for tasks and return up to ``count`` of them. See :meth:`raftlog.Queue.take`."""
+        self._check_open()
+        check_count(count, "count")
+        seconds = None if timeout is None else max(check_timeout(timeout), MIN_TAKE_TIMEOUT_S)
+        worker = await self._core.worker_within(seconds)
+        if worker is None:
+            return []
+        receiver, deadline = TaskReceiver(worker, count), Deadline(seconds, asyncio.get_running_loop().time)
+        await self._wait(receiver, seconds)
+        # The wait ends early, without tasks, if the topic was deleted and recreated.
+        while not (receiver.chunk.tasks or deadline.over() or self.is_stopped):
+            await self._wait(receiver, deadline.left())
+        if self.is_stopped:
+            return []
+        chunk = receiver.chunk
+        tasks = [task for task in chunk.tasks if not task.is_lost and self._core.settler.prepare(task)]
+        chunk.at = len(chunk.tasks)
+        return tasks
+
+    async def work(
+        self, fn: Callable[[Task[ValueT]], Any], threads: int = THREADS, stop_timeout: Span | None = STOP_S
+    ) -> int:
+        """Call ``fn`` for each task until the queue is stopped. See :meth:`raftlog.Queue.work`.
+
+        An ``async`` function runs on the current event loop, with up to ``threads`` concurrent calls. A
+        regular function runs on threads. Cancelling this call stops the queue and releases all tasks
+        immediately.
+        """
+        self._check_open()
+        stop_s = check_work(fn, threads, stop_timeout)
+        return await AioWork(self, fn, threads).run(stop_s)
+
+    async def _iteration(self) -> tuple[AsyncIterator[Task], TaskReceiver] | None:
+        """Return a new task iterator, together with the TaskReceiver through which it gets tasks.
+
+        Return None if the queue is stopped.
+        """
+        self._check_open()
+        worker = await self._core.worker_within(None)
+        if worker is None:
+            return None
+        receiver = TaskReceiver(worker)
+        return Tasks(self, receiver), receiver
+
+    def stop(self) -> None:
+        """Stop starting new tasks. See :meth:`raftlog.Queue.stop`. This method is not a coroutine."""
+        self._core.stop()
+        if self._changed and self._is_of_this_process():
+            self._loop.call_soon_threadsafe(self._changed.wake)
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether :meth:`stop` was called."""
+        return self._core.is_stopped
+
+    async def _wait(self, receiver: TaskReceiver, timeout: float | None) -> None:
+        """Wait until the receiver has tasks or the timeout expires."""
+        core = self._core
+        worker = await core.worker_within(timeout)
+        if worker is None:
+            return
+
+        def register(callback: Any) -> Any:
+            core.settler.ask(receiver, callback)
+            return partial(worker.cancel_wait, receiver)
+
+        await wait_until(register, timeout)
+        error, receiver.error = receiver.error, None
+        if error is not None:
+            raise error
+
+    async def result(self, task_id: str, timeout: float | None = None) -> ValueT | MaybeNone:
+        """Wait for a task to end and return its result. See :meth:`raftlog.Queue.result`."""
+        self._check_open()
+        return self._core.encoder.deserialize_result(await self._core.lookup.result(task_id, timeout))
+
+    async def status(self, task_id: str) -> str:
+        """Return the state of a task. See :meth:`raftlog.Queue.status`."""
+        return (await self.describe(task_id)).state
+
+    async def describe(self, task_id: str) -> TaskDescription:
+        """Return a task's state and its number of failed attempts. See :meth:`raftlog.Queue.describe`."""
+        self._check_open()
+        return await self._core.lookup.describe(task_id)
+
+    async def inspect(self, task_id: str, timeout: float | None = None) -> TaskStatus:
+        """Return a task's state, progress or outcome. See :meth:`raftlog.Queue.inspect`."""
+        self._check_open()
+        return await inspect_within(self._core, task_id, timeout)
+
+    async def cancel(self, task_id: str) -> bool:
+        """Cancel a task that has not finished yet. See :meth:`raftlog.Queue.cancel`."""
+        self._check_open()
+        return await self._core.lookup.cancel(task_id)
+
+    async def create(self) -> None:
+        """Create the queue and its result and dead-letter topics. See :meth:`raftlog.Queue.create`."""
+        self._check_open()
+        await self._core.context.create()
+
+    async def size(self) -> int:
+        """Return the number of unfinished tasks. See :meth:`raftlog.Queue.size`."""
+        self._check_open()
+        return await self._core.lookup.size()
+
+    async def flush(self, timeout: float | None = None) -> None:
+        """Wait until the outcomes of all settled tasks are committed. See :meth:`raftlog.Queue.flush`."""
+        self._check_open()
+        await flush_within(self._core, timeout)
+
+    async def close(self) -> None:
+        """Flush, then release all unfinished tasks. See :meth:`raftlog.Queue.close`."""
+        if self._begin_close():
+            await self._cluster.dependents.close(self._core)
+
+    def __del__(self) -> None:
+        if hasattr(self, "_variables") and self._usable:
+            with suppress(RuntimeError):  # the event loop has ended, and has closed the queue
+                self._loop.call_soon_threadsafe(self._core.close_when_idle, context=self._variables)
+
+    def _about(self) -> str:
+        return f" {self._core.context.topic!r}"
+
+    async def __aenter__(self) -> Self:
+        self._check_open()
+        # Ignore unreachable brokers here. A worker waits for them to return, and any other call raises its
+        # own error.
+        with suppress(TimeoutError, ConnectionLost):
+            async with asyncio.timeout(MIN_OPEN_TIMEOUT_S):
+                await self._core.context.open()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with leaving(error):
+            await self.close()
+
+
+class Tasks(AsyncIterator[Task]):
+    """An iterator over the tasks of a queue. Each asyncio task needs its own."""
+
+    __slots__ = ("_queue", "_receiver")
+
+    def __init__(self, queue: Queue, receiver: TaskReceiver | None = None) -> None:
+        self._queue = queue
+        self._receiver = receiver
+
+    async def __anext__(self) -> Task:
+        queue = self._queue
+        if self._receiver is None:
+            try:
+                worker = await queue._core.worker_within(None)
+            except Closed:
+                worker = None
+            if worker is None:
+                raise StopAsyncIteration
+            self._receiver = TaskReceiver(worker)
+        receiver = self._receiver
+        while not queue._core.is_stopped:
+            chunk, clock = receiver.chunk, asyncio.get_running_loop().time
+            if not chunk.at:
+                receiver.began_at = clock()
+            while chunk.at < len(chunk.tasks):
+                task = chunk.tasks[chunk.at]
+                if not (task.is_lost or chunk.announce_start(task)):
+                    break
+                chunk.at += 1
+                if not task.is_lost and queue._core.settler.prepare(task):
+                    return task
+            receiver.measure(clock())
+            try:
+                await queue._wait(receiver, None)
+            except Closed:
+                break
+        raise StopAsyncIteration
+
+
+async def flush_within(core: QueueCore, timeout: float | None) -> None:
+    """Flush the queue, waiting at most ``timeout`` seconds.
+
+    Raises:
+        RequestTimeout: some task outcomes are not committed yet. They are still sent in the background.
+    """
+    try:
+        async with asyncio.timeout(check_timeout(timeout)):
+            await core.flush()
+    except TimeoutError as error:
+        if isinstance(error, RequestTimeout):
+            raise
+        raise RequestTimeout(
+            "cannot flush the queue: the brokers have not committed the outcomes of all settled tasks "
+            f"after {timeout:g} s"
+        ) from None
+
+
+async def inspect_within(core: QueueCore, task_id: str, timeout: float | None) -> TaskStatus:
+    """Return the status of a task, waiting at most ``timeout`` seconds.
+
+    Raises:
+        RequestTimeout: the status could not be determined in time.
+    """
+    try:
+        async with asyncio.timeout(
+            None if timeout is None else max(check_timeout(timeout), MIN_LOOKUP_TIMEOUT_S)
+        ):
+            return await core.lookup.inspect(task_id)
+    except TimeoutError as error:
+        if isinstance(error, RequestTimeout):
+            raise
+        raise RequestTimeout(
+            f"could not determine the state of task {task_id!r} within {timeout:g} s", indeterminate=False
+        ) from None
+
+
+register_original_path(__name__)

@@ -1,0 +1,176 @@
+"""Implements ``queue.work`` for ``raftlog.aio``, with asyncio tasks that each process one task at a time.
+
+A regular function is called on a thread, so that it cannot block the client's heartbeats. The thread is a
+daemon, so a task that overruns the stop timeout cannot keep the process alive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
+
+from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
+from raftlog.client.work.runner import start_thread
+from raftlog.errors import Closed, RaftlogError
+from raftlog.queues.core import QueueCore
+from raftlog.queues.gating import joined_gate, wait_at_gate
+from raftlog.queues.receiver import TaskReceiver
+from raftlog.queues.running import (
+    FLUSH_GRACE_S,
+    INTERRUPT_GRACE_S,
+    RUN_ALONE_WAIT_S,
+    Function,
+    RunningTasks,
+    final_flush,
+)
+from raftlog.queues.stop_signals import Stoppable, stopped_by_signals
+from raftlog.queues.task import Task
+
+
+class WorkableQueue(Stoppable, Protocol):
+    """The parts of :class:`raftlog.aio.Queue` that this module uses."""
+
+    _core: QueueCore
+    _changed: Waiters
+
+    async def _iteration(self) -> tuple[AsyncIterator[Task], TaskReceiver] | None: ...
+
+    async def flush(self, timeout: float | None = None) -> None: ...
+
+
+class AioWork:
+    """Calls a function for each task of a queue, on the running event loop. This is the asyncio counterpart
+    of :class:`~raftlog.queues.sync_work.WorkThreads`.
+    """
+
+    def __init__(self, queue: WorkableQueue, fn: Function, count: int) -> None:
+        self._queue = queue
+        self._fn = fn
+        self._is_async = inspect.iscoroutinefunction(fn)
+        self._count = count
+        self._loop = asyncio.get_running_loop()
+        self._running = RunningTasks(queue._core, self._loop.call_soon, queue._changed, None)
+        self._workers: list[asyncio.Task[None]] = []
+        self._error: Exception | None = None
+        """The error that stopped the queue, if any. :meth:`run` raises it."""
+
+    async def run(self, stop_timeout: float | None) -> int:
+        """Process tasks until the queue is stopped. See :meth:`raftlog.aio.Queue.work`."""
+        queue = self._queue
+        with stopped_by_signals(queue), joined_gate(queue._core, queue.stop) as gated:
+            if gated is not None:
+                await wait_at_gate(queue._core, gated)
+            self._workers = [
+                self._loop.create_task(self._run_worker(not each)) for each in range(self._count)
+            ]
+            self._running.supervise(self._replace_worker)
+            try:
+                await self._wait(self._running.is_stopped, None)
+                cut_off = await self._stop(stop_timeout, FLUSH_GRACE_S)
+            except (asyncio.CancelledError, KeyboardInterrupt):
+                with suppress(RaftlogError):
+                    await self._stop(0.0, INTERRUPT_GRACE_S)
+                raise
+        if self._error is not None:
+            raise self._error
+        return cut_off
+
+    def _replace_worker(self) -> None:
+        error = self._running.too_many_abandoned(self._count)
+        if error is None:
+            self._workers = [each for each in self._workers if not each.done()]
+            self._workers.append(self._loop.create_task(self._run_worker(False)))
+        else:
+            self._error = self._error or error
+            self._queue.stop()
+
+    async def _stop(self, timeout: float | None, flush_grace_s: float) -> int:
+        self._queue.stop()
+        self._running.log_stopping(timeout)
+        flush_deadline = Deadline(None if timeout is None else timeout + flush_grace_s, self._loop.time)
+        await self._wait(self._running.is_empty, timeout)
+        left = self._running.cut_off(0.0)
+        for each in self._workers:
+            each.cancel()
+        with final_flush(left):
+            await self._queue.flush(flush_deadline.left())
+        await asyncio.wait(self._workers, timeout=INTERRUPT_GRACE_S)
+        return len(left)
+
+    async def _wait(self, condition: Callable[[], bool], timeout: float | None) -> None:
+        deadline = Deadline(timeout, self._loop.time)
+        while not condition() and await wait_until(partial(self._running.when, condition), deadline.left()):
+            pass
+
+    async def _run_worker(self, is_first: bool) -> None:
+        running, is_abandoned = self._running, False
+        try:
+            while not (is_abandoned or running.is_stopped()):
+                await self._wait(running.may_start_tasks, None)
+                is_abandoned = await self._iterate(logs_start=is_first and not running.has_paused)
+        except Closed:
+            pass
+        except Exception as error:  # noqa: BLE001  run() raises it
+            self._error = self._error or error
+        finally:
+            if not is_abandoned:
+                self._queue.stop()
+
+    async def _iterate(self, *, logs_start: bool) -> bool:
+        """Process tasks one at a time, until the queue is stopped or closed.
+
+        Also return early if a task that may crash the process has to run with no other task alongside it.
+        Return True if the caller was abandoned and replaced while it ran a task.
+        """
+        running, iteration = self._running, await self._queue._iteration()
+        if iteration is None:
+            return False
+        if logs_start:
+            running.log_started(self._count)
+        tasks, receiver = iteration
+        running.receivers.add(receiver)
+        try:
+            async for task in tasks:
+                if not running.admit(task):
+                    break
+                try:
+                    await self._run_task(task)
+                finally:
+                    is_abandoned = running.leave(task)
+                if is_abandoned:
+                    return True
+        finally:
+            running.receivers.discard(receiver)
+        return False
+
+    async def _run_task(self, task: Task) -> None:
+        running = self._running
+        if running.must_run_alone(task):
+            await self._wait(partial(running.is_alone, task), RUN_ALONE_WAIT_S)
+            with suppress(RaftlogError):  # if the flush fails, some tasks may be repeated
+                await self._queue.flush(RUN_ALONE_WAIT_S)
+            if running.is_stopped() or task.is_lost:
+                return
+        work = running.call(self._fn, task) if self._is_async else await self._call_on_thread(task)
+        if work is not None:
+            await running.watch(task, work)
+
+    async def _call_on_thread(self, task: Task) -> Awaitable[Any] | None:
+        called: list[Awaitable[Any] | None] = []
+        ended = asyncio.Event()
+
+        def call() -> None:
+            try:
+                called.append(self._running.call(self._fn, task))
+            finally:
+                with suppress(RuntimeError):  # the event loop is already closed
+                    self._loop.call_soon_threadsafe(ended.set)
+
+        start_thread("raftlog-task", contextvars.copy_context().run, call)
+        await ended.wait()
+        return called[0]

@@ -1,0 +1,330 @@
+"""The state that all parts of one queue handle share: its settings, its topics, and whether it is open."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import weakref
+from collections.abc import Callable, Container, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.work.dead_letters import (
+    DeadLetterTopics,
+    dead_letter_topic_for,
+    plain_dead_letter,
+)
+from raftlog.client.work.work import Output
+from raftlog.config import QueueConfig
+from raftlog.errors import (
+    Closed,
+    InvalidTopic,
+    PermissionDenied,
+    UnknownTopic,
+)
+from raftlog.net.network import ignore_exception
+from raftlog.net.rpc_queues import (
+    OPEN,
+    AlterQueueRequest,
+    AlterQueueResponse,
+)
+from raftlog.queues.results import ResultTopic
+from raftlog.queues.task_ids import TaskIds
+from raftlog.record.queue_settings import PROVISIONAL_REVISION, STORED_NAMES, StoredSettings
+from raftlog.record.types import Record
+
+log = logging.getLogger("raftlog.client")
+
+
+class _QueueDeadLetterTopics(DeadLetterTopics):
+    """Creates and resizes a queue's dead-letter topics, but resizes none that is in ``adopted``.
+
+    The user who named such a topic may lack the permission to change its settings.
+    """
+
+    def __init__(self, cluster: ClusterClient, source: str, adopted: Container[str]) -> None:
+        super().__init__(cluster, (source,))
+        self._adopted = adopted
+
+    async def _raise_size_limit(self, letter: Output) -> bool:
+        return letter.topic not in self._adopted and await super()._raise_size_limit(letter)
+
+
+@dataclass(slots=True)
+class TaskCounts:
+    """What has become of the tasks of one queue handle. A deployment reports these counters."""
+
+    done: int = 0
+    failed_attempts: int = 0
+    dead_letters: int = 0
+    last_error: str | None = None
+
+    def note_failure(self, error: str) -> None:
+        """Count a failed attempt."""
+        self.failed_attempts += 1
+        self.last_error = error
+
+
+class QueueContext:
+    """Opens a queue on the brokers, and opens it again when its topic gains partitions or is recreated.
+
+    Args:
+        cluster: the cluster client.
+        topic: the name of the topic that holds the tasks.
+        config: the settings that the program has passed.
+        call_soon: schedules a callback on the event loop, and may be called from any thread.
+    """
+
+    ids: TaskIds
+    results: ResultTopic
+    dead_letters: DeadLetterTopics
+
+    def __init__(
+        self, cluster: ClusterClient, topic: str, config: QueueConfig, call_soon: Callable[..., object]
+    ) -> None:
+        self.cluster: Final = cluster
+        self.topic: Final = topic
+        self.config = config
+        """The program's settings. In a worker, the stored settings take their place whenever those change."""
+        self.settings = StoredSettings.of(config)
+        """The part of ``config`` that is stored with the queue, and its revision."""
+        self.names_group: Final = "group" in config.model_fields_set
+        self.has_group = self.names_group
+        """False while it is unknown whether the default group will have workers. The queue is then opened
+        only as a placeholder.
+        """
+        self._given: Final = config
+        self._names_settings: Final = not config.model_fields_set.isdisjoint(STORED_NAMES)
+        self._adopted_topics: Final[set[str]] = set()
+        """The dead-letter topics that this worker has used only because another program named them."""
+        self._found: StoredSettings | None = None
+        """The settings that were stored when the queue was opened, until they were compared with ours."""
+        self.call_soon: Final = call_soon
+        self.dead_letter: Callable[[Record, str, str, BaseException, int], Output] = plain_dead_letter
+        """Builds the dead letter of a task. ``log.process`` replaces it, because its dead letters differ."""
+        self.counts: Final = TaskCounts()
+        self.is_closed = False
+        self.is_inherited = False
+        """True in a forked child process, where the queue still belongs to the parent."""
+        self._open_task: asyncio.Task[TopicView] | None = None
+        self._view: TopicView | None = None
+        self._opened_partitions = 0
+        """The number of partitions in which the queue has been opened."""
+        _contexts.add(self)
+
+    def now_ms(self) -> int:
+        """Return the wall-clock time in milliseconds since the epoch."""
+        return self.cluster.runtime.wall_ms()
+
+    @property
+    def keeps_results(self) -> bool:
+        """Whether this process writes results, if it is a worker."""
+        return self.settings.results == "keep"
+
+    def limit_ms(self) -> int:
+        """Return the time limit of a task in milliseconds, or 0 if there is none."""
+        limit = self.settings.time_limit
+        return 0 if limit is None else max(int(limit * 1000), 1)
+
+    # -- opening ---------------------------------------------------------------------------------------------
+
+    async def open(self) -> TopicView:
+        """Look up the topic, and make sure that the queue exists in all of its partitions.
+
+        Raises:
+            UnknownTopic, InvalidTopic, NeedsUpgrade, ConnectionLost, RequestTimeout.
+        """
+        if self.is_closed:
+            raise Closed("the queue is closed")
+        if self._open_task is None or (self._open_task.done() and not self.is_open):
+            self._open_task = asyncio.get_running_loop().create_task(self._open())
+            self._open_task.add_done_callback(ignore_exception)
+        opening = self._open_task
+        if not opening.done():
+            # Unlike a plain await, this does not cancel the shared task if this caller times out.
+            await asyncio.wait([opening])
+        # The queue was closed during the wait. Raise, because anything that the caller started now would
+        # never be cleaned up.
+        if self.is_closed:
+            raise Closed("the queue is closed")
+        return opening.result()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the queue is open in all current partitions and its topic has not been deleted. Safe to
+        read from any thread.
+        """
+        view = self._view
+        return (
+            view is not None
+            and len(view.partitions) == self._opened_partitions
+            and not view.partitions[0].deleted
+        )
+
+    async def _open(self) -> TopicView:
+        began_ms = self.now_ms()
+        view = await self.cluster.topic(self.topic, timeout=CALL_TIMEOUT_S)
+        if view.internal:
+            raise InvalidTopic(f"topic {self.topic!r} is internal and cannot be used as a task queue")
+        is_new, count = view is not self._view, len(view.partitions)
+        try:
+            first = 0 if is_new else self._opened_partitions
+            responses = []
+            if not self.has_group:
+                # Partition 0 tells whether the default group is established. If it is, it needs a permanent
+                # queue in every partition, even where another group has arrived first.
+                responses = await self.open_in(view.partitions[:1])
+                self.has_group |= not responses[0].is_placeholder
+                first = max(first, 1)
+            self._note_opened(responses + await self.open_in(view.partitions[first:]))
+        # This user may add tasks but may not create the queue. The workers will create it instead.
+        except PermissionDenied:
+            pass
+        except UnknownTopic:  # the metadata cache held a topic that has since been deleted
+            return await self._open()
+        if is_new:
+            self.ids = TaskIds(self.cluster, view, began_ms)
+            self.results = ResultTopic(self.cluster, view)
+            self.dead_letters = _QueueDeadLetterTopics(self.cluster, self.topic, self._adopted_topics)
+        self._view, self._opened_partitions = view, count
+        return view
+
+    async def open_in(
+        self, partitions: Iterable[PartitionView], group: str | None = None, **fields: Any
+    ) -> list[AlterQueueResponse]:
+        """Open the queue, or that of another ``group``, in these partitions. The ``fields`` are added to each
+        request.
+        """
+        group = group or self.config.group
+        fields["is_placeholder"] = not self.has_group and group == self.config.group
+        requests = [
+            self.cluster.call_leader(
+                each,
+                AlterQueueRequest(each.topic_id, each.index, group, OPEN, **fields),
+                timeout=CALL_TIMEOUT_S,
+            )
+            for each in partitions
+        ]
+        return [response for response, _ in await asyncio.gather(*requests)]
+
+    def _note_opened(self, responses: Sequence[AlterQueueResponse]) -> None:
+        if responses and responses[0].settings is not None:
+            self._found, self.has_group = responses[0].settings, True
+        if not all(response.keeps for response in responses):
+            log.warning(
+                "retention can delete unfinished tasks of queue %s of topic %s, because this user may "
+                "only read the topic: to protect them, call queue.create() as a user who may write to it",
+                self.config.group,
+                self.topic,
+            )
+
+    async def create(self) -> None:
+        """Create the queue, its settings, and its result and dead-letter topics, unless they exist."""
+        self.has_group = True
+        responses = await self._store(await self.open(), replaces=False)
+        self._note_opened(responses)
+        settings = responses[0].settings or self.settings
+        self.warn_of_unused_settings()
+        if settings.results == "keep":
+            await self.results.create()
+        await self.dead_letters.create(settings.dead_letters or dead_letter_topic_for(self.topic))
+
+    async def recreate_topics(self, outputs: Sequence[Output]) -> Sequence[Output]:
+        """Recreate the topics to which these records (results or dead letters) go, because one of the topics
+        was deleted.
+        """
+        self.results.forget()
+        self.dead_letters.forget()
+        for topic in {each.topic for each in outputs} - {self.results.name, None}:
+            await self.dead_letters.create(str(topic))
+        if any(each.topic == self.results.name for each in outputs):
+            await self.results.create()
+        return outputs
+
+    # -- settings --------------------------------------------------------------------------------------------
+
+    def _own_settings(self, *, replaces: bool) -> StoredSettings:
+        """Return the program's settings, either to replace the stored ones or to apply if there are none."""
+        return replace(StoredSettings.of(self._given), revision=0 if replaces else PROVISIONAL_REVISION)
+
+    async def _store(self, view: TopicView, *, replaces: bool) -> list[AlterQueueResponse]:
+        """Open the queue with the program's settings, and return the response of each partition."""
+        # Partition 0 goes first and assigns the revision, so that workers which start at the same time agree.
+        own = self._own_settings(replaces=replaces)
+        responses = await self.open_in(view.partitions[:1], settings=own, replaces=replaces)
+        return responses + await self.open_in(view.partitions[1:], settings=responses[0].settings)
+
+    async def open_as_worker(self) -> None:
+        """Open the queue, and replace its stored settings with the program's. If the program has named no
+        settings, use the stored ones instead.
+
+        Raises:
+            PermissionDenied: the user may not take the queue's tasks, or may not make this change.
+            RaftlogError: as in :meth:`open`.
+        """
+        view = await self.open()
+        try:
+            response, *_ = await self._store(view, replaces=self._names_settings)
+        except UnknownTopic:  # the metadata cache held a topic that has since been deleted
+            await self.open_as_worker()
+            return
+        self._found = None
+        self._use(response.settings or self._own_settings(replaces=self._names_settings))
+        if response.replaced is not None:
+            changes = self.settings.changes_from(response.replaced)
+            log.warning("this worker has changed the settings of %s: %s", self._name, changes)
+
+    def adopt(self, settings: StoredSettings) -> None:
+        """Continue with the settings that another worker has stored, unless ours are newer."""
+        if settings.is_newer_than(self.settings):
+            if changes := settings.changes_from(self.settings):
+                log.warning("another worker has changed the settings of %s: %s", self._name, changes)
+            self._use(settings)
+
+    def _use(self, settings: StoredSettings) -> None:
+        self.config, self.settings = self._given.model_copy(update=settings.values()), settings
+        named = settings.dead_letters
+        if named is not None and named not in (self._given.dead_letters, dead_letter_topic_for(self.topic)):
+            self._adopted_topics.add(named)
+
+    def warn_of_unused_settings(self) -> None:
+        """Warn, once, if the program has passed settings that differ from the stored ones."""
+        found, self._found = self._found, None
+        for name, stored in found.values().items() if found is not None else ():
+            if name in self._given.model_fields_set and getattr(self._given, name) != stored:
+                log.warning(
+                    "%s=%r has no effect until this process takes tasks, because %s has stored %s=%r",
+                    name,
+                    getattr(self._given, name),
+                    self._name,
+                    name,
+                    stored,
+                )
+
+    @property
+    def _name(self) -> str:
+        return f"queue {self.config.group} of topic {self.topic}"
+
+    def close(self) -> None:
+        """Mark the queue as closed, and stop opening it."""
+        self.is_closed = True
+        if self._open_task is not None:
+            self._open_task.cancel()
+
+
+_contexts: weakref.WeakSet[QueueContext] = weakref.WeakSet()
+
+
+def _after_fork_in_child() -> None:
+    for context in _contexts:
+        context.is_inherited = True
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -1,0 +1,132 @@
+"""Tasks with caller-supplied ids. Each such task is written once, no matter how many times it is put.
+
+The task id is hashed into a producer id, and the task is written as the only batch of that idempotent
+producer. The partition therefore drops a second copy as a duplicate. However, an earlier copy may be in a
+different partition, if partitions were added or the key has changed. All partitions are therefore checked
+first. With the same request, the leader of partition 0 reserves the id for the chosen partition, so that two
+clients cannot write it to different partitions at the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from typing import Any, Final
+
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.errors import ConfigError, InvalidRecord, RequestTimeout
+from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_queues import FindTaskRequest, FindTaskResponse
+from raftlog.queues.task import TaskId
+from raftlog.record.codec import BatchBuilder
+from raftlog.record.partitioner import DefaultPartitioner
+from raftlog.record.task_records import CALLER_ID_EPOCH, ID_HEADER, Headers
+
+ID_CHARS_MAX: Final = 200
+_RESERVED_POLL_S: Final = 0.02
+_GENERATED_ID_PATTERN: Final = re.compile(r"[0-9]{1,9}-[0-9]{1,18}-[0-9]{13}")
+
+
+def is_valid_custom_id(given: Any) -> bool:
+    """Return whether this value is valid as a caller-supplied task id."""
+    return (
+        isinstance(given, str)
+        and 0 < len(given) <= ID_CHARS_MAX
+        and given.isprintable()
+        and not _GENERATED_ID_PATTERN.fullmatch(given)
+    )
+
+
+async def find_by_custom_id(cluster: ClusterClient, topic: TopicView, task_id: str) -> TaskId | None:
+    """Return the location of the task with this caller-supplied id, or None if no partition has it."""
+    _, responses = await _ask_all(cluster, topic, task_id, None)
+    for partition, answer in enumerate(responses):
+        if answer.offset >= 0:
+            return TaskId(partition, answer.offset, answer.time_ms)
+    return None
+
+
+async def put_once(
+    cluster: ClusterClient, topic: TopicView, task_id: str, value: bytes | None, key: Any, headers: Headers
+) -> None:
+    """Write a task, unless one with this id already exists.
+
+    Raises:
+        ConfigError: the id is invalid, or the partition cannot track another id.
+        InvalidRecord, RecordTooLarge: the task was not written.
+        RequestTimeout, ConnectionLost: the task may or may not have been written.
+    """
+    if not is_valid_custom_id(task_id):
+        raise ConfigError(
+            f"id must be a string of 1 to {ID_CHARS_MAX} printable characters, and must not have the "
+            f"format of the ids that put() generates (partition-offset-timestamp), got {task_id!r:.300}"
+        )
+    if key is not None and not isinstance(key, bytes):
+        raise InvalidRecord(f"a task's key must be bytes, got {type(key).__name__}")
+    batch = BatchBuilder(1 << 20)
+    batch.append(cluster.runtime.wall_ms(), key, value, (*headers, (ID_HEADER, task_id.encode())))
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    while True:
+        target, answers = await _ask_all(cluster, topic, task_id, task_id.encode() if key is None else key)
+        if any(answer.offset >= 0 for answer in answers):
+            return
+        if not answers[0].is_reserved:
+            break
+        # Wait until the other client's task appears, or until its reservation expires.
+        if clock() - began > CALL_TIMEOUT_S:
+            raise RequestTimeout(
+                f"cannot add task {task_id!r}: another client keeps putting this id with a different key",
+                indeterminate=False,
+            )
+        await asyncio.sleep(max(_RESERVED_POLL_S, (clock() - began) / 10))
+    view = topic.partitions[target]
+    if answers[view.index].is_full:
+        raise ConfigError(
+            f"cannot add the task: too many waiting tasks have custom ids, so {topic.name}[{view.index}] "
+            "cannot track another task id without forgetting one of theirs",
+            hint="let workers catch up, or add partitions",
+        )
+    request = ProduceRequest([ProducePartition(topic.topic_id, view.index)], counted=True)
+    payload = batch.finish().seal(_hash_task_id(task_id), CALLER_ID_EPOCH, 0)
+    await cluster.call_leader(view, request, payload, timeout=CALL_TIMEOUT_S)
+
+
+async def _ask_all(
+    cluster: ClusterClient, topic: TopicView, task_id: str, key: bytes | None
+) -> tuple[int, list[FindTaskResponse]]:
+    """Ask every partition for a task, including partitions that were added since the metadata was cached.
+
+    Args:
+        key: the bytes that choose the task's partition if the caller is about to write it, or else None.
+
+    Returns:
+        The partition that ``key`` has chosen (or -1), and the response of each partition.
+    """
+    digest, partitioner = _hash_task_id(task_id), DefaultPartitioner(cluster.runtime.random)
+    while True:
+        count = len(topic.partitions)
+        target = -1 if key is None else partitioner.partition(key, count)
+        asked = [
+            cluster.call_leader(
+                each,
+                FindTaskRequest(topic.topic_id, each.index, digest, key is None, count, target),
+                timeout=CALL_TIMEOUT_S,
+            )
+            for each in topic.partitions
+        ]
+        answers: list[FindTaskResponse] = []
+        for each in await asyncio.gather(*asked, return_exceptions=True):
+            if isinstance(each, BaseException):
+                raise each
+            answers.append(each[0])
+        if all(answer.partitions <= count for answer in answers):
+            return target, answers
+        await cluster.metadata([topic.name], timeout=CALL_TIMEOUT_S)
+
+
+def _hash_task_id(task_id: str) -> int:
+    return int.from_bytes(hashlib.sha256(task_id.encode()).digest()[:8]) >> 1

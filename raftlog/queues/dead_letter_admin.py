@@ -1,0 +1,459 @@
+"""Lists, retries and removes the dead letters of a topic's queues and processors.
+
+The dead-letter topic is itself a queue, with the group ``<queue>.revive``. A dead letter is listed until it
+is finished in that queue. Removing a dead letter finishes it. Retrying finishes it in a transaction that also
+adds the new task, so a dead letter is retried exactly once, even if several callers try at the same time or
+are interrupted. ``dead_letter_routes`` decides to which topic the new task is added.
+
+As of commit a711ed59, ``raftlog queues revive`` read dead letters with a consumer group of the same name.
+Dead letters below that group's committed offsets therefore count as finished.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import replace
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.retry import BACKOFF
+from raftlog.client.consumer.offsets import OffsetFinder, check_count
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.producer.delivery import Delivery
+from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
+from raftlog.client.work.dead_letters import (
+    added_headers,
+    dead_letter_headers,
+    dead_letter_topic_for,
+    exists,
+    original_record,
+    revived,
+)
+from raftlog.client.work.retries import retry_of, retry_topic_for
+from raftlog.client.work.work import Output
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.config import ProducerConfig
+from raftlog.errors import (
+    CommitInDoubt,
+    ConfigError,
+    InvalidRecord,
+    InvalidTopic,
+    RaftlogError,
+    RecordTooLarge,
+    UnknownTask,
+    UnknownTopic,
+)
+from raftlog.net.rpc import OFFSET_LATEST
+from raftlog.net.rpc_queues import (
+    NO_WORKER,
+    transactional_id_of,
+)
+from raftlog.queues.browsing import Page, QueuePartition, current_topic, id_of, record_at
+from raftlog.queues.dead_letter_routes import DeadLetterRoutes
+from raftlog.queues.encoding import task_id_of
+from raftlog.queues.outcomes import TRANSACTION_TIMEOUT_MS, wait_for_outcome
+from raftlog.queues.task import TaskId
+from raftlog.record.runs import Runs
+from raftlog.record.schedule import partition_for_retry
+from raftlog.record.state_records import pipeline_of_stage
+from raftlog.record.task_records import dead_letter_admin_group
+from raftlog.record.types import Headers, Record
+from raftlog.util.names import validate_topic_name
+
+Letters: TypeAlias = Literal["all"] | Iterable[str]
+
+_ID: Final = re.compile(r"([0-9]{1,9}):([0-9]{1,18})")
+_RETRY_TIMEOUT_S: Final = 4 * TRANSACTION_TIMEOUT_MS / 1000
+"""How long to keep retrying. If a process was killed while retrying dead letters, they stay locked until its
+transaction times out.
+"""
+_CLOSE_TIMEOUT_S: Final = 5.0
+_CLOCK_SKEW_MS: Final = 5_000
+"""The clock skew that is tolerated when matching a dead letter to a task by timestamp. The time in a task id
+may come from a broker's clock rather than from the task's record.
+"""
+_NOT_FOUND_MESSAGE: Final = "the dead letter does not exist, or was already retried or removed"
+
+
+@pickled_under_original_path
+class DeadLetter(msgspec.Struct, frozen=True):
+    """A task that failed permanently and has not been retried or removed.
+
+    Fields that are missing from the record's headers are None, as in dead letters written for share groups.
+    """
+
+    id: str
+    """The partition and offset in the dead-letter topic, such as "0:12"."""
+    task: str | None
+    """The id of the original task."""
+    topic: str | None
+    """The topic of the original task."""
+    group: str | None
+    attempts: int | None
+    reason: str | None
+    timestamp_ms: int
+    """When the task was added, in milliseconds since the epoch."""
+    key: bytes | None
+    value: bytes | None
+    headers: Headers
+
+
+@pickled_under_original_path
+class LetterOutcome(msgspec.Struct, frozen=True):
+    """The outcome of retrying or removing one dead letter."""
+
+    letter: str
+    """The id of the dead letter."""
+    task: str | None = None
+    """The id of the new task, if the dead letter was retried. For a processor, it is in the retry topic."""
+    refusal: str | None = None
+    """Why the dead letter could not be retried or removed, or None on success."""
+    group: str | None = None
+    """The processor's group in which the record runs again, or None if it was not retried in one."""
+
+
+class DeadLetterAdmin:
+    """Manages the dead letters of one queue.
+
+    Args:
+        cluster: the client on whose event loop this runs.
+        topic: the queue's topic.
+        source: the dead-letter topic, or None for the queue's default one.
+        group: the only group whose dead letters are listed, retried or removed, or None for all groups.
+    """
+
+    def __init__(
+        self, cluster: ClusterClient, topic: str, source: str | None, group: str | None = None
+    ) -> None:
+        if group is not None and not (isinstance(group, str) and group):
+            raise ConfigError(f"group must be a non-empty string or None, got {group!r}")
+        if source == topic:
+            raise ConfigError(
+                f"the dead-letter topic must differ from the queue's own topic, but both are {topic!r}"
+            )
+        self._cluster = cluster
+        self._topic = validate_topic_name(topic)
+        self.source: Final = dead_letter_topic_for(topic) if source is None else source
+        self._has_explicit_source = source is not None
+        self._group = dead_letter_admin_group(topic)
+        self._only_group = group
+        self._routes = DeadLetterRoutes(cluster, topic)
+        self._legacy_committed_offsets: dict[int, int] = {}
+
+    # -- listing ---------------------------------------------------------------------------------------------
+
+    async def some(self, limit: int, after: str | None) -> list[DeadLetter]:
+        """Return up to ``limit`` dead letters. See :meth:`raftlog.Log.dead_letters`."""
+        check_count(limit, "limit")
+        found: list[DeadLetter] = []
+        async with aclosing(self._pages(await self._partitions(), after)) as pages:
+            async for _, page in pages:
+                found += map(_describe, (await self._selected(page))[: limit - len(found)])
+                if len(found) == limit:
+                    break
+        return found
+
+    async def one(self, letter_id: str) -> DeadLetter:
+        """Return the dead letter with this id. See :meth:`raftlog.Log.describe_dead_letter`."""
+        found = await self._find(await self._partitions(), _parse(letter_id))
+        if found is None:
+            raise UnknownTask(
+                f"cannot find dead letter {letter_id} in topic {self.source!r}: {_NOT_FOUND_MESSAGE}"
+            )
+        return _describe(found)
+
+    async def of_task(self, task: TaskId, group: str, record: Record | None) -> DeadLetter | None:
+        """Return the dead letter of a task. Return None if there is none, which includes a dead letter that
+        was already retried or removed.
+
+        ``record`` is the task's record, or None if that no longer exists.
+        """
+        put_ms = task.time_ms - _CLOCK_SKEW_MS if record is None else record.timestamp_ms
+        wanted = self._topic, group, task.partition, task.offset
+        async with aclosing(self._pages(await self._partitions(), None)) as pages:
+            async for _, page in pages:
+                for letter, _ in page.unfinished:
+                    why = dead_letter_headers(letter)
+                    # Compare timestamps too, because a deleted topic with the same name used the same
+                    # offsets.
+                    if (why.get("topic"), why.get("group"), *(_original_location(why) or ())) == wanted and (
+                        letter.timestamp_ms >= put_ms
+                    ):
+                        return _describe(letter)
+        return None
+
+    async def _selected(self, page: Page) -> list[Record]:
+        return [letter for letter, _ in page.unfinished if await self._why_excluded(letter) is None]
+
+    async def _why_excluded(self, letter: Record) -> str | None:
+        """Return why a dead letter is not among those that the caller has asked for, or None if it is."""
+        why = dead_letter_headers(letter)
+        if self._only_group not in (None, why.get("group"), pipeline_of_stage(why.get("group", ""))):
+            return f"the dead letter belongs to group {why.get('group')!r}, not to {self._only_group!r}"
+        if await self._routes.belongs_elsewhere(letter):
+            return f"the dead letter belongs to topic {why['topic']!r}, not to {self._topic!r}"
+        return None
+
+    async def _partitions(self) -> list[QueuePartition]:
+        """Return the partitions of the dead-letter topic. The list may be empty, because that topic is only
+        created with the first dead letter.
+        """
+        await current_topic(self._cluster, self._topic)
+        if not (self._has_explicit_source or await exists(self._cluster, self.source)):
+            return []
+        views = (await current_topic(self._cluster, self.source)).partitions
+        places = [(self.source, each.index) for each in views]
+        offsets = await GroupAdmin(self._cluster).committed(self._group, places, CALL_TIMEOUT_S)
+        self._legacy_committed_offsets = {index: offset for (_, index), offset in offsets.items()}
+        return [QueuePartition(self._cluster, each, self._group) for each in views]
+
+    async def _pages(
+        self, partitions: Sequence[QueuePartition], after: str | None
+    ) -> AsyncGenerator[tuple[QueuePartition, Page]]:
+        first, last_seen = (0, -1) if after is None else _parse(after)
+        for index, partition in enumerate(partitions[first:], first):
+            start = max(self._legacy_committed_offsets.get(index, 0), last_seen + 1 if index == first else 0)
+            async with aclosing(partition.pages(start)) as pages:
+                async for page in pages:
+                    yield partition, page
+
+    async def _find(self, partitions: Sequence[QueuePartition], place: tuple[int, int]) -> Record | None:
+        index, offset = place
+        if index >= len(partitions) or offset < self._legacy_committed_offsets.get(index, 0):
+            return None
+        letter = await record_at(self._cluster, partitions[index].view, offset)
+        return letter if letter is not None and await partitions[index].unfinished([letter]) else None
+
+    # -- retrying and removing -------------------------------------------------------------------------------
+
+    async def finish(self, letters: Letters, *, retry: bool) -> list[LetterOutcome]:
+        """Retry or remove dead letters. See :meth:`raftlog.Log.retry_dead_letters` and
+        :meth:`raftlog.Log.remove_dead_letters`.
+        """
+        is_all = isinstance(letters, str) and letters == "all"
+        if not is_all and (isinstance(letters, str) or not isinstance(letters, Iterable)):
+            raise ConfigError(f"letters must be 'all' or a list of dead letter ids, got {letters!r}")
+        places = [] if is_all else list(dict.fromkeys(map(_parse, letters)))
+        partitions = await self._partitions()
+        await self._open(partitions)
+        outcomes: list[LetterOutcome] = []
+        async with self._producer() as producer:
+            for place in places:
+                letter = await self._find(partitions, place)
+                if letter is not None and (reason := await self._why_excluded(letter)):
+                    outcomes.append(LetterOutcome(_id(*place), refusal=reason))
+                    continue
+                done = (
+                    []
+                    if letter is None
+                    else await self._finish_batch(producer, partitions[place[0]], [letter], retry)
+                )
+                outcomes += done or [LetterOutcome(_id(*place), refusal=_NOT_FOUND_MESSAGE)]
+            async with aclosing(self._pages(partitions if is_all else (), None)) as pages:
+                async for partition, page in pages:
+                    outcomes += await self._finish_batch(
+                        producer, partition, await self._selected(page), retry
+                    )
+                    # Also mark offsets without a record as finished. Otherwise each would remain as a hole in
+                    # the queue's ranges of finished offsets.
+                    await partition.finish(page.empty_offsets)
+        return outcomes
+
+    async def _open(self, partitions: Sequence[QueuePartition]) -> None:
+        """Create the queue that tracks which dead letters have been retried or removed, if it does not exist.
+
+        That queue does not protect dead letters from retention.
+
+        Earlier versions tracked handled dead letters with a consumer group. Its committed offsets will
+        expire, so the dead letters below them are marked as finished in the queue.
+        """
+        for partition in partitions:
+            view = partition.view
+            await partition.open()
+            if below := self._legacy_committed_offsets.get(view.index, 0):
+                end = await OffsetFinder(self._cluster).find(view, OFFSET_LATEST)
+                await partition.finish(Runs([(0, min(below, end))] if end else ()))
+
+    @asynccontextmanager
+    async def _producer(self) -> AsyncIterator[Producer]:
+        name = transactional_id_of(self._group, self._cluster.runtime.random.randbytes(16).hex())
+        config = ProducerConfig(transactional_id=name, transaction_timeout_ms=TRANSACTION_TIMEOUT_MS)
+        producer = Producer(self._cluster, config)
+        try:
+            yield producer
+        finally:
+            with suppress(RaftlogError):  # either no transaction is open, or it will time out
+                await producer.close(_CLOSE_TIMEOUT_S)
+
+    async def _finish_batch(
+        self, producer: Producer, partition: QueuePartition, letters: list[Record], retry: bool
+    ) -> list[LetterOutcome]:
+        """Retry or remove these dead letters together, and return their outcomes.
+
+        A dead letter that another caller has handled first is left out of the result.
+        """
+        clock = asyncio.get_running_loop().time
+        deadline, failures = clock() + _RETRY_TIMEOUT_S, 0
+        refused: list[LetterOutcome] = []
+        groups: dict[int, str | None] = {}
+        for letter in letters if retry else ():
+            try:
+                groups[letter.offset] = await self._routes.group_for(letter)
+            except UnknownTask as error:
+                refused.append(LetterOutcome(_id(letter.partition, letter.offset), refusal=error.message))
+        letters = [each for each in letters if not retry or each.offset in groups]
+        while letters:
+            try:
+                outcomes = await self._commit(producer, partition, letters, groups if retry else None)
+            except RaftlogError as error:
+                if not (error.retriable or error.abortable) or clock() > deadline:
+                    raise
+                failures += 1
+                await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
+                letters = [each for each, _ in await partition.unfinished(letters)]
+                continue
+            if not any(each.refusal for each in outcomes):
+                return refused + outcomes
+            refused += outcomes
+            rejected_ids = {each.letter for each in outcomes}
+            letters = [each for each in letters if _id(each.partition, each.offset) not in rejected_ids]
+        return refused
+
+    async def _commit(
+        self,
+        producer: Producer,
+        partition: QueuePartition,
+        letters: Sequence[Record],
+        groups: Mapping[int, str | None] | None,
+    ) -> list[LetterOutcome]:
+        """Retry or remove these dead letters in one transaction, and return their outcomes.
+
+        If some of them cannot be turned back into tasks, abort the transaction and return only the outcomes
+        of those that failed.
+
+        Args:
+            groups: the processor's group of each dead letter to retry, by offset, or None to remove them.
+        """
+        view = partition.view
+        owner = TaskOwner(view.topic, view.topic_id, self._group, NO_WORKER)
+        tasks = {view.index: FinishedTasks(Runs.of(each.offset for each in letters).packed(), -1)}
+        deliveries: list[Delivery] = []
+        refused: list[LetterOutcome] = []
+        txn = producer.transaction()
+        try:
+            async with txn:
+                # Claim the dead letters first, so that no task is written for one that another caller has
+                # claimed.
+                await producer._manager.finish_tasks(owner, tasks, lambda: None)
+                for letter in () if groups is None else letters:
+                    letter_id = _id(letter.partition, letter.offset)
+                    try:
+                        task = await self._task_of(letter, (groups or {})[letter.offset])
+                        deliveries.append(
+                            await txn.send(
+                                str(task.topic),
+                                task.value,
+                                task.key,
+                                task.headers,
+                                task.partition,
+                                task.timestamp_ms,
+                            )
+                        )
+                    except (InvalidRecord, RecordTooLarge, UnknownTask) as error:
+                        refused.append(LetterOutcome(letter_id, refusal=error.message))
+                if refused:
+                    await txn.abort()
+                    return refused
+        except CommitInDoubt:
+            await wait_for_outcome(txn, self._group)
+        if groups is None:
+            return [LetterOutcome(_id(each.partition, each.offset)) for each in letters]
+        return [
+            LetterOutcome(_id(each.partition, each.offset), task_id_of(await sent), group=groups[each.offset])
+            for each, sent in zip(letters, deliveries, strict=True)
+        ]
+
+    async def _task_of(self, letter: Record, group: str | None) -> Output:
+        """Build the record that retries a dead letter in a processor's group or, with None, in its queue."""
+        whole = await self._with_payload(letter)
+        if group is None:
+            task = revived(whole)
+            return replace(task, topic=self._topic, partition=partition_for_retry(task.key, task.headers))
+        original = original_record(letter)
+        assert original is not None, "only a dead letter that names its origin is routed to a group"
+        return retry_of(whole, retry_topic_for(group, self._topic), original.partition)
+
+    async def _with_payload(self, letter: Record) -> Record:
+        """Return a dead letter with its key, value and headers. If those were too large to copy, read them
+        from the original topic.
+
+        Raises:
+            UnknownTask: the original record no longer exists.
+        """
+        why = dead_letter_headers(letter)
+        if "left_out" not in why:
+            return letter
+        # Every user who may write dead letters can choose these headers. Following them to another topic
+        # would copy a record that only the caller may read to a topic that those users may read.
+        if why.get("topic") != self._topic:
+            raise UnknownTask(
+                "cannot retry the task: its dead letter holds only a location, which is in another topic "
+                f"than {self._topic!r}"
+            )
+        place = _original_location(why)
+        with suppress(UnknownTopic, InvalidTopic):
+            views = (await current_topic(self._cluster, self._topic)).partitions
+            if place is not None and place[0] < len(views):
+                record = await record_at(self._cluster, views[place[0]], place[1])
+                if record is not None and record.timestamp_ms <= letter.timestamp_ms:
+                    return msgspec.structs.replace(record, headers=(*record.headers, *added_headers(letter)))
+        raise UnknownTask(
+            "cannot retry the task: it was too large to be copied into its dead letter, and its original "
+            "record no longer exists"
+        )
+
+
+def _id(partition: int, offset: int) -> str:
+    return f"{partition}:{offset}"
+
+
+def _parse(letter_id: object) -> tuple[int, int]:
+    found = _ID.fullmatch(letter_id) if isinstance(letter_id, str) else None
+    if found is None:
+        raise ConfigError(f"expected a dead letter id such as '0:12', got {letter_id!r}")
+    return int(found[1]), int(found[2])
+
+
+def _original_location(why: dict[str, str]) -> tuple[int, int] | None:
+    """Return the partition and offset of a dead letter's original record, or None if the headers lack
+    them.
+    """
+    found = _ID.fullmatch(f"{why.get('partition')}:{why.get('offset')}")
+    return None if found is None else (int(found[1]), int(found[2]))
+
+
+def _describe(letter: Record) -> DeadLetter:
+    why = dead_letter_headers(letter)
+    place, attempts = _original_location(why), why.get("attempts", "")
+    return DeadLetter(
+        _id(letter.partition, letter.offset),
+        None if place is None else id_of(letter, place),
+        why.get("topic"),
+        why.get("group"),
+        int(attempts) if re.fullmatch("[0-9]{1,18}", attempts) else None,
+        why.get("error"),
+        letter.timestamp_ms,
+        letter.key,
+        letter.value,
+        letter.headers,
+    )
+
+
+register_original_path(__name__)

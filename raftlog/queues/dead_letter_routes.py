@@ -1,0 +1,171 @@
+"""Decides where a retried dead letter goes: to the retry topic of a processor, or back to a queue's topic.
+
+Every user who may write dead letters can choose their headers. The headers therefore never choose the source
+topic, and they choose a group only if that group has a position in the source, and so was allowed to read it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.queues import WORKERS
+from raftlog.client.admin.stages import stages_in
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.work.dead_letters import (
+    PROCESSOR_HEADER,
+    added_headers,
+    dead_letter_headers,
+    exists,
+    original_record,
+    replication_factor_like,
+)
+from raftlog.client.work.retries import find_retry_topic, retry_topic_for, timer_kind_of
+from raftlog.errors import ConfigError, InvalidTopic, PermissionDenied, UnknownTask, UnknownTopic
+from raftlog.queues.browsing import QueuePartition, current_topic
+from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.state_records import pipeline_of, pipeline_of_stage
+from raftlog.record.types import Record
+
+_ADVICE_FOR_TIMERS: Final = {
+    "function": "The key has kept its state, so this dead letter is not the only copy: fix on_timer, and "
+    "write a record for the key that makes the function set the timer again",
+    "join": "The join has dropped the left record, so this dead letter is the only copy of its value once "
+    "retention has deleted the original: fix combine, and write the record again with a current timestamp",
+}
+_ADVICE_FOR_OLD_TIMERS: Final = (
+    "The dead letter does not say what the timer belonged to, because release 1.2 or older wrote it. If it "
+    "was a window or a join, the dead letter is the only copy of the result or of the left record, so keep "
+    "it. If it was your own on_timer, the key has kept its state: write a record for the key that makes the "
+    "function set the timer again"
+)
+
+
+class DeadLetterRoutes:
+    """Routes the dead letters of one source topic. It caches what it looks up, so it serves one call only."""
+
+    def __init__(self, cluster: ClusterClient, topic: str) -> None:
+        self._cluster = cluster
+        self._topic = topic
+        self._positions: dict[tuple[str, str], tuple[bool, bool] | PermissionDenied] = {}
+        self._has_retry_topic: dict[tuple[str, str], bool] = {}
+        self._successors: dict[str, str] = {}
+        self._prepared: dict[str, int | PermissionDenied] = {}
+        """The number of partitions of each group's retry topic, once it is ready."""
+
+    async def belongs_elsewhere(self, letter: Record) -> bool:
+        """Return whether a processor of another topic has written this to a shared dead-letter topic."""
+        topic = dead_letter_headers(letter).get("topic", self._topic)
+        return topic != self._topic and await self._is_of_processor(letter, topic)
+
+    async def group_for(self, letter: Record) -> str | None:
+        """Return the group whose retry topic is ready for this dead letter, or None if it is a queue's task.
+
+        Raises:
+            UnknownTask: the dead letter cannot be retried. The message says why.
+        """
+        why, original = dead_letter_headers(letter), original_record(letter)
+        if (kind := timer_kind_of(letter)) not in (None, "window"):
+            raise UnknownTask(
+                f"cannot retry the timer of key {letter.key!r:.100}, because its dead letter holds state and "
+                f"not an input record. {_ADVICE_FOR_TIMERS.get(kind or '', _ADVICE_FOR_OLD_TIMERS)}"
+            )
+        if kind == "window" and (original is None or original.topic != self._topic or not why.get("group")):
+            raise UnknownTask(f"cannot retry the window, because it was not made of topic {self._topic!r}")
+        if original is None or original.topic != self._topic or not (group := why.get("group")):
+            return None
+        is_of_processor = await self._is_of_processor(letter, self._topic)
+        positions = await self._positions_of(self._topic, group)
+        if positions == (False, False) and is_of_processor and kind is None:
+            group = await self._successor_of(group)
+            positions = await self._positions_of(self._topic, group)
+        if positions == (False, False) and (is_of_processor or (group != WORKERS and not _is_unfit(letter))):
+            raise UnknownTask(
+                f"cannot retry the record, because group {group!r} has no position in topic {self._topic!r}: "
+                "it was deleted, or its offsets have expired. Start the group's workers again, and then "
+                "retry the dead letter unless they have processed its record"
+            )
+        if not is_of_processor:
+            return None
+        count = positions if isinstance(positions, PermissionDenied) else await self._prepare(group)
+        if isinstance(count, PermissionDenied):
+            raise UnknownTask(f"cannot retry the record in group {group!r}: {count.message}")
+        if original.partition >= count:
+            raise UnknownTask(
+                f"cannot retry the record: topic {self._topic!r} has no partition {original.partition}"
+            )
+        return group
+
+    async def _successor_of(self, group: str) -> str:
+        """Return the one stage of the group's pipeline that reads the topic now, or else the group itself."""
+        if group not in self._successors:
+            pipeline = pipeline_of_stage(group) or group
+            topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
+            stages = pipeline, *stages_in((each.name for each in topics), pipeline)
+            readers = [
+                each for each in stages if await self._positions_of(self._topic, each) == (True, False)
+            ]
+            # A pipeline also holds the position in the internal topic of a removed stage, without reading it.
+            is_clear = len(readers) == 1 and pipeline_of(self._topic) is None
+            self._successors[group] = readers[0] if is_clear else group
+        return self._successors[group]
+
+    async def _is_of_processor(self, letter: Record, topic: str) -> bool:
+        if PROCESSOR_HEADER in added_headers(letter):
+            return True
+        # Release 1.1 wrote the same headers for processors and queues, so the group has to tell them apart.
+        group = dead_letter_headers(letter).get("group")
+        if not group or _is_unfit(letter):
+            return False
+        positions = await self._positions_of(topic, group)
+        if isinstance(positions, PermissionDenied):  # retrying a queue's tasks needs no access to its group
+            return False
+        if (topic, group) not in self._has_retry_topic:
+            found = await find_retry_topic(self._cluster, group, topic)
+            self._has_retry_topic[topic, group] = found is not None
+        return positions[0] or self._has_retry_topic[topic, group]
+
+    async def _positions_of(self, topic: str, group: str) -> tuple[bool, bool] | PermissionDenied:
+        """Return whether a group has committed offsets in a topic, and whether it has a queue there."""
+        if (topic, group) not in self._positions:
+            self._positions[topic, group] = False, False
+            try:
+                with suppress(UnknownTopic, InvalidTopic, ConfigError):  # the headers hold invalid names
+                    views = (await current_topic(self._cluster, topic)).partitions
+                    places = [(topic, each.index) for each in views]
+                    offsets = await GroupAdmin(self._cluster).committed(group, places, CALL_TIMEOUT_S)
+                    queue = await QueuePartition(self._cluster, views[0], group).status()
+                    self._positions[topic, group] = bool(offsets), queue is not None
+            except PermissionDenied as error:
+                self._positions[topic, group] = error
+        return self._positions[topic, group]
+
+    async def _prepare(self, group: str) -> int | PermissionDenied:
+        if group not in self._prepared:
+            try:
+                self._prepared[group] = await self._create_retry_topic(group)
+            except PermissionDenied as error:
+                self._prepared[group] = error
+        return self._prepared[group]
+
+    async def _create_retry_topic(self, group: str) -> int:
+        """Create or extend a group's retry topic, and return the source's number of partitions."""
+        cluster, name = self._cluster, retry_topic_for(group, self._topic)
+        count = len((await current_topic(cluster, self._topic)).partitions)
+        if not await exists(cluster, name):
+            replicas = await replication_factor_like(cluster, [self._topic])
+            config = {"max_message_bytes": BATCH_BYTES_LIMIT}
+            await Admin(cluster).create_topic(name, count, replicas, config, True, CALL_TIMEOUT_S)
+        if (missing := count - len((await current_topic(cluster, name)).partitions)) > 0:
+            await Admin(cluster).add_partitions(name, missing, allow_key_reorder=True, force=True)
+        for view in (await current_topic(cluster, name)).partitions:
+            await QueuePartition(cluster, view, group).open(keeps=True)
+        return count
+
+
+def _is_unfit(letter: Record) -> bool:
+    """Return whether ``raftlog.data`` wrote this. Its groups have offsets, but they read no retry topic."""
+    return dead_letter_headers(letter).get("error", "").startswith("Unfit: ")

@@ -1,0 +1,179 @@
+"""Validates the arguments of ``put``, and converts tasks and results to and from bytes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from typing import Any, Final, TypeAlias
+
+from raftlog.client.producer.headers import above_all_limits, check_headers, read_headers
+from raftlog.compat.deprecation import warn_deprecated
+from raftlog.errors import (
+    ConfigError,
+    DeserializationError,
+    InvalidRecord,
+    SerializationError,
+)
+from raftlog.queues.context import QueueContext
+from raftlog.queues.task import TaskId
+from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.rows import as_bytes
+from raftlog.record.task_records import DUE_HEADER, ID_HEADER, PRIORITY_HEADER, PRIORITY_MAX
+from raftlog.record.types import BatchRange, RecordMetadata
+from raftlog.util.units import Span, seconds_of
+
+Header: TypeAlias = tuple[str, bytes | None]
+_ARGUMENT_HEADERS: Final = frozenset({DUE_HEADER, PRIORITY_HEADER, ID_HEADER})
+"""The headers that carry the arguments of ``put``. If they are among the given headers, the caller has
+forwarded those of another task.
+"""
+_DELAY_LIMIT_S: Final = 10 * 365 * 86_400
+
+
+class TaskEncoder:
+    """Builds the records of one queue's tasks. All methods are thread-safe."""
+
+    def __init__(self, context: QueueContext) -> None:
+        self._context = context
+        self._serde = context.config.serde
+        self._result_serde = (
+            self._serde if context.config.result_serde is None else context.config.result_serde
+        )
+
+    def record(
+        self,
+        value: Any,
+        key: Any = None,
+        delay: Span | datetime = 0.0,
+        headers: Iterable[Header] = (),
+        priority: int = 0,
+    ) -> tuple[str, bytes | None, Any, Iterable[Header]]:
+        """Build the record for a task, as (topic, value, key, headers).
+
+        Raises:
+            ConfigError, InvalidRecord, SerializationError: an argument is invalid or cannot be serialised.
+        """
+        if headers:
+            sized = (
+                headers
+                if hasattr(headers, "__len__")
+                else read_headers(headers, BATCH_BYTES_LIMIT, above_all_limits)
+            )
+            headers = [each for each in check_headers(sized) if each[0] not in _ARGUMENT_HEADERS]
+        if due_ms := self._due_ms(delay):
+            headers = (*(headers or ()), (DUE_HEADER, b"%d" % due_ms))
+        if priority:
+            _check_priority(priority)
+            headers = (*(headers or ()), (PRIORITY_HEADER, b"%d" % priority))
+        return self._context.topic, self._serialize(value, "a task", self._serde), key, headers or ()
+
+    def _due_ms(self, delay: Span | datetime) -> int:
+        """Return the wall-clock time at which a task may start, or 0 if it may start now."""
+        if type(delay) is float and not delay:
+            return 0
+        if isinstance(delay, datetime) and delay.utcoffset() is None:
+            warn_deprecated(
+                "a delay that is a datetime without a time zone",
+                since="1.2",
+                instead="delay.astimezone() for local time, as now, or delay.replace(tzinfo=UTC) for UTC",
+            )
+        now_ms = self._context.now_ms()
+        seconds = (
+            delay.timestamp() - now_ms / 1000 if isinstance(delay, datetime) else seconds_of(delay, "delay")
+        )
+        if isinstance(seconds, int | float) and -math.inf < seconds <= 0:
+            return 0
+        return now_ms + round(check_delay(seconds) * 1000)
+
+    def records(
+        self, values: Iterable[Any], keys: Iterable[Any] | None, delay: Span | datetime, priority: int
+    ) -> list[tuple[str, bytes | None, Any, Iterable[Header]]]:
+        """Build the records for many tasks. See :meth:`record`."""
+        given = list(_check_is_list(values, "values"))
+        keyed = [None] * len(given) if keys is None else list(_check_is_list(keys, "keys"))
+        if len(keyed) != len(given):
+            raise InvalidRecord(f"expected one key per task, got {len(given)} tasks and {len(keyed)} keys")
+        return [self.record(value, key, delay, (), priority) for value, key in zip(given, keyed, strict=True)]
+
+    def encode(self, values: Iterable[Any]) -> list[bytes | None]:
+        """Serialise the values of many tasks.
+
+        Raises:
+            InvalidRecord, SerializationError: one of the values cannot be serialised.
+        """
+        return [self._serialize(value, "a task", self._serde) for value in _check_is_list(values, "values")]
+
+    def serialize_result(self, result: Any) -> bytes | None:
+        """Serialise a task's result, and raise InvalidRecord or SerializationError if that is impossible."""
+        return self._serialize(result, "the result", self._result_serde)
+
+    def _serialize(self, given: Any, what: str, serde: Any) -> bytes | None:
+        """Serialise a task's value or its result.
+
+        Raises:
+            InvalidRecord, SerializationError: the value cannot be serialised.
+        """
+        if serde is None:
+            if given is None or isinstance(given, (bytes, bytearray, memoryview)):
+                return None if given is None else bytes(given)
+            raise InvalidRecord(
+                f"{what} must be bytes, got {type(given).__name__}",
+                hint="pass bytes, or pass a serde such as raftlog.serde.json to log.queue",
+            )
+        try:
+            return as_bytes(serde.serialize(given), f"serialised {what}")
+        except Exception as error:  # user code may raise anything
+            raise SerializationError(
+                f"cannot serialise {what} of queue {self._context.topic!r}: {error!r}"
+            ) from error
+
+    def deserialize_result(self, value: bytes | None) -> Any:
+        """Deserialise a result."""
+        serde = self._result_serde
+        if serde is None or value is None:
+            return value
+        try:
+            return serde.deserialize(value)
+        except Exception as error:  # user code may raise anything
+            raise DeserializationError(
+                f"cannot deserialise the result of a task in queue {self._context.topic!r}: {error!r}"
+            ) from error
+
+
+def task_id_of(written: RecordMetadata) -> str:
+    """Return the id of a task that was just written."""
+    return str(TaskId(written.partition, written.offset, written.timestamp_ms))
+
+
+def task_ids_of(written: Iterable[BatchRange], time_ms: int) -> list[str]:
+    """Return the ids of tasks that were just written, all with the timestamp ``time_ms``."""
+    return [
+        f"{each.partition}-{offset}-{time_ms}"
+        for each in written
+        for offset in range(each.base_offset, each.base_offset + each.count)
+    ]
+
+
+def _check_priority(priority: Any) -> None:
+    if not isinstance(priority, int) or abs(priority) > PRIORITY_MAX:
+        raise ConfigError(
+            f"priority must be an integer from -{PRIORITY_MAX} to {PRIORITY_MAX}, got {priority!r}"
+        )
+
+
+def check_delay(delay: Span) -> float:
+    """Return a delay in seconds, or raise ConfigError if it is out of range."""
+    seconds = seconds_of(delay, "delay")
+    if not isinstance(seconds, int | float) or not 0 <= seconds <= _DELAY_LIMIT_S:
+        raise ConfigError(f"delay must be from 0 to {_DELAY_LIMIT_S} seconds (ten years), got {delay!r}")
+    return seconds
+
+
+def _check_is_list(given: Iterable[Any], name: str) -> Iterable[Any]:
+    """Reject a single string or mapping, which would otherwise become one task per character or key."""
+    if isinstance(given, str | bytes | Mapping) and given:
+        raise InvalidRecord(
+            f"{name} must be a list with one item per task, got a single {type(given).__name__}"
+        )
+    return given

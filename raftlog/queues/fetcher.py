@@ -1,0 +1,458 @@
+"""Keeps a worker's requests for tasks open at the leaders of a topic's partitions.
+
+While any leader reports that it has more tasks, the worker asks one leader at a time. Otherwise it keeps a
+long poll open at every leader, and immediately releases any surplus tasks. A worker that holds tasks from a
+broker always keeps a request open there as its heartbeat, and tells each new leader which tasks it holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Iterable
+from functools import partial
+from typing import Any, Final, Protocol
+
+from raftlog.client.cluster.cluster_client import OVERDUE_RESPONSE_S
+from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.cluster.retry import BACKOFF
+from raftlog.errors import (
+    NeedsUpgrade,
+    NotLeader,
+    RaftlogError,
+    UnknownTopic,
+    from_wire,
+)
+from raftlog.net.connection import RpcConnection
+from raftlog.net.rpc_queues import TakenTasks, TakeTasksRequest, TakeTasksResponse
+from raftlog.queues.context import QueueContext
+from raftlog.queues.leases import Leases
+from raftlog.queues.receiver import CHUNK_MAX
+from raftlog.queues.start_reports import SAFE_START_WINDOW_S
+from raftlog.queues.task import STARTED
+from raftlog.record.runs import Runs
+
+log = logging.getLogger("raftlog.client")
+
+LONG_POLL_MS: Final = 10_000
+"""Long-poll timeout: how long a broker waits for tasks before it responds that there are none."""
+_RESPONSE_TIMEOUT_S: Final = 10.0
+"""The connection is closed if a response is overdue by this many seconds."""
+_HEARTBEAT_DELAY_S: Final = 0.5
+"""A worker that holds tasks from a broker, but has no request open there, sends a heartbeat after this
+delay.
+"""
+_REFETCH_DELAY_S: Final = 0.001
+"""Delay before requesting more tasks, so that a thread that just received some can take the GIL and start
+them.
+"""
+_EMPTY_LEADER_SKIP_S: Final = 0.05
+"""A leader that has run out of tasks is not asked again for this many seconds, provided that other leaders
+still have tasks.
+"""
+_REFRESH_S: Final = 0.05
+"""Interval between metadata refreshes after receiving tasks from a partition that this process does not know
+yet.
+"""
+
+
+class TaskDemand(Protocol):
+    """The parts of :class:`~raftlog.queues.worker.Worker` that a fetcher uses."""
+
+    @property
+    def id(self) -> str: ...
+    @property
+    def leases(self) -> Leases: ...
+    @property
+    def has_waiters(self) -> bool: ...
+    def demand(self) -> tuple[int, int, bool]: ...
+    def receive(self, row: TakenTasks, frames: memoryview, start_deadline: float) -> None: ...
+    def responded(self, response: TakeTasksResponse) -> None: ...
+    def fail(self, error: RaftlogError) -> None: ...
+
+
+class _BrokerLink:
+    """The state of the worker's task requests to one broker."""
+
+    __slots__ = (
+        "claimed_partitions",
+        "connection",
+        "empty_at",
+        "has_more",
+        "number",
+        "partitions",
+        "room",
+        "timer",
+        "waits",
+    )
+
+    def __init__(self, connection: RpcConnection) -> None:
+        self.connection = connection
+        self.partitions: list[int] = []
+        """The partitions that this broker leads."""
+        self.has_more = True
+        self.empty_at = 0.0
+        self.number = 0
+        """The sequence number of the latest request, or 0 once its response has arrived."""
+        self.room = 0
+        """The number of tasks that the latest request asked for."""
+        self.waits = False
+        """True if no prompt response is expected from this broker, because the latest request is a long poll
+        or is overdue. The worker may then ask other brokers for tasks in the meantime.
+        """
+        self.claimed_partitions: set[int] = set()
+        """The partitions for which the worker has already told this broker which tasks it holds."""
+        self.timer: asyncio.TimerHandle | None = None
+
+
+class TaskFetcher:
+    """Requests as many tasks as a worker wants, and passes the responses on to it. Runs on the event loop."""
+
+    def __init__(self, context: QueueContext, topic: TopicView, worker: TaskDemand) -> None:
+        self._context = context
+        self._cluster = context.cluster
+        self._topic = topic
+        self._worker = worker
+        self._leases = worker.leases
+        self._loop = asyncio.get_running_loop()
+        self._links: dict[RpcConnection, _BrokerLink] = {}
+        self._partitions_awaiting_leader: set[PartitionView] = set()
+        self._last_request_number = 0
+        self._round_robin_index = 0
+        self._failures = 0
+        self._is_closed = False
+        self._backoff_timer: asyncio.TimerHandle | None = None
+        """Backoff timer after an error. No tasks are requested until it fires."""
+        self._update_timer: asyncio.TimerHandle | None = None
+        """Timer that delays the next request for tasks (:meth:`update`) briefly, so that the threads that
+        have just received tasks can start them first.
+        """
+        context.cluster.leaders_changed[self._leaders_changed] = None
+
+    @property
+    def has_more(self) -> bool:
+        """Whether any broker has reported tasks that no worker holds."""
+        return any(link.has_more for link in self._links.values())
+
+    def claim_again(self, partition: int) -> None:
+        """Tell a partition's current leader again which tasks this worker holds."""
+        for link in self._links.values():
+            link.claimed_partitions.discard(partition)
+        self.update()
+
+    # -- leaders ---------------------------------------------------------------------------------------------
+
+    def _leaders_changed(self, views: Iterable[PartitionView]) -> None:
+        if any(view.topic_id == self._topic.topic_id for view in views):
+            if self._topic.partitions[0].deleted:
+                self._leases.lose_all()
+            self.update()
+
+    def update(self) -> None:
+        """Send the requests that are currently needed: requests for more tasks, heartbeats, and reports that
+        tell new leaders which tasks this worker holds.
+        """
+        if self._update_timer is not None:
+            self._update_timer.cancel()
+            self._update_timer = None
+        if self._is_closed or self._backoff_timer is not None:
+            return
+        self._find_links()
+        room, ahead, wants = self._worker.demand()
+        now = self._loop.time()
+        asked = self._choose_brokers_to_ask(now) if wants and room > 0 else []
+        for link in list(self._links.values()):
+            unclaimed = [
+                each
+                for each in link.partitions
+                if self._leases.held.get(each) and each not in link.claimed_partitions
+            ]
+            if link in asked:
+                if not link.number or not link.room or unclaimed:
+                    waits = not self.has_more
+                    self._send(link, min(room, 2 * CHUNK_MAX), LONG_POLL_MS if waits else 0, unclaimed)
+            elif unclaimed or (link.number and link.room and not wants and not ahead):
+                # Tell the broker which tasks are held, or cancel a request for tasks that are no longer
+                # wanted.
+                self._send(link, 0, LONG_POLL_MS if self._has_tasks_of(link) else 0, unclaimed)
+            elif not link.number and link.timer is None and self._has_tasks_of(link):
+                link.timer = self._loop.call_later(_HEARTBEAT_DELAY_S, self._send_heartbeat, link)
+
+    def _find_links(self) -> None:
+        for link in self._links.values():
+            link.partitions = []
+        for view in self._topic.partitions:
+            if view.deleted:
+                self._worker.fail(UnknownTopic(f"topic {view.topic!r} was deleted"))
+                return
+            connection = self._cluster.route(view)
+            if connection is None:
+                if self._worker.has_waiters or self._leases.held.get(view.index):
+                    self._find_leader(view)
+                continue
+            if connection not in self._links:
+                self._links[connection] = _BrokerLink(connection)
+            self._links[connection].partitions.append(view.index)
+        for link in list(self._links.values()):
+            link.claimed_partitions.intersection_update(link.partitions)
+            if not link.partitions:
+                self._drop(link)
+
+    def _choose_brokers_to_ask(self, now: float) -> list[_BrokerLink]:
+        """Choose the brokers to ask for tasks.
+
+        If any broker has reported more tasks, ask one broker at a time, in round-robin order. Otherwise ask
+        all of them.
+        """
+        links = list(self._links.values())
+        if not self.has_more:
+            return links
+        if any(link.number and link.room and not link.waits for link in links):
+            return []  # ask only one broker at a time
+        able = [
+            link
+            for link in links
+            if not (link.number and link.room)
+            and (link.has_more or now - link.empty_at > _EMPTY_LEADER_SKIP_S)
+        ]
+        self._round_robin_index += 1
+        return [able[self._round_robin_index % len(able)]] if able else []
+
+    def _has_tasks_of(self, link: _BrokerLink) -> bool:
+        return any(self._leases.held.get(partition) for partition in link.partitions)
+
+    def _find_leader(self, view: PartitionView) -> None:
+        if view not in self._partitions_awaiting_leader:
+            self._partitions_awaiting_leader.add(view)
+            self._cluster.seek_leader(view).add_done_callback(partial(self._on_leader_found, view))
+
+    def _on_leader_found(self, view: PartitionView, future: asyncio.Future[RpcConnection]) -> None:
+        self._partitions_awaiting_leader.discard(view)
+        error = None if future.cancelled() else future.exception()
+        if isinstance(error, RaftlogError) and not self._is_closed:
+            self._worker.fail(error)
+        else:
+            self.update()
+
+    def _drop(self, link: _BrokerLink) -> None:
+        self._links.pop(link.connection, None)
+        if link.timer is not None:
+            link.timer.cancel()
+
+    # -- requests --------------------------------------------------------------------------------------------
+
+    def _send_heartbeat(self, link: _BrokerLink) -> None:
+        link.timer = None
+        if not link.number and self._links.get(link.connection) is link and self._has_tasks_of(link):
+            self._send(link, 0, LONG_POLL_MS, [])
+
+    def _send(self, link: _BrokerLink, room: int, wait_ms: int, unclaimed: list[int]) -> None:
+        if link.timer is not None:
+            link.timer.cancel()
+        self._last_request_number += 1
+        link.number, link.room, link.waits = self._last_request_number, room, wait_ms > 0
+        link.claimed_partitions.update(unclaimed)
+        config = self._context.config
+        request = TakeTasksRequest(
+            self._topic.topic_id,
+            self._context.config.group,
+            self._worker.id,
+            room,
+            8 << 20,
+            wait_ms,
+            self._context.limit_ms(),
+            [self._leases.describe(each) for each in unclaimed],
+            config.order == "key",
+            config.order == "priority",
+            config.rate_limit or 0.0,
+            config.key_rate_limit or 0.0,
+            reports=True,
+            settings=self._context.settings,
+        )
+        expected_s = wait_ms / 1000
+        link.timer = self._loop.call_later(
+            expected_s + OVERDUE_RESPONSE_S,
+            self._on_response_overdue,
+            link,
+            self._loop.time() + expected_s + _RESPONSE_TIMEOUT_S,
+        )
+        link.connection.ask(
+            request,
+            (),
+            partial(self._on_response, link, self._last_request_number, self._cluster.runtime.clock_s()),
+        )
+        for partition in unclaimed:
+            for task in filter(None, (find() for _, _, find in self._leases.held[partition].values())):
+                self._leases.reports.progress(task)
+
+    def _on_response_overdue(self, link: _BrokerLink, ends_at: float) -> None:
+        """Handle a broker that has not responded to a request for tasks in time.
+
+        The worker may now ask other brokers, and refreshes the metadata in case the leader has changed. If
+        there is still no response at ``ends_at``, the connection is closed.
+        """
+        if self._loop.time() >= ends_at:
+            link.connection.close()
+            return
+        link.timer = self._loop.call_later(OVERDUE_RESPONSE_S, self._on_response_overdue, link, ends_at)
+        link.waits = True
+        self._cluster.refresh_soon([self._topic.name])
+        self.update()
+
+    def _on_response(
+        self,
+        link: _BrokerLink,
+        number: int,
+        asked_at: float,
+        response: TakeTasksResponse | None,
+        payload: memoryview | None,
+        error: RaftlogError | None,
+    ) -> None:
+        if link.number == number:
+            link.number = 0
+            if link.timer is not None:
+                link.timer.cancel()
+                link.timer = None
+        if self._is_closed:
+            return  # the leave request sent by close() releases any tasks in this response
+        try:
+            if error is not None:
+                self._on_request_error(link, error)
+                return
+            assert response is not None, "expected either a response or an error"
+            assert payload is not None, "expected either a response or an error"
+            if any(row.partition >= len(self._topic.partitions) for row in response.partitions):
+                self._cluster.spawn(self._on_response_with_new_partitions(link, asked_at, response, payload))
+                return
+            self._failures = 0
+            if response.settings is not None:
+                self._context.adopt(response.settings)
+            is_new = response.waited_ms >= 0
+            self._process_response(
+                link,
+                response,
+                payload,
+                asked_at + response.waited_ms / 1000 + SAFE_START_WINDOW_S if is_new else math.inf,
+            )
+            config = self._context.config
+            if not is_new and (config.rate_limit or config.key_rate_limit or config.order == "priority"):
+                self._worker.fail(
+                    NeedsUpgrade(
+                        f"broker {link.connection.peer.broker_id} does not support priorities or rate limits"
+                    )
+                )
+            self._worker.responded(response)
+            if self._worker.has_waiters:
+                self.update()
+            elif self._update_timer is None:
+                self._update_timer = self._loop.call_later(_REFETCH_DELAY_S, self.update)
+        except Exception as bug:  # a connection callback must not raise
+            self._worker.fail(RaftlogError(f"the queue cannot continue after an internal error: {bug!r}"))
+            log.exception(
+                "internal error in queue %s of topic %s", self._context.config.group, self._topic.name
+            )
+
+    async def _on_response_with_new_partitions(
+        self, link: _BrokerLink, asked_at: float, response: TakeTasksResponse, payload: memoryview
+    ) -> None:
+        """Process a response with tasks from newly added partitions, once the metadata includes those
+        partitions.
+        """
+        count = 1 + max(row.partition for row in response.partitions)
+        while len(self._topic.partitions) < count:
+            if self._is_closed or self._topic.partitions[0].deleted:
+                return
+            self._cluster.refresh_soon([self._topic.name])
+            await asyncio.sleep(_REFRESH_S)
+        self._on_response(link, -1, asked_at, response, payload, None)
+
+    def _process_response(
+        self, link: _BrokerLink, response: TakeTasksResponse, payload: memoryview, start_deadline: float
+    ) -> None:
+        at = 0
+        came = False
+        for row in response.partitions:
+            if row.error is not None:
+                self._on_partition_error(
+                    link, row.partition, from_wire(row.error.name, row.error.message, row.error.details)
+                )
+            if row.lost:
+                self._lose(row.partition, Runs.unpack(row.lost))
+            if row.tasks:
+                came = True
+                if self._topic.partitions[row.partition].leader != link.connection.peer.broker_id:
+                    # The cached leader is stale, and the acknowledgements must go to this broker.
+                    self._cluster.refresh_soon([self._topic.name])
+                self._worker.receive(row, payload[at : at + row.length], start_deadline)
+                link.claimed_partitions.add(row.partition)
+            at += row.length
+        if came or link.room:
+            link.has_more = response.more
+            if not response.more:
+                link.empty_at = self._loop.time()
+
+    def _lose(self, partition: int, tasks: Runs) -> None:
+        """Give up the tasks that a leader has taken back, and log that if a time limit may be the cause."""
+        held, limit = self._leases.held.get(partition, {}), self._context.config.time_limit
+        for offset in tasks.among(held) if limit is not None else ():
+            task = held[offset][2]()
+            if task is not None and task._state is STARTED:
+                log.warning("%r has exceeded the time limit of %g s, or was cancelled", task, limit)
+        self._leases.lose(partition, tasks)
+
+    def _on_partition_error(self, link: _BrokerLink, partition: int, error: RaftlogError) -> None:
+        """Handle an error for one partition, such as a leader change or a failed read."""
+        link.claimed_partitions.discard(partition)
+        if isinstance(error, NotLeader):
+            view = self._topic.partitions[partition]
+            self._cluster.note_not_leader(view, link.connection, error)
+            self._cluster.refresh_soon([self._topic.name])
+        elif error.retriable:
+            self._back_off()
+        else:
+            self._worker.fail(error)
+
+    def _on_request_error(self, link: _BrokerLink, error: RaftlogError) -> None:
+        if link.connection.closed:
+            self._drop(link)
+        else:
+            link.claimed_partitions.clear()
+        if error.retriable:
+            self._back_off()
+        else:
+            self._worker.fail(error)
+
+    def _back_off(self) -> None:
+        """Back off before sending further requests."""
+        self._failures += 1
+        if self._backoff_timer is None:
+            delay = BACKOFF.delay(self._failures, self._cluster.runtime.random)
+            self._backoff_timer = self._loop.call_later(delay, self._end_backoff)
+
+    def _end_backoff(self) -> None:
+        self._backoff_timer = None
+        self.update()
+
+    async def close(self) -> None:
+        """Tell all brokers that this worker is leaving, which releases the tasks that it still holds."""
+        self._is_closed = True
+        self._cluster.leaders_changed.pop(self._leaders_changed, None)
+        for timer in (self._backoff_timer, self._update_timer):
+            if timer is not None:
+                timer.cancel()
+        leave_requests: list[asyncio.Future[Any]] = []
+        for link in list(self._links.values()):
+            self._drop(link)
+            if not link.connection.closed:
+                request = TakeTasksRequest(
+                    self._topic.topic_id, self._context.config.group, self._worker.id, -1, 0, 0
+                )
+                leave_requests.append(link.connection.request(request))
+        if leave_requests:
+            done, late = await asyncio.wait(leave_requests, timeout=2.0)
+            for each in late:
+                each.cancel()
+            for each in done:
+                # Ignore errors: a broker that misses the request detects the lost worker on its own.
+                each.exception()

@@ -1,0 +1,89 @@
+"""Tracks the tasks that the brokers have leased to one worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+from weakref import ref
+
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.net.rpc_queues import HeldTasks
+from raftlog.queues.context import QueueContext
+from raftlog.queues.start_marks import MarkSender
+from raftlog.queues.start_reports import TaskReporter
+from raftlog.queues.task import Task
+from raftlog.record.runs import Runs
+
+
+class Leases:
+    """The tasks that one worker holds, and the objects that report their starts to the brokers.
+
+    ``report`` tells the leaders, in a regular request, that tasks have started.
+    """
+
+    def __init__(
+        self, context: QueueContext, topic: TopicView, worker: str, report: Callable[[list[Task]], None]
+    ) -> None:
+        self.held: dict[int, dict[int, tuple[int, int, ref[Task]]]] = {}
+        """The tasks that are leased to this worker, by partition and then by offset.
+
+        Each entry is (the Raft term of the task's record, the number of failed attempts, a weak reference to
+        the task). Because the reference is weak, a task that user code drops is garbage-collected and
+        retried.
+        """
+        self.pending_returns: dict[tuple[int, int], object] = {}
+        """The tasks that this worker has returned to the queue, until their leader confirms the return.
+
+        Maps (partition, offset) to the task's entry in ``held``. The worker must not tell a new leader that
+        it holds these tasks, because it would never release them again.
+        """
+        self.failed_count = 0
+        """The number of tasks that this worker holds and that have failed before. While there are any,
+        nothing is prefetched.
+        """
+        self.lives: dict[int, int] = {}
+        """The life of the queue in each partition, as of the latest delivery."""
+        config = context.config
+        self.reports: Final = TaskReporter(context.cluster, topic, config.group, worker, context.limit_ms)
+        self.marks: Final = MarkSender(context.cluster, topic, config.group, worker, report, self._is_held)
+
+    def _is_held(self, task: Task) -> bool:
+        held = self.held.get(task.partition, {}).get(task.offset)
+        return held is not None and held[2]() is task
+
+    def describe(self, partition: int) -> HeldTasks:
+        """Return the message that tells a partition's leader which tasks this worker holds."""
+        tasks = self.held[partition]
+        by_attempt: dict[int, Runs] = {}
+        for offset, held in tasks.items():
+            if self.pending_returns.get((partition, offset)) is not held:
+                by_attempt.setdefault(held[1] + 1, Runs()).add(offset, offset + 1)
+        return HeldTasks(
+            partition,
+            [(attempt, offsets.packed()) for attempt, offsets in by_attempt.items()],
+            tasks[max(tasks)][0],
+        )
+
+    def lose(self, partition: int, tasks: Runs) -> None:
+        """Mark these tasks as lost, because this worker no longer holds them."""
+        for _, _, find in self.forget(partition, tasks):
+            task = find()
+            if task is not None:
+                task._lose()
+
+    def lose_all(self) -> None:
+        """Mark all of this worker's tasks as lost."""
+        for partition, tasks in self.held.items():
+            self.lose(partition, Runs.of(tasks))
+
+    def forget(self, partition: int, tasks: Runs) -> list[tuple[int, int, ref[Task]]]:
+        """Remove these tasks from ``held``, and return the entries that were removed."""
+        held = self.held.get(partition, {})
+        if tasks.size <= len(held):
+            found = [held.pop(offset) for offset in tasks.offsets() if offset in held]
+        else:
+            found = [held.pop(offset) for offset in [each for each in held if each in tasks]]
+        self.failed_count -= sum(failed > 0 for _, failed, _ in found)
+        if self.marks.is_used and not held and not any(self.held.values()):
+            self.marks.reset()
+        return found

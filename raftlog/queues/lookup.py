@@ -1,0 +1,382 @@
+"""Looks up the states and results of individual tasks, counts tasks, and cancels them."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.queues import LIFE_CACHE_S
+from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.cluster.retry import retry
+from raftlog.client.consumer.offsets import check_timeout
+from raftlog.client.producer.transaction_manager import TaskOwner
+from raftlog.client.work.work import Output
+from raftlog.compat.deprecation import warn_deprecated
+from raftlog.errors import (
+    Busy,
+    ConfigError,
+    IncompatibleVersion,
+    NeedsUpgrade,
+    PermissionDenied,
+    RaftlogError,
+    RequestTimeout,
+    TaskLost,
+    UnknownTopic,
+)
+from raftlog.net.rpc_queues import (
+    FINISHED,
+    NO_WORKER,
+    DescribeQueuesRequest,
+    QueueRow,
+    TaskRow,
+    transactional_id_of,
+)
+from raftlog.queues.context import QueueContext
+from raftlog.queues.custom_ids import find_by_custom_id, is_valid_custom_id
+from raftlog.queues.default_group import choose_group
+from raftlog.queues.outcomes import (
+    TaskCompletion,
+    TransactionalFinisher,
+)
+from raftlog.queues.results import (
+    EXPIRED,
+    UNKNOWN,
+    QueueScope,
+    Result,
+    Results,
+    outcome_without_result,
+    unknown_task,
+)
+from raftlog.queues.state_queries import TaskReport, TaskStateQueries
+from raftlog.queues.task import NoSuchId, TaskDescription, TaskId, TaskStatus
+from raftlog.record.runs import Runs
+from raftlog.record.task_records import CANCELLED
+
+MIN_LOOKUP_TIMEOUT_S: Final = 2.0
+"""The brokers get at least this long to say whether a task has ended, even if the caller will not wait for
+the task.
+"""
+_PRIORITIES_CACHE_S: Final = 5.0
+_MISSING_QUEUE_POLL_S: Final = 0.05
+
+
+class TaskLookup:
+    """Implements the methods of a queue that any process may call, whether or not it is a worker."""
+
+    def __init__(self, context: QueueContext) -> None:
+        self.context: Final = context
+        self._cluster = context.cluster
+        self._state_queries: dict[str, TaskStateQueries] = {}
+        self._chosen_group = context.config.group
+        """The group whose tasks the program is asking about."""
+        self._choose_group_at = math.inf if context.names_group else -math.inf
+        self._choosing_group = asyncio.Lock()
+        self._queues: dict[int, tuple[QueueRow, float]] = {}
+        """The latest description of the queue in each partition, and the time until which it is trusted."""
+        self._priorities_until = -math.inf
+        self._view: TopicView | None = None
+        self._results: Results | None = None
+        self._cancel_finisher: TransactionalFinisher | None = None
+
+    async def _open(self) -> TopicView:
+        """Open the queue, and discard what belongs to a deleted topic with the same name."""
+        view = await self.context.open()
+        if view is not self._view:
+            self._view = view
+            results, self._results = self._results, None
+            if results is not None:
+                self._cluster.spawn(results.close())
+            finisher, self._cancel_finisher = self._cancel_finisher, None
+            if finisher is not None:
+                self._cluster.spawn(finisher.finish())
+            self._queues.clear()
+        return view
+
+    # -- the queue -------------------------------------------------------------------------------------------
+
+    async def _describe_queues(self) -> list[QueueRow]:
+        """Describe the queues of all groups, in the partitions of the broker that leads partition 0."""
+        view = await self._open()
+        request = DescribeQueuesRequest([view.topic_id])
+        response, _ = await self._cluster.call_leader(view.partitions[0], request, timeout=CALL_TIMEOUT_S)
+        if not response.queues:  # a former leader responds like this, too, and opening finds the current one
+            with suppress(PermissionDenied):
+                await self.context.open_in(view.partitions[:1])
+            response, _ = await self._cluster.call_leader(view.partitions[0], request, timeout=CALL_TIMEOUT_S)
+        return response.queues
+
+    async def _group(self, *, refresh: bool = False) -> str:
+        """Return the group whose tasks the program is asking about. See ``default_group``."""
+        context, default = self.context, self.context.config.group
+        if self._choose_group_at == math.inf:
+            return default
+        async with self._choosing_group:
+            if refresh or _now() >= self._choose_group_at:
+                queues = await self._describe_queues()
+                group = choose_group(context.topic, default, queues)
+                if group not in (default, self._chosen_group):
+                    warn_deprecated(
+                        f"looking up the tasks of group {group!r} without naming it (the default group "
+                        f"{default!r} has never had a worker)",
+                        since="1.2",
+                        instead=f"log.queue({context.topic!r}, group={group!r}), or group={default!r} to "
+                        "wait for the default group",
+                    )
+                is_final = any(row.group_id == default and row.settings for row in queues)
+                self._chosen_group = group
+                self._choose_group_at = math.inf if is_final else _now() + LIFE_CACHE_S
+        return self._chosen_group
+
+    async def _open_missing(self, partitions: Iterable[PartitionView], group: str) -> bool:
+        """Open a group's queue in partitions that lack it. Return False if the user may not do that."""
+        # A placeholder disappears when another group's workers arrive, and must then not be recreated.
+        if group == await self._group(refresh=True):
+            try:
+                await self.context.open_in(partitions, group, is_required=True)
+            except PermissionDenied:
+                return False
+        return True
+
+    def _keeps_results(self, queue: QueueRow) -> bool:
+        return (queue.settings or self.context.settings).results == "keep"
+
+    async def check_priority(self, priority: int) -> None:
+        """Raise ConfigError unless the stored settings let workers obey a task's priority."""
+        if _now() < self._priorities_until:
+            return
+        context = self.context
+        rows = await self._describe_queues()
+        orders_by_group = {row.group_id: row.settings.order for row in rows if row.settings is not None}
+        # Every group gets the task, so a caller that names no group may be putting it for any of them.
+        orders = {
+            order
+            for group, order in orders_by_group.items()
+            if group == context.config.group
+            or not (context.names_group or context.config.group in orders_by_group)
+        }
+        if "priority" not in orders:
+            raise ConfigError(
+                f"priority={priority} would be ignored, because the queue has "
+                f"order={min(orders, default=context.config.order)!r}",
+                hint='start its workers with order="priority", and pass that here if they may start later',
+            )
+        self._priorities_until = _now() + _PRIORITIES_CACHE_S
+
+    async def size(self) -> int:
+        """Return the number of unfinished tasks."""
+        count = partial(self._count, await self._open())
+        deadline = asyncio.get_running_loop().time() + CALL_TIMEOUT_S
+        return await retry(count, random=self._cluster.runtime.random, deadline=deadline)
+
+    async def _count(self, view: TopicView) -> int:
+        """Count the unfinished tasks by querying the leaders of all partitions.
+
+        Raises:
+            Busy, ConnectionLost: a leader changed during the count.
+        """
+        group = await self._group()
+        request = DescribeQueuesRequest([view.topic_id], [group])
+        leaders = await asyncio.gather(*(self._cluster.seek_leader(each) for each in view.partitions))
+        answers = await asyncio.gather(
+            *(self._cluster.call(each, request, timeout=CALL_TIMEOUT_S) for each in dict.fromkeys(leaders))
+        )
+        rows = {row.partition: row for answer, _ in answers for row in answer.queues}
+        unknown = [each for each in view.partitions if each.index not in rows]
+        if unknown and await self._open_missing(unknown, group):  # otherwise the workers will open it there
+            raise Busy(
+                f"cannot count the tasks of queue {self.context.topic!r} yet, because some "
+                "partitions are new or have just changed leader: try again"
+            )
+        return sum(row.waiting + row.running + row.delayed for row in rows.values())
+
+    # -- single tasks ----------------------------------------------------------------------------------------
+
+    async def find(self, task_id: str) -> TaskId:
+        """Resolve a task id, generated or caller-supplied, to the task's partition and offset.
+
+        Raises:
+            ConfigError: the string is not a valid task id.
+            UnknownTask: the id is unknown, or belongs to a deleted topic.
+        """
+        view = await self._open()
+        if is_valid_custom_id(task_id):
+            found = None
+            with suppress(IncompatibleVersion, NeedsUpgrade):  # older clusters have no caller-supplied ids
+                found = await find_by_custom_id(self._cluster, view, task_id)
+            if found is not None:
+                return found
+        task = TaskId.parse(task_id)
+        if task.partition >= len(view.partitions):
+            await self._cluster.metadata([view.name], timeout=CALL_TIMEOUT_S)
+        if task.partition >= len(view.partitions):
+            raise NoSuchId(f"task {task_id!r} does not exist in topic {view.name!r}, or its id has expired")
+        await self.context.ids.check(task)
+        return task
+
+    async def _report(self, task: TaskId) -> TaskReport:
+        """Ask the leader for a task's state. If the queue is missing, wait a while for it to appear."""
+        deadline = _now() + CALL_TIMEOUT_S
+        while _now() < deadline:
+            view, group = await self._open(), await self._group()
+            if group not in self._state_queries:
+                self._state_queries[group] = TaskStateQueries(self._cluster, group)
+            asked_at = _now()
+            report = await self._state_queries[group].ask(view, task)
+            if report is not None:
+                self._queues[task.partition] = report.queue, asked_at + LIFE_CACHE_S
+                return report
+            await asyncio.sleep(_MISSING_QUEUE_POLL_S)
+            if not self.context.has_group or group != self.context.config.group:
+                await self._open_missing([view.partitions[task.partition]], group)
+        raise unknown_task(task, self.context.topic)
+
+    async def _state_of(self, task: TaskId) -> tuple[TaskRow, QueueScope]:
+        row, queue = await self._report(task)
+        if row.state != FINISHED and not self._keeps_results(queue):
+            raise self._no_results_error()
+        return row, _scope_of(queue)
+
+    def _no_results_error(self) -> ConfigError:
+        return ConfigError(
+            f'cannot return the result of a task, because queue {self.context.topic!r} has results="none"',
+            hint="use queue.status() instead",
+        )
+
+    def _reader(self) -> Results:
+        if self._results is None:
+            self._results = Results(self._cluster, self.context.results, self._state_of)
+        return self._results
+
+    async def _outcome_of(self, task: TaskId, report: TaskReport) -> Result:
+        """Return the outcome of a finished task, without creating the result topic."""
+        row, queue = report
+        if queue.settings is None and not self.context.keeps_results:
+            row = replace(row, is_recorded=False)
+        found = None
+        if await self.context.results.exists():
+            found = await self._reader().get(task, _scope_of(queue), ended=row)
+        return found or outcome_without_result(row)
+
+    async def result(self, task_id: str, timeout: float | None = None) -> bytes | None:
+        """Wait for a task to end, and return its serialised result. See :meth:`raftlog.Queue.result`."""
+        seconds = check_timeout(timeout)
+        deadline = math.inf if seconds is None else _now() + seconds
+        try:
+            async with asyncio.timeout(None if seconds is None else max(seconds, MIN_LOOKUP_TIMEOUT_S)):
+                return (await self._wait_for_outcome(await self.find(task_id), deadline)).get()
+        except TimeoutError as error:
+            if isinstance(error, RaftlogError):
+                raise
+            raise RequestTimeout(
+                f"task {task_id!r} has not ended within {timeout} s", indeterminate=False
+            ) from None
+
+    async def _wait_for_outcome(self, task: TaskId, deadline: float) -> Result:
+        while True:
+            queue, trusted_until = self._queues.get(task.partition, (None, -math.inf))
+            if queue is None or _now() >= trusted_until or not self._keeps_results(queue):
+                report = await self._report(task)
+                queue = report.queue
+                if not self._keeps_results(queue):
+                    # The task may have ended while the queue still kept results.
+                    found = await self._outcome_of(task, report) if report.task.state == FINISHED else None
+                    if found is None or found.state == UNKNOWN:
+                        raise self._no_results_error()
+                    return found
+            found = await self._reader().get(task, _scope_of(queue), deadline=deadline)
+            if found is not None:
+                return found
+
+    async def inspect(self, task_id: str) -> TaskStatus:
+        """Return a task's state, progress or outcome. See :meth:`raftlog.Queue.inspect`."""
+        task = await self.find(task_id)
+        report = await self._report(task)
+        status, group = await self._status_of(task, report), report.queue.group_id
+        return status if group == self.context.config.group else replace(status, assumed_group=group)
+
+    async def _status_of(self, task: TaskId, report: TaskReport) -> TaskStatus:
+        row = report.task
+        if row.state != FINISHED:
+            progress, note = row.progress or (None, "")
+            return TaskStatus(row.state, row.failed, row.due_in_ms / 1000, progress, note)
+        result = await self._outcome_of(task, report)
+        if result.state in (EXPIRED, UNKNOWN):
+            return TaskStatus(FINISHED)
+        return TaskStatus(result.state.decode(errors="replace"), note=result.reason)
+
+    async def describe(self, task_id: str) -> TaskDescription:
+        """Return a task's state and its number of failed attempts."""
+        row, _ = await self._report(await self.find(task_id))
+        return TaskDescription(row.state, row.failed)
+
+    async def cancel(self, task_id: str) -> bool:
+        """Cancel a task, regardless of which worker holds it. Return False if it had already finished."""
+        context = self.context
+        task = await self.find(task_id)
+        view = await self._open()
+        row, queue = await self._report(task)
+        if queue.group_id != context.config.group:  # the default group's workers may merely be late
+            raise ConfigError(
+                f"cannot cancel task {task_id!r}, because this program names no group, and only group "
+                f"{queue.group_id!r} has had workers on topic {context.topic!r}",
+                hint=f"name the group, as in log.queue({context.topic!r}, group={queue.group_id!r})",
+            )
+        if row.state == FINISHED:
+            return False
+        outputs = []
+        if self._keeps_results(queue):
+            await context.results.create()
+            outputs.append(context.results.output(task, _scope_of(queue), CANCELLED, None))
+        if view is not await self._open():
+            raise unknown_task(task, context.topic)
+        group = queue.group_id
+        if self._cancel_finisher is None:
+            name = transactional_id_of(group, f"cancel-{self._cluster.runtime.random.randbytes(12).hex()}")
+            owner = TaskOwner(context.topic, view.topic_id, group, NO_WORKER)
+            self._cancel_finisher = TransactionalFinisher(self._cluster, owner, name, context.dead_letters)
+
+        async def fix_rejected(error: RaftlogError) -> Sequence[Output]:
+            if isinstance(error, UnknownTopic):
+                return await context.recreate_topics(outputs)
+            raise error
+
+        ended: asyncio.Future[RaftlogError | None] = asyncio.get_running_loop().create_future()
+        tasks = {task.partition: Runs.of((task.offset,))}
+        self._cancel_finisher.add(
+            TaskCompletion(
+                tasks, {task.partition: -1}, outputs, fix_rejected, partial(_set_result_if_pending, ended)
+            )
+        )
+        error = await ended
+        if error is None:
+            return True
+        if isinstance(error, TaskLost):
+            return False
+        raise error
+
+    async def close(self) -> None:
+        """Stop reading results and cancelling tasks."""
+        if self._cancel_finisher is not None:
+            await self._cancel_finisher.stop()
+        if self._results is not None:
+            await self._results.close()
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _scope_of(queue: QueueRow) -> QueueScope:
+    return QueueScope.of(queue.group_id, queue.life)
+
+
+def _set_result_if_pending(future: asyncio.Future[Any], value: Any) -> None:
+    if not future.done():
+        future.set_result(value)

@@ -1,0 +1,667 @@
+"""Reports task outcomes to the brokers, either as acknowledgements or in transactions.
+
+An acknowledgement goes to the leader of the task's partition, batched with other outcomes from the same few
+milliseconds, and can carry a small result. Large results and dead letters are written in a transaction
+instead, so that the outcome and the written records appear together or not at all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import accumulate, islice
+from typing import Any, Final, Protocol
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.cluster.retry import BACKOFF
+from raftlog.client.producer.aio_producer import Producer, Transaction
+from raftlog.client.producer.transaction_manager import FinishedTasks, TaskOwner
+from raftlog.client.work.dead_letters import DeadLetterTopics
+from raftlog.client.work.work import Output
+from raftlog.config import ProducerConfig
+from raftlog.errors import (
+    Closed,
+    CommitInDoubt,
+    NotLeader,
+    PermissionDenied,
+    RaftlogError,
+    TaskLost,
+    UnknownReplica,
+    from_wire,
+)
+from raftlog.net.connection import RpcConnection
+from raftlog.net.rpc import ITEMS_MAX
+from raftlog.net.rpc_queues import SettledTasks, SettleTasksRequest, SettleTasksResponse
+from raftlog.queues.task import HeldTask, Task
+from raftlog.queues.worker import Worker
+from raftlog.record.runs import Runs
+
+log = logging.getLogger("raftlog.client")
+
+ACK_LINGER_S: Final = 0.02
+"""How long task outcomes are batched while the worker has other tasks to process. One request costs as much
+as dozens of tasks.
+"""
+ORDERED_ACK_LINGER_S: Final = 0.005
+"""The shorter batching interval for queues ordered by key, where later tasks wait for the acknowledgement."""
+RANGES_MAX: Final = 5_000
+"""Limits the task outcomes that one request carries per partition, because the leader's event loop is blocked
+while it processes them.
+
+The limit applies separately to the offset ranges of finished tasks and to the tasks that are returned to the
+queue.
+"""
+SMALL_RESULT_BYTES: Final = 64 << 10
+"""Task results up to this size are sent with the task's acknowledgement.
+
+The limit is low because such a result is written twice, by the replicas of the task topic and by those of the
+result topic. The task topic's replicas also keep it in memory for a second.
+"""
+TRANSACTION_TIMEOUT_MS: Final = 15_000
+_REQUEST_TIMEOUT_S: Final = 10.0
+_CLOSE_TIMEOUT_S: Final = 5.0
+_BYTES_MAX: Final = 1 << 20
+"""No more tasks are added to a transaction or request once it has reached this size."""
+_TASKS_MAX: Final = 1_000
+
+
+@dataclass(slots=True)
+class _PendingOutcomes:
+    """The task outcomes that have yet to be sent to the leader of one partition."""
+
+    done: Runs = field(default_factory=Runs)
+    returned: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """The tasks to return to the queue for redelivery. Maps each task's offset to (failed attempts,
+    milliseconds until it may be redelivered).
+    """
+    held_entry: dict[int, object] = field(default_factory=dict)
+    """Identifies which delivery of a task is being returned to the queue. Maps the task's offset to its entry
+    in ``Leases.held`` at the time of the return.
+
+    The entry tells two deliveries of the same task apart. This is needed because the task may be redelivered
+    to this worker before the leader confirms the return.
+    """
+    newest: tuple[int, int] = (-1, -1)
+    """The (offset, Raft term) of the task with the highest offset. The leader uses the term to verify that
+    its log still has the record that the worker processed.
+    """
+    results: dict[Task, bytes] = field(default_factory=dict)
+    """Tasks that finished with a result, mapped to that result. They are not included in ``done``."""
+
+    @property
+    def result_bytes(self) -> int:
+        return sum(map(len, self.results.values()))
+
+    @property
+    def all_done(self) -> Runs:
+        done = Runs.of(sorted(task.offset for task in self.results))
+        done.update(self.done)
+        return done
+
+    def note(self, offset: int, term: int) -> None:
+        self.newest = max(self.newest, (offset, term))
+
+    def split(self, term_of: Callable[[int], int]) -> _PendingOutcomes | None:
+        """Split off the outcomes that do not fit in one request, and return them. Return None if all of them
+        fit.
+
+        ``term_of`` returns the Raft term of the record at an offset.
+        """
+        sizes = accumulate(map(len, islice(self.results.values(), _TASKS_MAX)))
+        later = list(self.results)[sum(size <= _BYTES_MAX for size in sizes) :]
+        if len(self.done) <= RANGES_MAX and len(self.returned) <= RANGES_MAX and not later:
+            return None
+        ranges = list(self.done)
+        first, others = Runs(ranges[:RANGES_MAX]), Runs(ranges[RANGES_MAX:])
+        rest = _PendingOutcomes(
+            others, newest=self.newest, results={task: self.results.pop(task) for task in later}
+        )
+        for offset in sorted(self.returned)[RANGES_MAX:]:
+            rest.returned[offset], rest.held_entry[offset] = (
+                self.returned.pop(offset),
+                self.held_entry.pop(offset),
+            )
+        self.done = first
+        last = max(self.all_done.end - 1, max(self.returned, default=-1))
+        self.newest = last, term_of(last)
+        return rest
+
+    def merge(self, earlier: _PendingOutcomes) -> None:
+        """Merge in the outcomes of an earlier request that failed, so that they are sent again."""
+        self.done.update(earlier.done)
+        self.returned = {**earlier.returned, **self.returned}
+        self.held_entry = {**earlier.held_entry, **self.held_entry}
+        self.results = {**earlier.results, **self.results}
+        self.newest = max(self.newest, earlier.newest)
+
+
+class AcknowledgementCallbacks(Protocol):
+    """The callbacks that :class:`Acknowledgements` needs from the queue."""
+
+    @property
+    def collect(self) -> Callable[[], None]:
+        """Processes the pending task outcomes. Called just before they are sent to the leaders."""
+
+    def forget_result(self, task: Task) -> None:
+        """Called when the leader has responded to an acknowledgement that carried this task's result."""
+
+    def result_rejected(self, task: Task, value: bytes) -> None:
+        """Called when the partition leader has rejected an acknowledgement that carried this task's result.
+        The task is still unfinished.
+        """
+
+
+class Acknowledgements:
+    """Batches task outcomes and sends them to the partition leaders, without a transaction.
+
+    Args:
+        cluster: the cluster client.
+        topic: the topic that holds the tasks.
+        group: the queue's group.
+        worker: the worker that holds the tasks.
+        queue: the queue that the tasks belong to.
+        linger_s: how long outcomes are batched while the worker has other tasks to process.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        topic: TopicView,
+        group: str,
+        worker: Worker,
+        queue: AcknowledgementCallbacks,
+        linger_s: float,
+    ) -> None:
+        self._cluster = cluster
+        self._topic = topic
+        self._group = group
+        self._worker = worker
+        self._leases = worker.leases
+        self._queue = queue
+        self._linger_s = linger_s
+        self._loop = asyncio.get_running_loop()
+        self._outcomes_by_partition: dict[int, _PendingOutcomes] = {}
+        self._in_flight: set[int] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_urgent = False
+        """True if the pending outcomes are scheduled to be sent without the usual batching delay, because a
+        thread or asyncio task is waiting for new tasks.
+        """
+        self._failures = 0
+        self._flush_waiters: list[asyncio.Future[None]] = []
+
+    def done(self, partition: int, tasks: Runs, newest_term: int) -> None:
+        """Queue an acknowledgement for these finished tasks."""
+        ended = self._outcomes_by_partition.setdefault(partition, _PendingOutcomes())
+        ended.done.update(tasks)
+        ended.note(tasks.end - 1, newest_term)
+        self.send_soon()
+
+    def done_with_result(self, task: Task, result: bytes) -> None:
+        """Queue an acknowledgement for a finished task, together with its small result."""
+        ended = self._outcomes_by_partition.setdefault(task.partition, _PendingOutcomes())
+        ended.results[task] = result
+        ended.note(task.offset, task._term)
+        self.send_soon()
+
+    def returned(self, task: HeldTask, failed: int, delay_ms: int) -> None:
+        """Return a task to the queue, for redelivery after ``delay_ms``. ``failed`` is its total number of
+        failed attempts.
+        """
+        ended = self._outcomes_by_partition.setdefault(task.partition, _PendingOutcomes())
+        ended.returned[task.offset] = failed, delay_ms
+        held_entry = self._leases.held.get(task.partition, {}).get(task.offset)
+        ended.held_entry[task.offset] = self._leases.pending_returns[task.partition, task.offset] = held_entry
+        ended.note(task.offset, task.term)
+        self.send_soon()
+
+    def send_soon(self) -> None:
+        """Schedule sending the pending task outcomes after the batching interval.
+
+        If a thread or asyncio task is waiting for new tasks, they are sent immediately.
+        """
+        is_urgent = self._worker.has_waiters
+        if self._timer is not None:
+            if self._is_urgent or not is_urgent:
+                return
+            self._timer.cancel()
+        self._is_urgent = is_urgent
+        self._timer = self._loop.call_later(0.0 if is_urgent else self._linger_s, self.send)
+
+    def send_if_receiver_waits(self) -> None:
+        """Send the pending outcomes immediately if a receiver is waiting for tasks.
+
+        A waiting receiver produces no further outcomes, so there is no point in batching any longer.
+        """
+        if self._outcomes_by_partition:
+            self.send_soon()
+
+    def send(self) -> None:
+        """Send the pending outcomes to the leaders now."""
+        self._queue.collect()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        due: dict[RpcConnection, dict[int, _PendingOutcomes]] = {}
+        for partition in [each for each in self._outcomes_by_partition if each not in self._in_flight]:
+            view = self._topic.partitions[partition]
+            connection = self._cluster.route(view)
+            ended = self._outcomes_by_partition.pop(partition)
+            rest = ended.split(partial(self._term_of, partition))
+            if rest is not None:
+                self._outcomes_by_partition[partition] = rest
+            self._in_flight.add(partition)
+            if connection is None:
+                found = self._cluster.seek_leader(view)
+                found.add_done_callback(partial(self._on_leader_found, partition, ended))
+            else:
+                due.setdefault(connection, {})[partition] = ended
+        for connection, outcomes in due.items():
+            part: dict[int, _PendingOutcomes] = {}
+            count = result_bytes = 0
+            for partition, ended in outcomes.items():
+                size = 1 + len(ended.done) + len(ended.returned) + 2 * len(ended.results)
+                if count + size > ITEMS_MAX or result_bytes > _BYTES_MAX:
+                    self._send_request(connection, part)
+                    part, count, result_bytes = {}, 0, 0
+                part[partition], count = ended, count + size
+                result_bytes += ended.result_bytes
+            self._send_request(connection, part)
+
+    def _term_of(self, partition: int, offset: int) -> int:
+        """Return the Raft term of a task's record, or -1 if it is unknown. With -1, the leader does not
+        verify that its log still has the record.
+        """
+        held = self._leases.held.get(partition, {}).get(offset)
+        return -1 if held is None else held[0]
+
+    def _on_leader_found(
+        self, partition: int, ended: _PendingOutcomes, found: asyncio.Future[RpcConnection]
+    ) -> None:
+        error = Closed("the client is closed") if found.cancelled() else found.exception()
+        if isinstance(error, RaftlogError):
+            self._give_up(partition, ended, error)
+            self._on_request_done([partition])
+        else:
+            self._send_request(found.result(), {partition: ended})
+
+    def _send_request(self, connection: RpcConnection, outcomes: dict[int, _PendingOutcomes]) -> None:
+        rows = [
+            SettledTasks(
+                partition,
+                ended.all_done.packed(),
+                [(offset, *each) for offset, each in ended.returned.items()],
+                ended.newest[1],
+                [(task.offset, result) for task, result in ended.results.items()],
+            )
+            for partition, ended in outcomes.items()
+        ]
+        request = SettleTasksRequest(self._topic.topic_id, self._group, self._worker.id, rows)
+        late = self._loop.call_later(_REQUEST_TIMEOUT_S, connection.close)
+        connection.ask(request, (), partial(self._on_response, connection, outcomes, late))
+
+    def _on_response(
+        self,
+        connection: RpcConnection,
+        outcomes: dict[int, _PendingOutcomes],
+        late: asyncio.TimerHandle,
+        answer: SettleTasksResponse | None,
+        _: memoryview | None,
+        error: RaftlogError | None,
+    ) -> None:
+        late.cancel()
+        failed = False
+        for number, (partition, ended) in enumerate(outcomes.items()):
+            refusal = error
+            if answer is not None:
+                row = answer.partitions[number]
+                if row.error is None:
+                    self._on_accepted(partition, ended, Runs.unpack(row.refused))
+                    continue
+                refusal = from_wire(row.error.name, row.error.message, row.error.details)
+            assert refusal is not None, "expected either a response or an error"
+            failed |= self._on_rejected(connection, partition, ended, refusal)
+        self._failures = self._failures + 1 if failed else 0
+        if failed:
+            delay = BACKOFF.delay(self._failures, self._cluster.runtime.random)
+            self._loop.call_later(delay, self._on_request_done, list(outcomes))
+        else:
+            self._on_request_done(outcomes)
+
+    def _on_accepted(self, partition: int, ended: _PendingOutcomes, refused: Runs) -> None:
+        done = ended.all_done
+        if not_held := refused.common(done):
+            log.warning(
+                "%d tasks of %s[%d] were no longer held by this worker when they finished, starting at "
+                "offset %d: other workers will process them too",
+                not_held.size,
+                self._topic.name,
+                partition,
+                next(not_held.offsets()),
+            )
+            self._leases.lose(partition, not_held)
+        self._leases.forget(partition, done)
+        for task in ended.results:
+            self._queue.forget_result(task)
+        self._clear_pending_returns(partition, ended)
+        held = self._leases.held.get(partition, {})
+        returned = Runs.of(
+            offset for offset, held_entry in ended.held_entry.items() if held.get(offset) is held_entry
+        )
+        self._leases.forget(partition, returned)
+
+    def _clear_pending_returns(self, partition: int, ended: _PendingOutcomes) -> None:
+        pending_returns = self._leases.pending_returns
+        for offset, held_entry in ended.held_entry.items():
+            if pending_returns.get((partition, offset)) is held_entry:
+                pending_returns.pop((partition, offset), None)
+
+    def _on_rejected(
+        self, connection: RpcConnection, partition: int, ended: _PendingOutcomes, error: RaftlogError
+    ) -> bool:
+        """Handle rejected outcomes, and return True if they were queued to be sent again.
+
+        Resending is safe: an outcome that the previous leader already recorded counts as a success.
+        """
+        if isinstance(error, NotLeader | UnknownReplica):
+            self._cluster.note_not_leader(self._topic.partitions[partition], connection, error)
+        # The error does not say which task result caused it. Write the results in a transaction instead,
+        # which reports the invalid one and the reason.
+        if not error.retriable and ended.results:
+            results, ended.results = ended.results, {}
+            for task, result in results.items():
+                self._queue.result_rejected(task, result)
+            if not (ended.done or ended.returned):
+                return False
+        elif not error.retriable:
+            self._give_up(partition, ended, error)
+            return False
+        later = self._outcomes_by_partition.get(partition)
+        if later is None:
+            self._outcomes_by_partition[partition] = ended
+        else:
+            later.merge(ended)
+        return True
+
+    def _give_up(self, partition: int, ended: _PendingOutcomes, error: RaftlogError) -> None:
+        if not isinstance(error, Closed):  # after a close, the caller of close() has already been warned
+            log.error("cannot record the outcomes of tasks of %s[%d]: %s", self._topic.name, partition, error)
+        self._clear_pending_returns(partition, ended)
+        for task in ended.results:
+            self._queue.forget_result(task)
+        self._leases.lose(partition, ended.all_done)
+        self._leases.lose(partition, Runs.of(ended.returned))
+
+    def _on_request_done(self, partitions: Iterable[int]) -> None:
+        self._in_flight.difference_update(partitions)
+        if self._outcomes_by_partition:
+            self.send_soon()
+        elif not self._in_flight:
+            idle, self._flush_waiters = self._flush_waiters, []
+            for each in idle:
+                if not each.done():
+                    each.set_result(None)
+
+    async def flush(self) -> None:
+        """Wait until the leaders have responded to all outcomes queued so far."""
+        if self._outcomes_by_partition:
+            self.send()
+        if self._outcomes_by_partition or self._in_flight:
+            idle: asyncio.Future[None] = self._loop.create_future()
+            self._flush_waiters.append(idle)
+            await idle
+
+
+@dataclass(slots=True, eq=False)
+class TaskCompletion:
+    """Tasks that must be finished in the same transaction that writes their outputs.
+
+    Args:
+        tasks: maps each partition to the offsets of the tasks.
+        newest_term: maps each partition to the Raft term of its newest task record.
+        outputs: the records to write.
+        fix_rejected: returns replacement outputs if these are permanently rejected.
+        ended: called with None once everything is committed, or with the error if it never will be. The error
+            is TaskLost if another worker holds one of the tasks.
+    """
+
+    tasks: dict[int, Runs]
+    newest_term: dict[int, int]
+    outputs: Sequence[Output]
+    fix_rejected: Callable[[RaftlogError], Awaitable[Sequence[Output]]]
+    ended: Callable[[RaftlogError | None], None]
+
+    @property
+    def size(self) -> int:
+        """The total size of the output values, in bytes."""
+        return sum(len(each.value or b"") for each in self.outputs)
+
+
+class TransactionalFinisher:
+    """Finishes tasks in consecutive transactions. Each transaction includes the tasks that were added while
+    the previous one ran.
+
+    Args:
+        cluster: the cluster client.
+        owner: the worker that holds the tasks.
+        name: the transactional id.
+        topics: creates dead-letter topics.
+    """
+
+    def __init__(self, cluster: ClusterClient, owner: TaskOwner, name: str, topics: DeadLetterTopics) -> None:
+        self.topics = topics
+        self._cluster = cluster
+        self._owner = owner
+        self._name = name
+        self._producer: Producer | None = None
+        self._waiting_completions: list[TaskCompletion] = []
+        self._run_task: asyncio.Task[None] | None = None
+        self._is_stopped = False
+
+    def add(self, written: TaskCompletion) -> None:
+        """Queue tasks and their outputs for the next transaction."""
+        self._waiting_completions.append(written)
+        self._start()
+
+    def _start(self) -> None:
+        if self._run_task is None or self._run_task.done():
+            self._run_task = None if self._is_stopped else self._cluster.spawn(self._run())
+            if self._run_task is not None:
+                self._cluster.restart_if_cancelled(self._run_task, self._start)
+
+    async def flush(self) -> None:
+        """Wait until everything added so far is committed or rejected."""
+        while self._run_task is not None:
+            await asyncio.wait([self._run_task])
+
+    async def close(self) -> None:
+        """Close the transactional producer."""
+        producer, self._producer = self._producer, None
+        if producer is not None:
+            with suppress(RaftlogError):  # either no transaction is open, or it will time out
+                await producer.close(_CLOSE_TIMEOUT_S)
+
+    async def finish(self) -> None:
+        """Wait until everything added so far is committed or rejected, then close the producer."""
+        await self.flush()
+        await self.close()
+
+    async def stop(self) -> None:
+        """Shut down immediately, abandoning anything that is not committed yet."""
+        self._is_stopped = True
+        if self._run_task is not None:
+            self._run_task.cancel()
+        await self.close()
+
+    async def _run(self) -> None:
+        failures = 0
+        try:
+            while self._waiting_completions:
+                batch = self._next_batch()
+                try:
+                    await self._write(batch)
+                # Keep the batch. Unless the cancellation came from stop() or from closing the client, _start
+                # runs this coroutine again, which then writes the batch.
+                except asyncio.CancelledError:
+                    self._waiting_completions = batch + self._waiting_completions
+                    raise
+                except RaftlogError as error:
+                    self._waiting_completions = batch + self._waiting_completions
+                    if error.fatal:
+                        await self.close()
+                    elif not (error.retriable or error.abortable):
+                        self._give_up(error)
+                        return
+                    failures += 1
+                    log.info(
+                        "queue %s: retrying the transaction that finishes tasks: %s", self._owner.group, error
+                    )
+                    await asyncio.sleep(BACKOFF.delay(failures, self._cluster.runtime.random))
+                else:
+                    failures = 0
+        finally:
+            self._run_task = None
+
+    def _give_up(self, error: RaftlogError) -> None:
+        waiting, self._waiting_completions = self._waiting_completions, []
+        for each in waiting:
+            each.ended(error)
+
+    def _next_batch(self) -> list[TaskCompletion]:
+        size = count = 0
+        for each in self._waiting_completions:
+            if count and (size + each.size > _BYTES_MAX or count >= _TASKS_MAX):
+                break
+            size, count = size + each.size, count + 1
+        batch, self._waiting_completions = (
+            self._waiting_completions[:count],
+            self._waiting_completions[count:],
+        )
+        return batch
+
+    async def _write(self, batch: list[TaskCompletion]) -> None:
+        """Finish the tasks of this batch and write their output records, in one transaction.
+
+        Tasks that this worker no longer holds are left out. Output records that the brokers reject
+        permanently are replaced, by calling ``fix_rejected``.
+        """
+        producer = self._producer
+        if producer is None:
+            config = ProducerConfig(
+                transactional_id=self._name, transaction_timeout_ms=TRANSACTION_TIMEOUT_MS
+            )
+            producer = self._producer = Producer(self._cluster, config)
+            producer._core.has_owner = True
+        while batch:
+            txn = producer.transaction()
+            refused: tuple[TaskCompletion, RaftlogError] | None = None
+            try:
+                async with txn:
+                    refused = await _send(producer, batch)
+                    if refused is None:
+                        finishing = producer._manager.finish(self._owner, _merge_tasks(batch), _noop)
+                        await asyncio.wait([finishing])
+                    else:
+                        await txn.abort()
+            except CommitInDoubt:
+                await wait_for_outcome(txn, self._owner.group)
+            except RaftlogError as error:
+                lost = _find_lost_tasks(error)
+                if lost is None:
+                    raise
+                batch[:] = _drop_lost(batch, lost)
+                continue
+            if refused is None:
+                for each in batch:
+                    each.ended(None)
+                return
+            written, reason = refused
+            written.outputs = await written.fix_rejected(reason)
+
+
+async def wait_for_outcome(txn: Transaction, group: str) -> None:
+    """Retry the commit until the outcome of the transaction is known."""
+    while True:
+        try:
+            await txn.commit()
+        except CommitInDoubt as error:
+            log.warning("queue %s: %s", group, error)
+        else:
+            return
+
+
+async def _send(
+    producer: Producer, batch: list[TaskCompletion]
+) -> tuple[TaskCompletion, RaftlogError] | None:
+    """Send all output records (results and dead letters) in the open transaction.
+
+    If one is permanently rejected, stop and return the batch entry that it belongs to, together with the
+    error.
+    """
+    for each in batch:
+        try:
+            for output in each.outputs:
+                assert output.topic is not None, "every output of a queue must have a topic"
+                await producer.send(
+                    output.topic,
+                    output.value,
+                    output.key,
+                    output.headers,
+                    output.partition,
+                    output.timestamp_ms,
+                )
+        except RaftlogError as error:
+            if error.retriable or error.abortable or error.fatal or isinstance(error, PermissionDenied):
+                raise
+            return each, error
+    return None
+
+
+def _merge_tasks(batch: Iterable[TaskCompletion]) -> dict[int, FinishedTasks]:
+    tasks: dict[int, Runs] = {}
+    newest: dict[int, tuple[int, int]] = {}
+    for each in batch:
+        for partition, offsets in each.tasks.items():
+            tasks.setdefault(partition, Runs()).update(offsets)
+            last = offsets.end - 1, each.newest_term[partition]
+            newest[partition] = max(newest.get(partition, last), last)
+    return {each: FinishedTasks(offsets.packed(), newest[each][1]) for each, offsets in tasks.items()}
+
+
+def _find_lost_tasks(error: BaseException | None) -> tuple[int, Runs] | None:
+    """If a TaskLost error caused ``error``, return the partition and offsets of the lost tasks.
+
+    Return None for any other cause.
+    """
+    while error is not None:
+        if isinstance(error, TaskLost) and "partition" in error.details:
+            return error.details["partition"], Runs.unpack(error.details["offsets"])
+        error = error.__cause__
+    return None
+
+
+def _drop_lost(batch: list[TaskCompletion], lost: tuple[int, Runs]) -> list[TaskCompletion]:
+    """Remove from a transaction's batch the completions that include a task which this worker no longer
+    holds.
+
+    Each removed completion fails with TaskLost. Return the remaining ones.
+    """
+    partition, tasks = lost
+    left = []
+    for each in batch:
+        if each.tasks.get(partition, Runs()).common(tasks):
+            each.ended(
+                TaskLost(f"a task of partition {partition} is no longer held by this worker", offsets=[])
+            )
+        else:
+            left.append(each)
+    return left
+
+
+def _noop(*_: Any) -> None:
+    """Do nothing. Used where a callback is required but not needed."""

@@ -1,0 +1,527 @@
+"""Stores task results and looks them up from any process.
+
+Results are kept for a day in the topic ``<queue>.results``, in the partition with the same number as the
+task's. A process reads each partition once for all its lookups, starting shortly before the timestamp of the
+oldest requested task. No record is written for a task that ends without a result. A lookup concludes that
+there is no result once the task is finished and all results written until then have been read. If the task
+may have ended so long ago that retention could have deleted a result, the lookup reports an expiry instead.
+
+All groups of a topic share the result topic, and use the same key for the same task. A header says to which
+group and to which life of its queue a result belongs. The topic is therefore not compacted, unless release
+1.0 has created it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient, partition_of
+from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.consumer.aio_consumer import Consumer
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.client.work.dead_letters import exists, replication_factor_like
+from raftlog.client.work.work import Output
+from raftlog.config import DAY_MS, ConsumerConfig
+from raftlog.errors import OffsetOutOfRange, RaftlogError, TaskCancelled, TaskFailed, UnknownTask
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.net.rpc_queues import FINISHED, NO_LIFE, TaskRow
+from raftlog.queues.task import TaskId
+from raftlog.record.codec import decode_batch
+from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
+from raftlog.record.task_records import (
+    CANCELLED,
+    DONE,
+    FAILED,
+    QUEUE_HEADER,
+    REASON_HEADER,
+    RESULTS_SUFFIX,
+    STATE_HEADER,
+    TOPIC_HEADER,
+    result_key,
+    result_label,
+)
+from raftlog.record.types import Record, TopicPartition
+from raftlog.util.names import name_with_suffix
+
+EXPIRED: Final = b"expired"
+"""The state of a task that ended long enough ago that retention may have deleted its result."""
+UNKNOWN: Final = b"unknown"
+"""The state of a finished task that has no result, although it may have failed."""
+_CLOCK_SKEW_MARGINS_MS: Final = 5_000, 300_000, 2**63
+"""How far before a task's timestamp to start searching for its result, to allow for clock skew. If the result
+is not found with one margin, the next is tried.
+"""
+_CACHED_BYTES_MAX: Final = 32 << 20
+_CACHED_OFFSETS_MAX: Final = 100_000
+"""Maximum number of result offsets that a reader caches per partition."""
+_PREFETCH_BYTES: Final = 4 << 20
+_STATE_POLL_FIRST_S: Final = 0.1
+_STATE_POLL_MAX_S: Final = 2.0
+_STATE_POLL_WAIT_FRACTION: Final = 0.1
+"""Slows down polling during a long wait for a result. The interval between polls of the task's state is this
+fraction of the time waited so far.
+"""
+_POLL_S: Final = 0.1
+_POLL_S_MAX: Final = 0.5
+"""The longest poll timeout of the consumer that reads task results. The timeout grows to this value while no
+caller asks for a new result.
+"""
+
+
+class QueueScope(NamedTuple):
+    """The queue that an outcome belongs to: a group, and the life of its queue in the task's partition."""
+
+    group: str
+    life: int
+    label: bytes
+    """The value of the header that marks a result as belonging to this queue."""
+
+    @classmethod
+    def of(cls, group: str, life: int) -> QueueScope:
+        """Return the scope of this group and life."""
+        return cls(group, life, result_label(group, life))
+
+
+class Result(NamedTuple):
+    """The outcome of a task: its final state, its result value, and the reason if it failed."""
+
+    state: bytes
+    value: bytes | None
+    reason: str
+
+    def get(self) -> bytes | None:
+        """Return the result value.
+
+        Raises:
+            TaskFailed, TaskCancelled, UnknownTask: the task failed, was cancelled, or has no known outcome.
+        """
+        if self.state == FAILED:
+            raise TaskFailed(f"the task failed permanently: {self.reason}", reason=self.reason)
+        if self.state == CANCELLED:
+            raise TaskCancelled("the task was cancelled")
+        if self.state == EXPIRED:
+            raise UnknownTask(
+                "cannot return the task's result: the task has ended, but its result has expired",
+                hint="increase retention_ms of the queue's result topic",
+            )
+        if self.state == UNKNOWN:
+            raise UnknownTask(
+                f"cannot return the task's result: the task has ended, but {self.reason}", hint=""
+            )
+        return self.value
+
+
+class ResultTopic:
+    """The topic that stores the results of one queue.
+
+    Args:
+        cluster: the cluster client.
+        topic: the topic that holds the queue's tasks.
+    """
+
+    def __init__(self, cluster: ClusterClient, topic: TopicView) -> None:
+        self.name: Final = name_with_suffix(topic.name, RESULTS_SUFFIX)
+        self._cluster = cluster
+        self._topic = topic
+        self._view: TopicView | None = None
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the result topic is already known to exist."""
+        return self._view is not None
+
+    async def exists(self) -> bool:
+        """Return whether the result topic exists."""
+        return self.is_known or await exists(self._cluster, self.name)
+
+    async def create(self) -> None:
+        """Create the result topic if it does not exist."""
+        if self.is_known:
+            return
+        if not await exists(self._cluster, self.name):
+            config = {
+                "retention_ms": DAY_MS,
+                "message_timestamp_type": "LogAppendTime",
+            }
+            count = len(self._topic.partitions)
+            replicas = await replication_factor_like(self._cluster, [self._topic.name])
+            await Admin(self._cluster).create_topic(self.name, count, replicas, config, True, CALL_TIMEOUT_S)
+        self._view = await self._cluster.topic(self.name, timeout=CALL_TIMEOUT_S)
+
+    def forget(self) -> None:
+        """Forget that the topic exists, because it was deleted. The next :meth:`create` looks it up again."""
+        self._view = None
+
+    def partition_of(self, task: TaskId) -> int:
+        """Return the partition of the result topic that holds this task's result."""
+        assert self._view is not None, "create() must be called first"
+        return task.partition % len(self._view.partitions)
+
+    async def has_moved(self, task: TaskId, partition: int) -> bool:
+        """Return whether the task's result now belongs in a different partition, because partitions were
+        added.
+        """
+        if partition != task.partition:
+            await self._cluster.metadata([self.name], timeout=CALL_TIMEOUT_S)
+        await self.create()
+        return self.partition_of(task) != partition
+
+    def output(
+        self, task: TaskId, scope: QueueScope, state: bytes, value: bytes | None, reason: str = ""
+    ) -> Output:
+        """Build the record that stores a task's result. :meth:`create` must have been called first."""
+        headers = [(STATE_HEADER, state), (TOPIC_HEADER, self._topic.topic_id)]
+        if scope.life != NO_LIFE:
+            headers.append((QUEUE_HEADER, scope.label))
+        if reason:
+            headers.append((REASON_HEADER, reason.encode(errors="backslashreplace")))
+        # A None value would be a tombstone and delete the result.
+        return Output(value or b"", key_of(task), self.name, tuple(headers), self.partition_of(task))
+
+    def read(self, record: Record, scope: QueueScope) -> Result | None:
+        """Parse a result record. Return None if it says nothing about the task's outcome in this queue.
+
+        The state is UNKNOWN if the record belongs to another queue, but may have taken the place of this
+        queue's result.
+        """
+        headers = dict(record.headers)
+        if headers.get(TOPIC_HEADER) != self._topic.topic_id:  # a deleted task topic had the same name
+            return None
+        label = headers.get(QUEUE_HEADER)
+        if label is None or label != scope.label:
+            if record.timestamp_ms < scope.life:
+                return None
+            if label is not None and label.partition(b":")[2] != scope.group.encode():
+                return self._hidden_by_compaction()
+            if label is not None and scope.life != NO_LIFE:
+                return Result(UNKNOWN, None, "its worker received it before the queue was reset or deleted")
+        reason = (headers.get(REASON_HEADER) or b"").decode(errors="replace")
+        return Result(headers.get(STATE_HEADER) or DONE, record.value, reason)
+
+    def _hidden_by_compaction(self) -> Result | None:
+        if self._view is None or "compact" not in self._view.config.get("cleanup_policy", ""):
+            return None
+        reason = (
+            f"compaction of topic {self.name!r} may have replaced its result with that of another group; "
+            "set the topic's cleanup_policy to 'delete'"
+        )
+        return Result(UNKNOWN, None, reason)
+
+
+def key_of(task: TaskId) -> bytes:
+    """Return the record key under which a task's result is stored."""
+    return result_key(task.partition, task.offset)
+
+
+class _Reader:
+    """Reads one queue's results from one partition of the result topic, while any caller is waiting."""
+
+    def __init__(self, cluster: ClusterClient, topic: ResultTopic, partition: int, scope: QueueScope) -> None:
+        self._scope = scope
+        self._cluster = cluster
+        self._topic = topic
+        self._topic_partition = TopicPartition(topic.name, partition)
+        config = ConsumerConfig(assign=(self._topic_partition,), prefetch_bytes=_PREFETCH_BYTES)
+        self._consumer = Consumer(cluster, (), config)
+        self._cache: OrderedDict[bytes, Result] = OrderedDict()
+        self._bytes = 0
+        self._offsets: OrderedDict[bytes, int] = OrderedDict()
+        """The offset of each result by key, including results that were evicted from memory."""
+        self.fallbacks: OrderedDict[bytes, Result] = OrderedDict()
+        """The UNKNOWN outcome, by key, that applies if a finished task turns out to have no result."""
+        self._earliest_read_ms: int | None = None
+        """The earliest timestamp from which this reader reads the result topic. To find an older result, it
+        has to seek back.
+        """
+        self._seek_to_ms: int | None = None
+        """The timestamp to seek to before the next poll, or None if no seek is pending."""
+        self._position = -1
+        """The read position. All results between the last seek and this offset have been processed."""
+        self._offset_waiters: list[tuple[int, asyncio.Future[None]]] = []
+        """Pairs of an offset and a future that completes once the reader has reached that offset."""
+        self._waiters_by_key: dict[bytes, list[asyncio.Future[Result]]] = {}
+        self._run_task: asyncio.Task[None] | None = None
+        self._poll_s = _POLL_S
+        self._has_evicted_offsets = False
+
+    def find(self, task: TaskId) -> asyncio.Future[Result]:
+        """Return a future for the task's result."""
+        found: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        key, self._poll_s = key_of(task), _POLL_S
+        if key in self._cache:
+            found.set_result(self._cache[key])
+        elif key in self._offsets:
+            self._cluster.spawn(self._fetch(self._offsets[key], found))
+        else:
+            self._waiters_by_key.setdefault(key, []).append(found)
+            self._read_results_from(task.time_ms - _CLOCK_SKEW_MARGINS_MS[0])
+        return found
+
+    def _read_results_from(self, begin_ms: int, *, again: bool = False) -> None:
+        """Make sure that all task results from timestamp ``begin_ms`` on will be read, and start reading if
+        necessary.
+
+        The consumer seeks back if ``begin_ms`` is earlier than any timestamp that it has started from before.
+        ``again`` forces the seek.
+        """
+        begin_ms = max(begin_ms, 0)
+        if again or self._earliest_read_ms is None or begin_ms < self._earliest_read_ms:
+            self._seek_to_ms = begin_ms if self._seek_to_ms is None else min(begin_ms, self._seek_to_ms)
+            self._earliest_read_ms = (
+                begin_ms if self._earliest_read_ms is None else min(begin_ms, self._earliest_read_ms)
+            )
+        if self._run_task is None:
+            self._run_task = self._cluster.spawn(self._read())
+
+    async def _fetch(self, offset: int, found: asyncio.Future[Result]) -> None:
+        """Reread a result that was evicted from memory, and complete ``found`` with it."""
+        result, frames = Result(EXPIRED, None, ""), memoryview(b"")
+        try:
+            with suppress(OffsetOutOfRange):
+                frames, _ = await OffsetFinder(self._cluster).read_at(await self._view(), offset, 1)
+            for header, at in iter_frames(frames):
+                if header.kind == FrameKind.BATCH:
+                    batch = frames[at + FRAME_HEADER_BYTES : at + header.length]
+                    for record in decode_batch(batch, *self._topic_partition):
+                        if record.offset == offset:
+                            result = self._topic.read(record, self._scope) or result
+        except RaftlogError as error:
+            if not found.done():
+                found.set_exception(error)
+        else:
+            if not found.done():
+                found.set_result(result)
+
+    async def _view(self) -> PartitionView:
+        topic = await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)
+        return partition_of(topic, self._topic_partition.partition)
+
+    async def _read(self) -> None:
+        try:
+            while self._waiters_by_key:
+                begin, self._seek_to_ms = self._seek_to_ms, None
+                if begin is not None:
+                    self._position = -1
+                    await self._consumer.seek_to_time(begin, self._topic_partition)
+                poll_s, self._poll_s = self._poll_s, min(1.1 * self._poll_s, _POLL_S_MAX)
+                for record in await self._consumer.poll(poll_s):
+                    self._cache_result(record)
+                self._position = await self._consumer.position(self._topic_partition)
+                self._wake_offset_waiters()
+                for key in [
+                    key for key, futures in self._waiters_by_key.items() if all(map(_is_done, futures))
+                ]:
+                    del self._waiters_by_key[key]
+        except RaftlogError as error:
+            waiting, self._waiters_by_key = self._waiters_by_key, {}
+            for futures in waiting.values():
+                for each in futures:
+                    if not each.done():
+                        each.set_exception(error)
+        finally:
+            self._run_task = None
+
+    def _wake_offset_waiters(self) -> None:
+        """Complete the futures that are waiting for an offset that the reader has now reached."""
+        if self._seek_to_ms is None and self._offset_waiters:
+            offset_waiters, self._offset_waiters = self._offset_waiters, []
+            for end, passed in offset_waiters:
+                if end > self._position:
+                    self._offset_waiters.append((end, passed))
+                elif not passed.done():
+                    passed.set_result(None)
+
+    async def search(self, task: TaskId, found: asyncio.Future[Result]) -> None:
+        """Search for the result of a finished task, until it is found or is certain not to exist."""
+        await self._read_to_end(found)
+        for margin_ms in _CLOCK_SKEW_MARGINS_MS:
+            again, self._has_evicted_offsets = self._has_evicted_offsets, False
+            if found.done() or (not again and self._earliest_read_ms == 0):
+                return
+            self._read_results_from(task.time_ms - margin_ms, again=again)
+            await self._read_to_end(found)
+
+    async def may_have_expired(self, ended_after_ms: int) -> bool:
+        """Return whether retention may have deleted the result of a task that ended after this time."""
+        config = (await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)).config
+        # A retention above the default proves nothing, because it may have been raised after the deletion.
+        retention_ms = config.get("retention_ms")
+        kept_ms = retention_ms if retention_ms is not None and 0 <= retention_ms < DAY_MS else DAY_MS
+        is_recent = self._cluster.runtime.wall_ms() - ended_after_ms <= kept_ms
+        if is_recent and config.get("retention_bytes") in (None, -1):
+            return False
+        finder, view = OffsetFinder(self._cluster), await self._view()
+        # Records are deleted in order, so the result would still exist if an older record does.
+        first_newer = await finder.find(view, max(ended_after_ms - _CLOCK_SKEW_MARGINS_MS[1], 0))
+        start = await finder.find(view, OFFSET_EARLIEST)
+        return start > 0 and first_newer <= start
+
+    async def _read_to_end(self, found: asyncio.Future[Result]) -> None:
+        """Wait until ``found`` completes, or all results currently in the partition have been read.
+
+        If a worker was killed while writing results, later results cannot be read until its transaction times
+        out.
+        """
+        end = await OffsetFinder(self._cluster, READ_UNCOMMITTED).find(await self._view(), OFFSET_LATEST)
+        passed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._poll_s = _POLL_S
+        self._offset_waiters.append((end, passed))
+        self._wake_offset_waiters()
+        either: list[asyncio.Future[Any]] = [found, passed]
+        try:
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            passed.cancel()
+
+    def _cache_result(self, record: Record) -> None:
+        result = self._topic.read(record, self._scope)
+        if result is None or record.key is None:
+            return
+        if result.state == UNKNOWN:
+            self.fallbacks[record.key] = result
+            if len(self.fallbacks) > _CACHED_OFFSETS_MAX:
+                self.fallbacks.popitem(last=False)
+            return
+        earlier = self._cache.pop(record.key, None)
+        if earlier is not None:
+            self._bytes -= _size_of(earlier)
+        self._bytes += _size_of(result)
+        self._cache[record.key] = result
+        while self._bytes > _CACHED_BYTES_MAX:
+            _, oldest = self._cache.popitem(last=False)
+            self._bytes -= _size_of(oldest)
+        self._offsets[record.key] = record.offset
+        if len(self._offsets) > _CACHED_OFFSETS_MAX:
+            self._offsets.popitem(last=False)
+            self._has_evicted_offsets = True
+        for each in self._waiters_by_key.pop(record.key, ()):
+            if not each.done():
+                each.set_result(result)
+
+    async def close(self) -> None:
+        if self._run_task is not None:
+            self._run_task.cancel()
+        await self._consumer.close()
+
+
+class Results:
+    """Looks up the results of one queue's tasks.
+
+    Args:
+        cluster: the cluster client.
+        topic: the result topic.
+        state_of: queries the state of a task, and the queue that it currently belongs to.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        topic: ResultTopic,
+        state_of: Callable[[TaskId], Awaitable[tuple[TaskRow, QueueScope]]],
+    ) -> None:
+        self._cluster = cluster
+        self._topic = topic
+        self._state_of = state_of
+        self._readers: dict[tuple[int, QueueScope], _Reader] = {}
+        self._queries_state_first = False
+        """True if the most recently looked-up task ended without a result.
+
+        The next task may have no result either. Its state is therefore queried immediately, without first
+        waiting for a result record.
+        """
+
+    async def get(
+        self, task: TaskId, scope: QueueScope, *, ended: TaskRow | None = None, deadline: float = math.inf
+    ) -> Result | None:
+        """Wait for the task to end, and return its outcome. Return None if ``scope`` is outdated.
+
+        Args:
+            ended: the task's state, if the task is known to have finished.
+            deadline: when to check the task's state for the last time, by the event loop's clock.
+
+        Raises:
+            UnknownTask: there is no such task.
+            TimeoutError: the task was unfinished at the deadline.
+        """
+        await self._topic.create()
+        partition = self._topic.partition_of(task)
+        reader = self._readers.get((partition, scope))
+        if reader is None:
+            reader = self._readers[partition, scope] = _Reader(self._cluster, self._topic, partition, scope)
+        found = reader.find(task)
+        if found.done():
+            self._queries_state_first = False
+            return found.result()
+        clock = asyncio.get_running_loop().time
+        pause, began = 0.0 if self._queries_state_first or ended else _STATE_POLL_FIRST_S, clock()
+        open_at_ms = task.time_ms
+        try:
+            while not await _completes_within(found, max(min(pause, deadline - clock()), 0.0)):
+                asked_at_ms = self._cluster.runtime.wall_ms()
+                row, current = (ended, scope) if ended else await self._state_of(task)
+                if current != scope:
+                    return None
+                if row.state == FINISHED:
+                    await reader.search(task, found)
+                    if not found.done() and await self._topic.has_moved(task, partition):
+                        return await self.get(task, scope, ended=row)
+                    if not found.done():
+                        self._queries_state_first = True
+                        if await reader.may_have_expired(max(open_at_ms, row.ended_after_ms)):
+                            return Result(EXPIRED, None, "")
+                        return reader.fallbacks.get(key_of(task)) or outcome_without_result(row)
+                    break
+                if clock() >= deadline and not found.done():
+                    raise TimeoutError
+                open_at_ms = asked_at_ms
+                pause = min(
+                    max(2 * pause, _STATE_POLL_FIRST_S),
+                    max(_STATE_POLL_MAX_S, _STATE_POLL_WAIT_FRACTION * (clock() - began)),
+                )
+            self._queries_state_first = False
+            return found.result()
+        finally:
+            found.cancel()
+
+    async def close(self) -> None:
+        """Stop reading."""
+        readers, self._readers = self._readers, {}
+        for reader in readers.values():
+            await reader.close()
+
+
+def outcome_without_result(row: TaskRow) -> Result:
+    """Return the outcome of a finished task for which no result was written."""
+    if row.is_recorded:
+        return Result(DONE, None, "")
+    return Result(
+        UNKNOWN,
+        None,
+        'its outcome was not recorded, because of results="none", or because the queue has skipped it after '
+        "a reset or the removal of its record",
+    )
+
+
+async def _completes_within(future: asyncio.Future[Any], seconds: float) -> bool:
+    await asyncio.wait([future], timeout=seconds)
+    return future.done()
+
+
+def _is_done(future: asyncio.Future[Any]) -> bool:
+    return future.done()
+
+
+def _size_of(result: Result) -> int:
+    return len(result.value or b"") + 200
+
+
+def unknown_task(task: TaskId, topic: str) -> UnknownTask:
+    """Build the error for an id that does not match any task."""
+    return UnknownTask(f"task {str(task)!r} does not exist in topic {topic!r}, or has been deleted")

@@ -1,0 +1,382 @@
+"""Tracks the tasks that ``queue.work`` is running, decides whether another may start, and settles each one.
+
+Each thread (``sync_work``) or asyncio task (``aio_work``) iterates over the queue and processes one task
+at a time. Prefetched tasks therefore stay with the worker, which can release them when appropriate.
+
+If a task crashes its process, every task running alongside it loses an attempt too, and they would be
+redelivered together. A task that has lost several workers therefore runs alone: all iterators end, and
+restart after that task has finished.
+
+Python cannot end a thread. If a function is still running after its task has exceeded the time limit, its
+thread is therefore *abandoned* and replaced. An abandoned thread exits if the function ever returns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final, TypeAlias
+from weakref import WeakKeyDictionary
+
+from raftlog.client.cluster.waiting import Call, Waiters
+from raftlog.client.consumer.offsets import check_count, check_timeout
+from raftlog.client.work.dead_letters import format_error
+from raftlog.client.work.retry_later import RetryLater
+from raftlog.client.work.runner import Raised, await_guarded, call_guarded, release_frames
+from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout
+from raftlog.queues.core import QueueCore
+from raftlog.queues.receiver import TaskReceiver
+from raftlog.queues.task import ACTIVE, Task
+from raftlog.util.units import Span, seconds_of
+
+log = logging.getLogger("raftlog.client")
+
+THREADS: Final = 8
+THREADS_MAX: Final = 10_000
+STOP_S: Final = 25.0
+"""Default stop timeout, chosen to fit within the 30 s termination grace period of Kubernetes pods."""
+FLUSH_GRACE_S: Final = 2.0
+"""Extra time after the stop timeout for the brokers to commit the last task outcomes."""
+INTERRUPT_GRACE_S: Final = 1.0
+"""Time allowed for committing the last task outcomes after an interrupt, and for cancelled coroutines to
+clean up.
+"""
+RUN_ALONE_AFTER_LOST_WORKERS: Final = 2
+"""A task runs alone, with no other task in the process, once it has lost this many workers."""
+ABANDONED_MAX: Final = 32
+"""``work`` raises an error once more than this many abandoned threads are hanging, or four times the number
+of its threads if that is higher.
+"""
+RUN_ALONE_WAIT_S: Final = 60.0
+"""A task that is suspected of crashing workers runs alone in its process. It waits at most this long for the
+other running tasks to finish.
+"""
+LOST_CHECK_INTERVAL_S: Final = 0.5
+"""How often to check whether a running task was cancelled or taken away from this worker."""
+
+Function: TypeAlias = Callable[[Task], Any]
+FailureHandler: TypeAlias = Callable[[Task, Any], None]
+
+
+def check_work(fn: object, threads: int, stop_timeout: Span | None) -> float | None:
+    """Validate the arguments of ``queue.work``, and return the stop timeout in seconds.
+
+    Raises:
+        ConfigError: an argument is invalid. For example, ``fn`` would fail for every task.
+    """
+    if not callable(fn):
+        raise ConfigError(f"fn must be callable, got {fn!r}")
+    name = getattr(fn, "__qualname__", fn)
+    if inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn):
+        raise ConfigError(
+            f"{name} must not be a generator function, because calling it would not run its body"
+        )
+    try:
+        with suppress(ValueError):  # some callables have no inspectable signature
+            inspect.signature(fn, follow_wrapped=False).bind(None)
+    except TypeError as error:
+        raise ConfigError(f"{name} must take one argument, the task: {error}") from None
+    if check_count(threads, "threads") > THREADS_MAX:
+        raise ConfigError(f"threads must be at most {THREADS_MAX}, got {threads}")
+    seconds = None if stop_timeout is None else seconds_of(stop_timeout, "stop_timeout")
+    if (check_timeout(seconds, "stop_timeout") or 0) < 0:
+        raise ConfigError(f"stop_timeout must not be negative, got {stop_timeout}")
+    return seconds
+
+
+class RunningTasks:
+    """The state shared by all threads or asyncio tasks of one ``queue.work`` call.
+
+    Args:
+        core: the queue.
+        call_soon: schedules a callback on the queue's event loop.
+        changed: woken when the queue is stopped. This object also wakes it when a task ends while another
+            thread may be waiting for that.
+        failed: settles a task whose function raised. By default the task is handled as in ``with task``.
+    """
+
+    def __init__(
+        self,
+        core: QueueCore,
+        call_soon: Callable[..., object],
+        changed: Waiters,
+        failed: FailureHandler | None,
+    ) -> None:
+        self.receivers: set[TaskReceiver] = set()
+        """One TaskReceiver for each thread or asyncio task that is currently iterating over the queue."""
+        self.has_paused = False
+        """True if task processing has been paused at least once so that one task could run alone."""
+        self._core = core
+        self._call_soon = call_soon
+        self._changed = changed
+        self._failed: FailureHandler = failed or _raised
+        self._lock = threading.Lock()
+        self._tasks: set[Task] = set()
+        self._task_running_alone: Task | None = None
+        self._abandoned: set[Task] = set()
+        """The tasks whose threads were replaced, until their functions return."""
+        self._first_seen: WeakKeyDictionary[Task, float] = WeakKeyDictionary()
+
+    # -- tasks that hang -------------------------------------------------------------------------------------
+
+    def supervise(self, replace: Callable[[], None]) -> None:
+        """Check for lost tasks periodically until the queue is stopped, and call ``replace`` for each thread
+        that is abandoned. Runs on the queue's event loop.
+        """
+        if self._core.is_stopped:
+            return
+        loop, limit = asyncio.get_running_loop(), self._core.context.config.time_limit
+        with self._lock:
+            tasks = list(self._tasks)
+        for task in tasks:
+            running_s = loop.time() - self._first_seen.setdefault(task, loop.time())
+            if not task.is_lost:
+                continue
+            # The margin leaves time to cancel an ``async`` function, whose thread is then free again.
+            is_overdue = limit is not None and running_s >= limit + LOST_CHECK_INTERVAL_S
+            with self._lock:
+                is_abandoned = is_overdue and task in self._tasks
+                if is_abandoned:
+                    self._tasks.remove(task)
+                    self._abandoned.add(task)
+                if task is self._task_running_alone:
+                    self._task_running_alone = None
+            self._changed.wake()
+            if is_abandoned:
+                log.warning("%r is still running after its time limit, so its thread is replaced", task)
+                self._core.context.counts.note_failure("a task has exceeded time_limit")
+                replace()
+        loop.call_later(LOST_CHECK_INTERVAL_S, self.supervise, replace)
+
+    def too_many_abandoned(self, threads: int) -> RaftlogError | None:
+        """Return an error if so many abandoned threads are hanging that the process should be restarted."""
+        if len(self._abandoned) <= max(ABANDONED_MAX, 4 * threads):
+            return None
+        return RaftlogError(
+            f"the worker of queue {self._core.context.topic!r} has stopped, because {len(self._abandoned)} "
+            "calls of its function have exceeded time_limit and have not returned",
+            hint="restart the process, and set timeouts on whatever the function waits for",
+        )
+
+    # -- conditions to wait for ------------------------------------------------------------------------------
+
+    def when(self, condition: Callable[[], bool], callback: Call) -> Call:
+        """Register ``callback`` to be called when the condition ``condition`` may have become true, and
+        return a function that unregisters it. See :data:`~raftlog.client.cluster.waiting.Register`.
+        """
+        unregister = self._changed.add(callback)
+        if condition():
+            self._changed.wake()
+        return unregister
+
+    def is_stopped(self) -> bool:
+        """Return whether the queue is stopped."""
+        return self._core.is_stopped
+
+    def may_start_tasks(self) -> bool:
+        """Return whether a thread can stop waiting for its turn to take tasks.
+
+        Threads wait while a task that may crash the process runs alone. The wait also ends when the queue is
+        stopped.
+        """
+        return self._task_running_alone is None or self._core.is_stopped
+
+    def is_alone(self, task: Task) -> bool:
+        """Return whether a task that must run alone can stop waiting for the other tasks.
+
+        The wait ends when no other task is running, when the task is lost, or when the queue is stopped.
+        """
+        return len(self._tasks) <= 1 or task.is_lost or self._core.is_stopped
+
+    def is_empty(self) -> bool:
+        """Return whether no tasks are running."""
+        return not self._tasks
+
+    # -- one task --------------------------------------------------------------------------------------------
+
+    def admit(self, task: Task) -> bool:
+        """Register a task as running until :meth:`leave` is called. If it may not start now, release it and
+        return False.
+        """
+        with self._lock:
+            is_admitted = self._task_running_alone is None and not self._core.is_stopped
+            if is_admitted:
+                self._tasks.add(task)
+                if task._lost_workers >= RUN_ALONE_AFTER_LOST_WORKERS:
+                    self._task_running_alone = task
+                    self.has_paused = True
+                    self._call_soon(_end_iterators, list(self.receivers))
+        if not is_admitted:
+            _release(task)
+        return is_admitted
+
+    def must_run_alone(self, task: Task) -> bool:
+        """Return whether this task is suspected of crashing workers, and must therefore run alone.
+
+        Such a task waits until all other tasks have ended and their outcomes are committed.
+        """
+        return task is self._task_running_alone
+
+    def leave(self, task: Task) -> bool:
+        """Unregister a running task. If it was not settled, release it without counting an attempt.
+
+        Return True if the calling thread was abandoned, and must therefore exit.
+        """
+        _release(task)
+        with self._lock:
+            if task in self._abandoned:
+                self._abandoned.remove(task)
+                return True
+            self._tasks.discard(task)
+            has_waiters = self._task_running_alone is not None or self._core.is_stopped
+            if task is self._task_running_alone:
+                self._task_running_alone = None
+        if has_waiters:
+            self._changed.wake()
+        return False
+
+    def call(self, fn: Function, task: Task) -> Awaitable[Any] | None:
+        """Call the function and settle the task. If the function returns an awaitable, return that instead,
+        for the caller to pass to :meth:`watch`.
+        """
+        result = call_guarded(fn, task)
+        if inspect.isawaitable(result):
+            return result
+        self._settle(task, result)
+        return None
+
+    async def watch(self, task: Task, work: Awaitable[Any]) -> None:
+        """Await ``work``, and then report the task's outcome. Cancel ``work`` if this worker no longer holds
+        the task.
+        """
+        awaiting = asyncio.ensure_future(self._await(task, work))
+        try:
+            while not (awaiting.done() or task.is_lost):
+                await asyncio.wait([awaiting], timeout=LOST_CHECK_INTERVAL_S)
+        except asyncio.CancelledError:
+            await _cancel(awaiting)
+            raise
+        await _cancel(awaiting)
+
+    async def _await(self, task: Task, work: Awaitable[Any]) -> None:
+        self._settle(task, await await_guarded(lambda _: work, task))
+
+    def _settle(self, task: Task, result: Any) -> None:
+        if type(result) is Raised:
+            self._on_function_raised(task, result.error)
+            release_frames(result.error)
+            return
+        with suppress(Closed), task:  # if the queue is closed, the task has already been released
+            if result is not None:
+                task.result = result
+
+    def _on_function_raised(self, task: Task, error: BaseException) -> None:
+        """Handle an exception from the task's function.
+
+        A signal that stops the worker often also kills its child processes or the services that it depends
+        on. Once the queue is stopped, a failure therefore does not count against the task.
+        """
+        if task._state not in ACTIVE:
+            log.warning("%r failed, but is no longer held by this worker: %s", task, format_error(error))
+        elif isinstance(error, RetryLater):
+            with suppress(Closed):
+                _raised(task, error)
+        elif self._core.is_stopped:
+            log.warning(
+                "%r failed while its worker was stopping, so the attempt is not counted: %s",
+                task,
+                format_error(error),
+            )
+        else:
+            with suppress(Closed):  # if the queue is closed, the task has already been released
+                self._failed(task, error)
+
+    # -- shutdown --------------------------------------------------------------------------------------------
+
+    def log_started(self, threads: int) -> None:
+        """Log that the queue is open and processing has started."""
+        log.info("queue %s: processing up to %d tasks at a time", self._core.context.topic, threads)
+
+    def log_stopping(self, timeout: float | None) -> None:
+        """Log how many running tasks the shutdown is waiting for."""
+        if self._tasks and timeout != 0:
+            within = "" if timeout is None else f" for up to {timeout:g} s"
+            log.info(
+                "queue %s: stopping, waiting%s for %d tasks",
+                self._core.context.topic,
+                within,
+                len(self._tasks),
+            )
+
+    def cut_off(self, delay: float) -> list[Task]:
+        """Release the tasks that are still running, for redelivery after ``delay`` seconds, and return
+        them.
+        """
+        with self._lock:
+            left = [task for task in self._tasks if task._state in ACTIVE]
+        for task in left:
+            _release(task, delay)
+        if left:
+            log.warning(
+                "queue %s: %d tasks did not finish in time, and will be restarted by other workers",
+                self._core.context.topic,
+                len(left),
+            )
+        return left
+
+
+@contextmanager
+def final_flush(cut_off: list[Task]) -> Iterator[None]:
+    """Wrap the last flush of a stopping queue, and afterwards set ``is_lost`` on the tasks in ``cut_off``.
+
+    These are the tasks that did not finish within the stop timeout, and were released to other workers.
+
+    Setting ``is_lost`` before the flush would keep their release from being sent to the brokers.
+
+    Raises:
+        RequestTimeout: the flush timed out.
+    """
+    try:
+        yield
+    except Closed:  # closing the queue has already flushed it
+        pass
+    except RequestTimeout:
+        raise RequestTimeout(
+            "the queue has stopped, but the brokers have not committed the outcomes of its last tasks in "
+            "time, so other workers may repeat those tasks"
+        ) from None
+    finally:
+        for task in cut_off:
+            task._lose()
+
+
+async def _cancel(awaiting: asyncio.Future[None]) -> None:
+    if awaiting.cancel():
+        await asyncio.wait([awaiting])
+
+
+def _raised(task: Task, error: BaseException) -> None:
+    task._owner.raised(task, error)
+
+
+def _release(task: Task, delay: float = 0.0) -> None:
+    if not task.is_over:
+        with suppress(Closed):  # if the queue is closed, the task has already been released
+            task.release(delay)
+
+
+def _end_iterators(receivers: list[TaskReceiver]) -> None:
+    """Make the task iterators that use these receivers end, and take back their prefetched tasks.
+
+    Runs on the queue's event loop.
+    """
+    for receiver in receivers:
+        receiver.error = Closed("paused while a task runs alone")
+        receiver._worker.cancel_wait(receiver)
+    for receiver in receivers:
+        receiver._worker.put_back(receiver.chunk)
+        receiver.wake()

@@ -1,0 +1,34 @@
+"""Enqueues a schedule's task outside its regular times."""
+
+from __future__ import annotations
+
+from raftlog.client.admin.schedules import ScheduleAdmin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.errors import ConfigError
+from raftlog.net.rpc import OFFSET_LATEST
+from raftlog.queues.browsing import current_topic
+from raftlog.queues.core import PUT_SETTINGS
+from raftlog.queues.encoding import task_id_of
+from raftlog.record.schedule import NAME_HEADER, PARTITION, TIME_HEADER
+
+
+async def run_schedule(cluster: ClusterClient, topic: str, name: str) -> str:
+    """Write the same record as the brokers would, and return its id. See :meth:`raftlog.Log.run_schedule`."""
+    schedule = next(
+        (each for each in await ScheduleAdmin(cluster).describe_schedules(topic) if each.name == name), None
+    )
+    if schedule is None:
+        raise ConfigError(
+            f"topic {topic!r} has no schedule {name!r}",
+            hint="`raftlog schedules list` shows the existing schedules",
+        )
+    if schedule.value is None:
+        # Brokers hide the value from users who may not read the topic. Reading raises for such a user.
+        finder, view = OffsetFinder(cluster), (await current_topic(cluster, topic)).partitions[PARTITION]
+        await finder.read_at(view, await finder.find(view, OFFSET_LATEST), 1)
+    key, now_ms = name.encode(), cluster.runtime.wall_ms()
+    headers = [*schedule.headers, (NAME_HEADER, key), (TIME_HEADER, b"%d" % now_ms)]
+    async with Producer(cluster, PUT_SETTINGS) as producer:
+        return task_id_of(await (await producer.send(topic, schedule.value, key, headers, PARTITION)))

@@ -1,0 +1,460 @@
+"""The blocking handle for a task queue.
+
+Each user thread takes tasks from its own chunk (a short list of prefetched tasks). The I/O thread refills the
+chunks and reports task outcomes to the brokers.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from time import monotonic
+from typing import Any, Generic
+
+from raftlog.client.cluster.io_handle import IoHandle
+from raftlog.client.cluster.process_client import HasProcessClient, ProcessClient
+from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
+from raftlog.client.consumer.offsets import check_count, check_timeout
+from raftlog.client.producer.sync_producer import Producer
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.config import QueueConfig
+from raftlog.errors import Closed
+from raftlog.queues.aio_queue import (
+    MIN_TAKE_TIMEOUT_S,
+    flush_within,
+    inspect_within,
+)
+from raftlog.queues.core import PUT_SETTINGS, QueueCore
+from raftlog.queues.encoding import task_id_of, task_ids_of
+from raftlog.queues.receiver import TaskReceiver
+from raftlog.queues.running import STOP_S, THREADS, check_work
+from raftlog.queues.sync_work import WorkThreads
+from raftlog.queues.task import ACTIVE, Task, TaskDescription, TaskStatus
+from raftlog.queues.worker import Worker
+from raftlog.record.value_types import MaybeNone, ValueT
+from raftlog.util.units import Span
+
+
+@pickled_under_original_path
+class Queue(IoHandle[QueueCore], Generic[ValueT]):
+    """A topic whose records are tasks. Each task is delivered to one worker at a time until it is done.
+
+    Create one with :meth:`raftlog.Log.queue`. A queue is thread-safe, and can be pickled like the Log.
+    """
+
+    def __init__(
+        self, owner: HasProcessClient, client: ProcessClient, topic: str, config: QueueConfig
+    ) -> None:
+        super().__init__("queue", owner, client)
+        self._own(QueueCore(client.cluster, topic, config, self._io.call_soon))
+        self._config = config
+        self._producer: Producer | None = None
+        self._worker: Worker | None = None
+        self._receivers = threading.local()
+        self._changed = Waiters()
+        """Wakes calls of :meth:`work` that are waiting, for example for the queue to be stopped."""
+
+    def __reduce__(self) -> Any:
+        return _queue_of, (self._owner, self._core.context.topic, self._config)
+
+    def put(
+        self,
+        value: Any,
+        key: Any = None,
+        delay: Span | datetime = 0.0,
+        headers: Iterable[tuple[str, bytes | None]] = (),
+        *,
+        priority: int = 0,
+        id: str | None = None,
+    ) -> str:
+        """Add a task. When this call returns, the task has been synced to disk on a majority of the replicas.
+
+        Args:
+            value: bytes, or a value that the queue's ``serde`` can serialise.
+            key: bytes. Tasks with the same key go to the same partition; see the ``order`` setting.
+            delay: how long to wait before the task may start, in seconds or as a duration such as "2h". A
+                ``datetime`` is the earliest start. One without a time zone is deprecated, and means local
+                time. A time in the past and a negative delay both mean now.
+            headers: pairs of (str, bytes or None), or a dict. You can pass on the headers of another task:
+                those that hold its delay, priority and id are left out.
+            priority: an integer from -100 to 100. With ``order="priority"``, higher priorities start first.
+            id: your own id for the task, used for deduplication. If a task with this id is unfinished, or was
+                added within the last day, the call does nothing.
+
+        Returns:
+            The task's id, for use with :meth:`result`, :meth:`status` and :meth:`cancel`.
+
+        Raises:
+            UnknownTopic, InvalidRecord, SerializationError, RecordTooLarge: the task was not added.
+            DeliveryTimeout: the task may or may not have been added. If ``id`` is given, RequestTimeout or
+                ConnectionLost is raised instead.
+        """
+        self._check_open()
+        record = self._core.encoder.record(value, key, delay, headers, priority)
+        if priority:
+            self._check_priority(priority)
+        if id is not None:
+            return self._io.call(self._core.put_once(id, record), keep=True)
+        return task_id_of(self._writer().send(*record).result())
+
+    def put_many(
+        self,
+        values: Iterable[Any],
+        keys: Iterable[Any] | None = None,
+        delay: Span | datetime = 0.0,
+        *,
+        priority: int = 0,
+    ) -> list[str]:
+        """Add many tasks at once, which is much faster than calling :meth:`put` for each.
+
+        Args:
+            values: one value per task, as for :meth:`put`.
+            keys: one key per task, or None if the tasks have no keys.
+            delay, priority: apply to all of the tasks; see :meth:`put`.
+
+        Returns:
+            The ids of the tasks, in the order of ``values``.
+        """
+        self._check_open()
+        core = self._core
+        if keys is None and not delay and not priority:
+            encoded, now_ms = core.encoder.encode(values), core.context.now_ms()
+            written = self._writer().send_batch(core.context.topic, encoded, timestamp_ms=now_ms)
+            return task_ids_of(written.result(), now_ms)
+        records = core.encoder.records(values, keys, delay, priority)
+        if priority:
+            self._check_priority(priority)
+        producer = self._writer()
+        sent = [producer.send(*record) for record in records]
+        return [task_id_of(each.result()) for each in sent]
+
+    def _check_priority(self, priority: int) -> None:
+        if self._core.context.config.order != "priority":
+            self._io.call(self._core.lookup.check_priority(priority))
+
+    def _writer(self) -> Producer:
+        """Return the producer that writes tasks, creating it on first use.
+
+        The caller's thread uses the producer directly. The fewer steps the I/O loop has to take, the sooner a
+        worker receives the task.
+        """
+        if not self._core.context.is_open:
+            self._io.call(self._core.context.open())
+        if self._producer is None:
+            made = Producer(self._owner, self._owner._connected(), PUT_SETTINGS)
+            self._core.own(made._core)
+            self._producer = made
+        self._producer._core.accumulator.inbox.check_may_block()
+        return self._producer
+
+    def __iter__(self) -> Iterator[Task[ValueT]]:
+        """Iterate over tasks as they arrive, until the queue is stopped or closed. Each thread needs its own
+        iterator.
+        """
+        self._check_open()
+        try:
+            worker = self._get_worker()
+        except Closed:  # the queue was closed while this call waited for the brokers
+            worker = None
+        return iter(()) if worker is None else Tasks(self, worker)
+
+    def take(self, count: int = 1, timeout: float | None = None) -> list[Task[ValueT]]:
+        """Wait for tasks and return them as soon as there are any. Return an empty list once the queue is
+        stopped.
+
+        Args:
+            count: the maximum number of tasks to return.
+            timeout: seconds after which an empty list is returned, or None to wait indefinitely. Even with a
+                timeout of 0, the brokers get 0.2 s to respond, and 5 s when the queue is first opened.
+
+        Raises:
+            UnknownTopic, NeedsUpgrade, PermissionDenied: the topic does not exist, the cluster is too old for
+                this queue, or the user may not use it.
+            Closed: the queue is closed.
+        """
+        self._check_open()
+        deadline = Deadline(None if timeout is None else max(check_timeout(timeout), MIN_TAKE_TIMEOUT_S))
+        receiver: TaskReceiver | None = getattr(self._receivers, "own", None)
+        if receiver is None:
+            worker = self._get_worker(deadline.left())
+            if worker is None:
+                return []
+            receiver = self._receivers.own = TaskReceiver(worker, 1)
+        receiver.room = check_count(count, "count")
+        while not self._core.is_stopped:
+            chunk = receiver.chunk
+            at, all_tasks = chunk.at, chunk.tasks
+            tasks = all_tasks[at : at + count]
+            for task in tasks:
+                self._core.settler.prepare(task)
+            taken = [task for task in tasks if task._state in ACTIVE]
+            chunk.at = at + len(tasks)
+            if chunk.tasks is not all_tasks:  # the I/O thread has taken tasks back; see TaskChunk
+                chunk.at = at
+                continue
+            # Call no function between advancing chunk.at and returning. A Ctrl-C could be raised there, and
+            # the tasks would be lost.
+            if taken:
+                return taken
+            if deadline.over():
+                return []
+            self._wait(receiver, deadline.left())
+        self._receivers.own = None  # Dropping the receiver also releases the tasks that it has not started.
+        return []
+
+    def work(
+        self, fn: Callable[[Task[ValueT]], Any], threads: int = THREADS, stop_timeout: Span | None = STOP_S
+    ) -> int:
+        """Call ``fn(task)`` for each task until the queue is stopped.
+
+        The return value of ``fn`` becomes the task's result. If ``fn`` raises (including ``sys.exit``), the
+        task is retried, just as with ``with task``. ``fn`` may also settle the task itself. Calls of an
+        ``async`` function share one separate event loop, and a call is cancelled when its task is cancelled.
+        A task that has already lost two workers runs alone, in case it is what crashed them. A thread that is
+        still busy with a task after ``time_limit`` is replaced by a new one.
+
+        When called in the main thread, this method handles SIGTERM and Ctrl-C by calling :meth:`stop`, and
+        then calls the handler that the program had installed. If that handler raises, as ``sys.exit`` does,
+        the exception is raised once the running tasks have ended. Another Ctrl-C releases all tasks and
+        raises KeyboardInterrupt. In other threads, signal handlers are not changed. Stopping does not count
+        as a failed attempt, even for a task that raises during the shutdown.
+
+        Args:
+            fn: a function that takes a :class:`raftlog.Task`.
+            threads: the number of tasks that run concurrently.
+            stop_timeout: seconds that running tasks get to finish after :meth:`stop`, or None for no limit.
+                After that, other workers restart them. In this process ``task.is_lost`` is set and ``async``
+                functions are cancelled; regular functions keep running until they return or the process
+                exits.
+
+        Returns:
+            The number of tasks that did not finish within ``stop_timeout``.
+
+        Raises:
+            ConfigError: an argument is invalid.
+            UnknownTopic, NeedsUpgrade, PermissionDenied: the topic does not exist or was deleted, the cluster
+                is too old for this queue, or the user may not use it.
+            RequestTimeout: the brokers had not committed all task outcomes 2 s after ``stop_timeout``
+                expired.
+            RaftlogError: too many replaced threads are still hanging, so the process should be restarted.
+        """
+        self._check_open()
+        stop_s = check_work(fn, threads, stop_timeout)
+        return WorkThreads(self, fn, threads).run(stop_s)
+
+    def _iteration(self) -> tuple[Iterator[Task], TaskReceiver] | None:
+        """Return a new task iterator, together with the TaskReceiver through which it gets tasks.
+
+        Return None if the queue is stopped.
+        """
+        self._check_open()
+        worker = self._get_worker()
+        if worker is None:
+            return None
+        tasks = Tasks(self, worker)
+        return tasks, tasks._receiver
+
+    def stop(self) -> None:
+        """Permanently stop starting new tasks.
+
+        Iterators end, and :meth:`take` returns an empty list. Prefetched tasks are released to other workers
+        immediately, without counting an attempt. Tasks that have already started can be settled as usual, and
+        all other methods keep working.
+
+        This call does not block. It is safe to call from any thread or from a signal handler, even after the
+        queue is closed.
+        """
+        self._core.stop()
+        self._changed.wake()
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether :meth:`stop` was called."""
+        return self._core.is_stopped
+
+    def _get_worker(self, timeout: float | None = None) -> Worker | None:
+        """Return the worker, creating it if needed. Return None if the brokers did not respond in time or the
+        queue is stopped.
+        """
+        if self._worker is None or self._worker.is_outdated:
+            self._worker = self._io.call(self._core.worker_within(timeout))
+        return self._worker
+
+    def _wait(self, receiver: TaskReceiver, timeout: float | None) -> None:
+        """Block until tasks have been handed to this receiver.
+
+        If the thread is interrupted, the tasks stay with the receiver for the thread's next call.
+        """
+        worker, io, core = self._get_worker(timeout), self._io, self._core
+        if worker is None:
+            return
+
+        def register(callback: Any) -> Any:
+            io.call_soon(core.settler.ask, receiver, callback)
+            return partial(io.call_soon, worker.cancel_wait, receiver)
+
+        block_until(register, timeout)
+        error, receiver.error = receiver.error, None
+        if error is not None:
+            raise error
+
+    def result(self, task_id: str, timeout: float | None = None) -> ValueT | MaybeNone:
+        """Wait for a task to end and return its result. Any process can call this.
+
+        Args:
+            task_id: the id returned by :meth:`put`.
+            timeout: seconds to wait, or None to wait indefinitely. With 0, the call checks once whether the
+                task has ended. The brokers always get at least 2 s to respond.
+
+        Returns:
+            The ``task.result`` that the worker set, or None if it set no result.
+
+        Raises:
+            TaskFailed: the task failed permanently.
+            TaskCancelled: the task was cancelled.
+            UnknownTask, ConfigError: there is no task with this id, its result has expired, or the queue
+                keeps no results.
+            RequestTimeout: the task did not end in time.
+        """
+        self._check_open()
+        value = self._io.call(self._core.lookup.result(task_id, timeout))
+        return self._core.encoder.deserialize_result(value)
+
+    def status(self, task_id: str) -> str:
+        """Return the state of a task: "waiting", "running", "delayed" or "finished".
+
+        Cancelled and dead-lettered tasks also count as finished. Use :meth:`inspect` to tell these cases
+        apart.
+
+        Raises:
+            UnknownTask, ConfigError: there is no task with this id.
+        """
+        return self.describe(task_id).state
+
+    def describe(self, task_id: str) -> TaskDescription:
+        """Return ``(state, failed)``: the task's :meth:`status` and its number of failed attempts."""
+        self._check_open()
+        return self._io.call(self._core.lookup.describe(task_id))
+
+    def inspect(self, task_id: str, timeout: float | None = None) -> TaskStatus:
+        """Return a task's state, progress or outcome, without waiting for the task to end.
+
+        Args:
+            task_id: the id returned by :meth:`put`.
+            timeout: seconds to wait, or None to wait indefinitely. If a worker was killed during a
+                transaction, the outcomes of later tasks cannot be read until that transaction has ended.
+
+        Raises:
+            UnknownTask, ConfigError: there is no task with this id.
+            RequestTimeout: the status could not be determined in time.
+        """
+        self._check_open()
+        return self._io.call(inspect_within(self._core, task_id, timeout))
+
+    def cancel(self, task_id: str) -> bool:
+        """Cancel a task, so that no worker starts it. A worker that is already running the task sees
+        ``task.is_lost`` become true.
+
+        Returns:
+            True if the task was cancelled, or False if it had already finished.
+
+        Raises:
+            UnknownTask, ConfigError: there is no task with this id.
+        """
+        self._check_open()
+        return self._io.call(self._core.lookup.cancel(task_id), keep=True)
+
+    def create(self) -> None:
+        """Create the queue, its stored settings, and its result and dead-letter topics, unless they exist.
+
+        All of these are also created on first use. Call this method in advance if workers and callers lack
+        the permission to create them.
+
+        Raises:
+            UnknownTopic: the topic that holds the tasks does not exist.
+            PermissionDenied: this user may not create them.
+        """
+        self._check_open()
+        self._io.call(self._core.context.create())
+
+    def size(self) -> int:
+        """Return the number of unfinished tasks, whether waiting, running or delayed."""
+        self._check_open()
+        return self._io.call(self._core.lookup.size())
+
+    def flush(self, timeout: float | None = None) -> None:
+        """Wait until the brokers have committed the outcomes of all tasks settled so far.
+
+        Args:
+            timeout: seconds to wait, or None to wait indefinitely.
+
+        Raises:
+            RequestTimeout: some outcomes are not committed yet. They are still sent in the background.
+            PermissionDenied: the user may not write a task's outcome, so that task was returned to the queue.
+        """
+        self._check_open()
+        self._io.call(flush_within(self._core, timeout))
+
+    def close(self) -> None:
+        """Flush, then release all unfinished tasks. Closing a closed queue does nothing.
+
+        If the calling thread is interrupted, closing continues in the background.
+        """
+        super().close()
+
+    def _about(self) -> str:
+        return f" {self._core.context.topic!r}"
+
+
+class Tasks(Iterator[Task]):
+    """An iterator over the tasks of a queue."""
+
+    __slots__ = ("_has_serde", "_queue", "_receiver")
+
+    def __init__(self, queue: Queue, worker: Worker) -> None:
+        self._queue = queue
+        self._has_serde = queue._core.context.config.serde is not None
+        self._receiver = TaskReceiver(worker)
+
+    def __next__(self) -> Task:
+        queue, receiver, core = self._queue, self._receiver, self._queue._core
+        while queue._usable and not core.is_stopped:
+            chunk = receiver.chunk
+            at, tasks = chunk.at, chunk.tasks
+            if at < len(tasks):
+                if not at:
+                    receiver.began_at = monotonic()
+                task = tasks[at]
+                if task.is_lost or (self._has_serde and not core.settler.prepare(task)):
+                    chunk.at = at + 1
+                    continue
+                if chunk.announce_start(task):
+                    if chunk.at == at:  # otherwise a signal handler has taken this task meanwhile
+                        # Call no function between here and the return. A Ctrl-C could be raised there, and
+                        # the task would be lost.
+                        chunk.at = at + 1
+                        if chunk.tasks is tasks:
+                            return task
+                        chunk.at = at  # the I/O thread has taken tasks back; see TaskChunk
+                    continue
+            receiver.measure(monotonic())
+            try:
+                queue._wait(receiver, None)
+            except Closed:
+                break
+        with suppress(Closed):
+            queue._check_open()  # raises if the queue was inherited through a fork
+        raise StopIteration
+
+
+@pickled_under_original_path
+def _queue_of(owner: Any, topic: str, config: QueueConfig) -> Queue:
+    """Reopen a pickled queue in another process."""
+    made: Queue = owner._queue(topic, config)
+    return made
+
+
+register_original_path(__name__)

@@ -1,0 +1,217 @@
+"""Implements ``queue.work`` for the blocking queue, with threads that each process one task at a time.
+
+The threads are daemons, so a task that overruns the stop timeout cannot keep the process alive. Coroutines
+run on one separate event loop while their threads wait, so they cannot block the client's heartbeats.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import itertools
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import Final, Protocol
+
+from raftlog.client.cluster.io_thread import IoThread
+from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
+from raftlog.client.work.runner import LoopThread, start_thread
+from raftlog.errors import Closed, RaftlogError
+from raftlog.queues.core import QueueCore
+from raftlog.queues.gating import joined_gate, wait_at_gate
+from raftlog.queues.receiver import TaskReceiver
+from raftlog.queues.running import (
+    FLUSH_GRACE_S,
+    INTERRUPT_GRACE_S,
+    RUN_ALONE_WAIT_S,
+    FailureHandler,
+    Function,
+    RunningTasks,
+    final_flush,
+)
+from raftlog.queues.stop_signals import Stoppable, stopped_by_signals
+from raftlog.queues.task import Task
+
+log = logging.getLogger("raftlog.client")
+
+PAUSE_S_MAX: Final = 60.0
+"""Maximum backoff after an error, for threads that retry instead of stopping the queue."""
+
+
+class WorkableQueue(Stoppable, Protocol):
+    """The parts of :class:`raftlog.Queue` that this module uses."""
+
+    _core: QueueCore
+    _io: IoThread
+    _changed: Waiters
+
+    def _iteration(self) -> tuple[Iterator[Task], TaskReceiver] | None: ...
+
+    def flush(self, timeout: float | None = None) -> None: ...
+
+
+class WorkThreads:
+    """Calls a function for each task of a queue on a pool of threads, until the queue is stopped or closed.
+
+    Args:
+        queue: the queue to process.
+        fn: the function to call; see :meth:`raftlog.Queue.work`.
+        count: the number of threads.
+        failed: settles a task whose function raised; see :class:`~raftlog.queues.running.RunningTasks`.
+        retries_on_error: if true, log errors from the queue and retry with backoff. Otherwise such an error
+            stops the queue.
+    """
+
+    def __init__(
+        self,
+        queue: WorkableQueue,
+        fn: Function,
+        count: int,
+        failed: FailureHandler | None = None,
+        *,
+        retries_on_error: bool = False,
+    ) -> None:
+        self._queue = queue
+        self._fn = fn
+        self._count = count
+        self._retries_on_error = retries_on_error
+        self._running = RunningTasks(queue._core, queue._io.call_soon, queue._changed, failed)
+        self._coroutines = LoopThread("raftlog-async")
+        self._thread_numbers = itertools.count()
+        self._error: Exception | None = None
+        """The error that stopped the queue, if any. :meth:`run` raises it."""
+
+    def run(self, stop_timeout: float | None) -> int:
+        """Process tasks until the queue is stopped. See :meth:`raftlog.Queue.work`."""
+        queue = self._queue
+        with stopped_by_signals(queue), joined_gate(queue._core, queue.stop) as gated:
+            try:
+                if gated is not None:
+                    queue._io.call(wait_at_gate(queue._core, gated))
+                self.start()
+                self._wait(self._running.is_stopped, None)
+                cut_off = self.stop(stop_timeout)
+            except RaftlogError:  # raised at the gate or by stop(), so no task is running
+                raise
+            except BaseException:  # re-raised below
+                with suppress(RaftlogError):
+                    self.stop(0.0, flush_grace_s=INTERRUPT_GRACE_S)
+                raise
+        if self._error is not None:
+            raise self._error
+        return cut_off
+
+    def start(self) -> None:
+        """Start the threads, and return without waiting for them."""
+        for number in range(self._count):
+            self._start_thread(is_first=not number)
+        self._queue._io.call_soon(self._running.supervise, self._replace_thread)
+
+    def _start_thread(self, *, is_first: bool) -> None:
+        name = f"raftlog-task-{next(self._thread_numbers)}"
+        start_thread(name, self._run_worker, is_first)
+
+    def _replace_thread(self) -> None:
+        # Without :meth:`run`, nothing would raise the error, and the process would live on without a worker.
+        error = None if self._retries_on_error else self._running.too_many_abandoned(self._count)
+        if error is None:
+            self._start_thread(is_first=False)
+        else:
+            self._error = self._error or error
+            self._queue.stop()
+
+    def stop(self, timeout: float | None, delay: float = 0.0, flush_grace_s: float = FLUSH_GRACE_S) -> int:
+        """Stop the queue, and wait up to ``timeout`` seconds for the running tasks.
+
+        Return the number of tasks that did not finish in time. Other workers can restart them after ``delay``
+        seconds.
+
+        Raises:
+            RequestTimeout: the task outcomes were not committed within ``flush_grace_s`` seconds after the
+                timeout.
+            PermissionDenied: see :meth:`raftlog.Queue.flush`.
+        """
+        self._queue.stop()
+        self._running.log_stopping(timeout)
+        flush_deadline = Deadline(None if timeout is None else timeout + flush_grace_s)
+        self._wait(self._running.is_empty, timeout)
+        left = self._running.cut_off(delay)
+        self._coroutines.close()
+        with final_flush(left):
+            self._queue.flush(flush_deadline.left())
+        self._coroutines.join(INTERRUPT_GRACE_S)
+        return len(left)
+
+    def _wait(self, condition: Callable[[], bool], timeout: float | None) -> None:
+        deadline = Deadline(timeout)
+        while not condition() and not deadline.over():
+            block_until(partial(self._running.when, condition), deadline.left())
+
+    def _run_worker(self, is_first: bool) -> None:
+        running, pause, is_abandoned = self._running, 1.0, False
+        try:
+            while not (is_abandoned or running.is_stopped()):
+                self._wait(running.may_start_tasks, None)
+                began = monotonic()
+                try:
+                    is_abandoned = self._iterate(logs_start=is_first and not running.has_paused)
+                except Closed:
+                    return
+                except RaftlogError as error:
+                    if not self._retries_on_error:
+                        raise
+                    if monotonic() - began > PAUSE_S_MAX:
+                        pause = 1.0
+                    if is_first:
+                        log.warning(
+                            "cannot receive tasks from %s, retrying in %.0f s: %s", self._queue, pause, error
+                        )
+                    self._wait(running.is_stopped, pause)
+                    pause = min(2 * pause, PAUSE_S_MAX)
+        except Exception as error:  # noqa: BLE001  run() raises it
+            self._error = self._error or error
+        finally:
+            if not is_abandoned:
+                self._queue.stop()
+
+    def _iterate(self, *, logs_start: bool) -> bool:
+        """Process tasks one at a time, until the queue is stopped or closed.
+
+        Also return early if a task that may crash the process has to run with no other task alongside it.
+        Return True if the caller was abandoned and replaced while it ran a task.
+        """
+        running, iteration = self._running, self._queue._iteration()
+        if iteration is None:
+            return False
+        if logs_start:
+            running.log_started(self._count)
+        tasks, receiver = iteration
+        running.receivers.add(receiver)
+        try:
+            for task in tasks:
+                if not running.admit(task):
+                    break
+                try:
+                    self._run_task(task)
+                finally:
+                    is_abandoned = running.leave(task)
+                if is_abandoned:
+                    return True
+        finally:
+            running.receivers.discard(receiver)
+        return False
+
+    def _run_task(self, task: Task) -> None:
+        running = self._running
+        if running.must_run_alone(task):
+            self._wait(partial(running.is_alone, task), RUN_ALONE_WAIT_S)
+            with suppress(RaftlogError):  # if the flush fails, some tasks may be repeated
+                self._queue.flush(RUN_ALONE_WAIT_S)
+            if running.is_stopped() or task.is_lost:
+                return
+        work = running.call(self._fn, task)
+        if work is not None:
+            with suppress(concurrent.futures.CancelledError):
+                self._coroutines.submit(partial(running.watch, task, work)).result()

@@ -1,0 +1,241 @@
+"""Lists, describes, retries and removes individual tasks of a queue."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import aclosing, asynccontextmanager, suppress
+from typing import Any, Final, Literal, TypeAlias
+
+import msgspec
+
+from raftlog.client.admin.queues import QueueAdmin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.consumer.offsets import check_count
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.work.dead_letters import revived
+from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
+from raftlog.config import QueueConfig
+from raftlog.errors import ConfigError, PermissionDenied, UnknownTask
+from raftlog.net.rpc_queues import DELAYED, FINISHED, RUNNING, WAITING, AlterQueueResponse, TaskRow
+from raftlog.queues.browsing import QueuePartition, current_topic, id_of, record_at
+from raftlog.queues.context import QueueContext
+from raftlog.queues.core import PUT_SETTINGS
+from raftlog.queues.dead_letter_admin import DeadLetterAdmin, LetterOutcome
+from raftlog.queues.encoding import task_id_of
+from raftlog.queues.lookup import TaskLookup
+from raftlog.queues.results import unknown_task
+from raftlog.queues.task import TaskId
+from raftlog.record.schedule import partition_for_retry
+from raftlog.record.task_records import due_ms
+from raftlog.record.types import Headers, Record
+
+Unfinished: TypeAlias = Literal["waiting", "delayed", "running"]
+
+_UNFINISHED: Final = WAITING, DELAYED, RUNNING
+_DONE: Final = "done"
+_FAILED: Final = "failed"
+
+
+@pickled_under_original_path
+class TaskDetails(msgspec.Struct, frozen=True):
+    """A task's record and its current state or outcome. Times are in milliseconds since the epoch."""
+
+    id: str
+    state: str
+    """The state of the task, as reported by :meth:`raftlog.Queue.inspect`."""
+    failed: int | None = None
+    """The number of failed attempts. After the task has ended, this is only known if it has a dead letter."""
+    due_ms: int | None = None
+    """The time until which the task is delayed."""
+    progress: float | None = None
+    note: str | None = None
+    """The note that the worker reported with its progress."""
+    result: bytes | None = None
+    reason: str | None = None
+    """Why the task failed permanently."""
+    letter: str | None = None
+    """The id of the task's dead letter. There is no id if the dead letter was retried or removed, or if the
+    user may not read it.
+    """
+    timestamp_ms: int | None = None
+    """When the task was added. If its record has been deleted, this is None and the key, value and headers
+    are unknown too.
+    """
+    key: bytes | None = None
+    value: bytes | None = None
+    headers: Headers = ()
+
+
+class _InspectionContext(QueueContext):
+    """A queue that is opened only to inspect its tasks.
+
+    Opening it neither creates the queue on the brokers nor protects any task from retention.
+    """
+
+    async def open_in(
+        self, partitions: Iterable[PartitionView], group: str | None = None, **fields: Any
+    ) -> list[AlterQueueResponse]:
+        """Do nothing, because creating the queue is left to the workers."""
+        return []
+
+
+class TaskAdmin:
+    """Manages the individual tasks of one queue.
+
+    Args:
+        cluster: the client on whose event loop this runs.
+        topic: the queue's topic.
+        group: the group of the queue's workers.
+        source: the dead-letter topic, or None for the queue's default one.
+    """
+
+    def __init__(self, cluster: ClusterClient, topic: str, group: str, source: str | None = None) -> None:
+        self._cluster = cluster
+        self._topic = topic
+        self._config = QueueConfig(group=group)
+        self._dead_letters = DeadLetterAdmin(cluster, topic, source)
+
+    @asynccontextmanager
+    async def _open_inspection_queue(self) -> AsyncIterator[tuple[TaskLookup, list[QueuePartition]]]:
+        cluster, group = self._cluster, self._config.group
+        view = await current_topic(cluster, self._topic)
+        partitions = [QueuePartition(cluster, each, group) for each in view.partitions]
+        if not await partitions[0].rows([0]):
+            await QueueAdmin(cluster).describe_queue(self._topic, group)  # raises if the queue does not exist
+        queue = TaskLookup(
+            _InspectionContext(cluster, self._topic, self._config, asyncio.get_running_loop().call_soon)
+        )
+        try:
+            yield queue, partitions
+        finally:
+            await queue.close()
+
+    async def some(self, state: Unfinished | None, limit: int, after: str | None) -> list[TaskDetails]:
+        """Return up to ``limit`` unfinished tasks. See :meth:`raftlog.Log.tasks`."""
+        check_count(limit, "limit")
+        if state is not None and state not in _UNFINISHED:
+            raise ConfigError(
+                f"state must be 'waiting', 'delayed' or 'running', got {state!r}",
+                hint="tasks that failed permanently are listed as dead letters",
+            )
+        found: list[TaskDetails] = []
+        async with self._open_inspection_queue() as (queue, partitions):
+            last = TaskId(0, -1, 0) if after is None else await queue.find(after)
+            for index, partition in enumerate(partitions[last.partition :], last.partition):
+                async with aclosing(
+                    partition.pages(last.offset + 1 if index == last.partition else 0)
+                ) as pages:
+                    async for page in pages:
+                        tasks = (
+                            self._describe_unfinished_task(record, row) for record, row in page.unfinished
+                        )
+                        found += [each for each in tasks if state in (None, each.state)]
+                        if len(found) >= limit:
+                            return found[:limit]
+        return found
+
+    def _describe_unfinished_task(self, record: Record, row: TaskRow | None) -> TaskDetails:
+        """Describe an unfinished task. The task's due-time header is checked too. The leader reports a
+        delayed task as waiting until it has read that task's record.
+        """
+        row = row or TaskRow(record.partition, record.offset, WAITING, 0)
+        now_ms = self._cluster.runtime.wall_ms()
+        due = due_ms(record.headers)
+        due = due if due > now_ms and not row.failed else now_ms + row.due_in_ms
+        state = DELAYED if row.state == WAITING and due > now_ms else row.state
+        progress, note = row.progress or (None, "")
+        details = TaskDetails(
+            id_of(record), state, row.failed, due if state == DELAYED else None, progress, note or None
+        )
+        return _with_record(details, record)
+
+    async def one(self, task_id: str) -> TaskDetails:
+        """Return the details of one task. See :meth:`raftlog.Log.describe_task`."""
+        async with self._open_inspection_queue() as (queue, partitions):
+            return await self._describe(queue, partitions, task_id)
+
+    async def _describe(
+        self, queue: TaskLookup, partitions: list[QueuePartition], task_id: str
+    ) -> TaskDetails:
+        task = await queue.find(task_id)
+        if task.partition >= len(partitions):
+            raise unknown_task(task, self._topic)
+        partition = partitions[task.partition]
+        record = await record_at(self._cluster, partition.view, task.offset)
+        row = (await partition.rows([task.offset])).get(task.offset)
+        if row is None or row.state != FINISHED:
+            if record is None:
+                raise unknown_task(task, self._topic)
+            return self._describe_unfinished_task(record, row)
+        details = TaskDetails(task_id, FINISHED)
+        if await queue.context.results.exists():
+            status = await queue.inspect(task_id)
+            result = await queue.result(task_id) if status.state == _DONE else None
+            details = TaskDetails(task_id, status.state, result=result, reason=status.note or None)
+        if details.result is None:  # a queue that keeps no results still has dead letters
+            with suppress(PermissionDenied):
+                letter = await self._dead_letters.of_task(task, self._config.group, record)
+                if letter is not None:
+                    details = TaskDetails(
+                        task_id, _FAILED, letter.attempts, reason=letter.reason, letter=letter.id
+                    )
+        return details if record is None else _with_record(details, record)
+
+    async def retry(self, task_id: str) -> str:
+        """Add a finished task again, and return the new id. See :meth:`raftlog.Log.retry_task`."""
+        task = await self.one(task_id)
+        if task.state in _UNFINISHED:
+            raise ConfigError(
+                f"cannot retry task {task_id!r}, because it has not ended: it is {task.state}",
+                hint="to restart it now, remove it first and then retry it",
+            )
+        if task.state == _FAILED:
+            outcome = await self._finish_dead_letter(task, retry=True)
+            if outcome.task is None:
+                raise UnknownTask(f"cannot retry failed task {task_id!r}: {outcome.refusal}")
+            return outcome.task
+        if task.timestamp_ms is None:
+            raise UnknownTask(f"cannot retry task {task_id!r}, because its record has been deleted")
+        again = revived(Record(self._topic, 0, 0, task.timestamp_ms, task.key, task.value, task.headers))
+        async with Producer(self._cluster, PUT_SETTINGS) as producer:
+            return task_id_of(
+                await (
+                    await producer.send(
+                        self._topic,
+                        again.value,
+                        again.key,
+                        again.headers,
+                        partition_for_retry(again.key, again.headers),
+                    )
+                )
+            )
+
+    async def remove(self, task_id: str) -> bool:
+        """Cancel an unfinished task, or remove a failed task's dead letter. See
+        :meth:`raftlog.Log.remove_task`.
+        """
+        async with self._open_inspection_queue() as (queue, partitions):
+            task = await self._describe(queue, partitions, task_id)
+            if task.state in _UNFINISHED:
+                await partitions[(await queue.find(task_id)).partition].open()
+                return await queue.cancel(task_id)
+        return (await self._finish_dead_letter(task, retry=False)).refusal is None
+
+    async def _finish_dead_letter(self, task: TaskDetails, *, retry: bool) -> LetterOutcome:
+        if task.letter is None:
+            why = (
+                f"its dead letter was retried or removed, or is not visible in {self._dead_letters.source!r}"
+            )
+            return LetterOutcome("", refusal=why)
+        return (await self._dead_letters.finish([task.letter], retry=retry))[0]
+
+
+def _with_record(details: TaskDetails, record: Record) -> TaskDetails:
+    return msgspec.structs.replace(
+        details, timestamp_ms=record.timestamp_ms, key=record.key, value=record.value, headers=record.headers
+    )
+
+
+register_original_path(__name__)

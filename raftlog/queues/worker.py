@@ -1,0 +1,493 @@
+"""Hands the tasks that a process has fetched to the threads that process them.
+
+Each thread or asyncio task has a receiver (:class:`TaskReceiver`), which gets tasks in chunks. A chunk holds
+about 10 ms of work, estimated from the durations of recent tasks, and about 50 ms of work is fetched per
+request. If a task takes longer than expected, the tasks queued behind it are released. Short tasks therefore
+need few requests, and a long task does not hold up others while another process is idle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import deque
+from operator import attrgetter
+from typing import Final, Protocol
+from weakref import ref
+
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.errors import (
+    Closed,
+    CorruptBatch,
+    RaftlogError,
+)
+from raftlog.net.rpc_queues import NO_LIFE, TakenTasks, TakeTasksResponse
+from raftlog.queues.context import QueueContext
+from raftlog.queues.fetcher import TaskFetcher
+from raftlog.queues.leases import Leases
+from raftlog.queues.open_tasks import BACKLOG_CHECK_INTERVAL_S
+from raftlog.queues.receiver import CHUNK_MAX, TaskChunk, TaskReceiver
+from raftlog.queues.task import ACTIVE, FETCHED, STARTED, Task
+from raftlog.record.codec import decode_batch
+from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
+from raftlog.record.runs import Runs
+from raftlog.record.task_records import due_ms, priority_of
+
+log = logging.getLogger("raftlog.client")
+
+STUCK_CHECK_INTERVAL_S: Final = 0.1
+"""The interval between checks for threads that are stuck on a slow task.
+
+The tasks that were prefetched for such a thread are taken back after at most two intervals.
+"""
+_SURPLUS_FACTOR: Final = 10
+"""A worker releases the tasks that it does not need once they exceed this multiple of the number that it
+wants to prefetch.
+
+The factor applies only while the brokers have enough tasks for all workers. Otherwise it is 1.
+"""
+_UNSETTLED_TASKS_WARNING_THRESHOLD: Final = 10_000
+_start_deadline: Final = attrgetter("_start_deadline")
+
+
+class UnstartedTaskHandler(Protocol):
+    """The callbacks that the worker calls for tasks that it will not start, for example to release or
+    dead-letter them.
+    """
+
+    def release_unstarted(self, task: Task, delay_ms: int) -> None:
+        """Release a task without counting an attempt."""
+
+    def records_removed(self, partition: int, tasks: Runs, newest_term: int) -> None:
+        """Acknowledge tasks whose records no longer exist."""
+
+    def attempts_exhausted(self, task: Task) -> None:
+        """Dead-letter a task that has no attempts left, because its workers were lost before they could
+        report a failure.
+        """
+
+    def worker_lost(self, worker: str) -> None:
+        """Handle the loss of another worker, which may have left a transaction open."""
+
+
+class Worker:
+    """Distributes one process's tasks among its receivers, and decides how many more to fetch.
+
+    All methods run on the event loop. ``owner`` is the object to which tasks report their outcomes. It also
+    disposes of the tasks that this process will not start.
+    """
+
+    def __init__(self, context: QueueContext, topic: TopicView, owner: UnstartedTaskHandler) -> None:
+        self.id: Final = context.cluster.runtime.random.randbytes(12).hex()
+        self.leases: Final = Leases(context, topic, self.id, self._report)
+        self.call_soon = context.call_soon
+        self.takes_results = False
+        """Whether the partition leaders can store a task's result as part of its acknowledgement. If they
+        cannot, results are written in transactions.
+        """
+        self._context = context
+        self._topic = topic
+        self._fetcher = TaskFetcher(context, topic, self)
+        self._clock_s = context.cluster.runtime.clock_s
+        self._unconfirmed_tasks: set[Task] = set()
+        """Tasks that may already have been redelivered. They are withheld from receivers until their leader
+        confirms that this worker still holds them.
+        """
+        self._backlog_timer: asyncio.TimerHandle | None = None
+        """Timer that checks whether threads that were paused for holding too many unstarted tasks may get
+        tasks again.
+        """
+        self._has_warned_of_priorities = False
+        self._owner = owner
+        self._loop = asyncio.get_running_loop()
+        self._fetched_tasks: deque[Task] = deque()
+        """Fetched tasks that have not been handed to a receiver yet."""
+        self._receivers: dict[ref[TaskReceiver], None] = {}
+        """Every receiver that has asked for tasks. This is not a WeakSet, because a thread that drops its
+        receiver would modify the set during iteration.
+        """
+        self._waiting: dict[TaskReceiver, None] = {}
+        self._is_closed = False
+        self._is_stopped = False
+        self._is_full = False
+        self._has_warned = False
+        self._stuck_timer: asyncio.TimerHandle | None = None
+        """Timer that checks for threads that are stuck on a slow task, in order to take back their prefetched
+        tasks.
+        """
+
+    # -- receivers -------------------------------------------------------------------------------------------
+
+    def ask(self, receiver: TaskReceiver) -> None:
+        """Register that a receiver (a thread or asyncio task) is waiting for tasks, and hand it some as soon
+        as there are any.
+        """
+        if receiver.chunk.needs_confirmation:
+            self._requeue_front(receiver.chunk.take_back())
+        if receiver.chunk.at < len(receiver.chunk.tasks) or receiver.error is not None:
+            # The receiver already has tasks or an error, because its previous wait was interrupted before it
+            # saw them.
+            receiver.wake()
+            return
+        if self._is_closed:
+            receiver.error = Closed("the queue is closed")
+            receiver.wake()
+            return
+        if self._is_stopped:
+            receiver.wake()
+            return
+        # The receiver may have belonged to the worker of a deleted topic with the same name.
+        receiver._worker = self
+        receiver.finish_chunk(self._loop.time())
+        if not receiver.allowed and self._backlog_timer is None:
+            self._backlog_timer = self._loop.call_later(BACKLOG_CHECK_INTERVAL_S, self._check_backlog_limits)
+        self._receivers[ref(receiver)] = None
+        self._waiting[receiver] = None
+        self._hand_out()
+        self._fetcher.update()
+
+    def _check_backlog_limits(self) -> None:
+        self._backlog_timer = None
+        held_back = [receiver for receiver in self._waiting if not receiver.allowed]
+        for receiver in held_back:
+            receiver.finish_chunk(self._loop.time())
+        if any(receiver.allowed for receiver in held_back):
+            self._hand_out()
+            self._fetcher.update()
+        if not all(receiver.allowed for receiver in held_back):
+            self._backlog_timer = self._loop.call_later(BACKLOG_CHECK_INTERVAL_S, self._check_backlog_limits)
+
+    def cancel_wait(self, receiver: TaskReceiver) -> None:
+        """Remove a receiver from those waiting for tasks."""
+        self._waiting.pop(receiver, None)
+        self._fetcher.update()
+
+    @property
+    def chunk_max(self) -> int:
+        """The maximum number of tasks that a receiver gets at once (a chunk).
+
+        The limit is 1 in two cases. If the queue has no retries, a crash could use up the only attempt of
+        every task in the chunk, even of those that never started. If the queue has a rate limit, tasks must
+        start as soon as they are delivered.
+        """
+        config = self._context.config
+        return CHUNK_MAX if config.retries and not (config.rate_limit or config.key_rate_limit) else 1
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the topic was deleted."""
+        return self._topic.partitions[0].deleted
+
+    @property
+    def has_waiters(self) -> bool:
+        """Whether any receiver is waiting for tasks."""
+        return bool(self._waiting)
+
+    def put_back(self, chunk: TaskChunk) -> None:
+        """Take back the unstarted tasks of a receiver that has gone away, and offer them to the other
+        receivers.
+        """
+        if self._is_closed:
+            return
+        self._requeue_front(chunk.take_back())
+        self._hand_out()
+        self._give_back_surplus()
+
+    def hold(self, *, is_full: bool) -> None:
+        """Pause or resume taking tasks. ``is_full`` is True while the task results that are waiting to be
+        written use too much memory.
+        """
+        if is_full != self._is_full:
+            self._is_full = is_full
+            for receiver in filter(None, (each() for each in list(self._receivers))) if is_full else ():
+                self._requeue_front(receiver.chunk.take_back())
+            self._hand_out()
+            self._give_back_surplus()
+            self._fetcher.update()
+
+    def stop(self) -> None:
+        """Stop taking tasks, release the unstarted ones, and wake all waiting receivers without giving them
+        any.
+        """
+        self._is_stopped = True
+        for receiver in filter(None, (each() for each in list(self._receivers))):
+            self._requeue_front(receiver.chunk.take_back())
+        waiting, self._waiting = self._waiting, {}
+        for receiver in waiting:
+            receiver.wake()
+        self._give_back_surplus()
+        self._fetcher.update()
+
+    def _hand_out(self) -> None:
+        if self._is_full:
+            return
+        ready = self._fetched_tasks
+        for receiver in list(self._waiting):
+            if not ready:
+                return
+            count = min(receiver.chunk_size, -(-len(ready) // len(self._waiting)))
+            tasks: list[Task] = []
+            while ready and len(tasks) < count:
+                task = ready.popleft()
+                if not task.is_lost:
+                    tasks.append(task)
+            if tasks and self._needs_confirmation(tasks):
+                if self._unconfirmed_tasks:
+                    ready.extendleft(reversed(tasks))
+                    return
+                self._requeue_front([task for task in tasks if task._state is STARTED])
+                self._unconfirmed_tasks.update(task for task in tasks if task._state is FETCHED)
+                self.leases.reports.begin(tasks, self._on_leases_confirmed)
+            elif tasks:
+                del self._waiting[receiver]
+                self._hand_to_receiver(receiver, tasks)
+                if self._stuck_timer is None and (len(tasks) > 1 or ready):
+                    self._stuck_timer = self._loop.call_later(STUCK_CHECK_INTERVAL_S, self._check_for_stuck)
+
+    def _needs_confirmation(self, tasks: list[Task]) -> bool:
+        """Return whether any of these tasks has waited so long that its leader may have taken it back."""
+        now = self._clock_s()
+        return min(map(_start_deadline, tasks)) < now and any(
+            task._state is FETCHED and task._start_deadline < now for task in tasks
+        )
+
+    def _hand_to_receiver(self, receiver: TaskReceiver, tasks: list[Task]) -> None:
+        """Hand a list of tasks (a chunk) to a receiver, and report the first task to its leader as started.
+
+        If this process has dedicated connections for start notifications, the receiver's thread reports each
+        further task as it starts it. Otherwise all tasks are reported as started now.
+        """
+        partitions = {task.partition for task in tasks if task._state is FETCHED}
+        able = (
+            [self.leases.marks.can_mark(each) for each in partitions]
+            if receiver.marks and len(tasks) > 1
+            else []
+        )
+        if None in able:
+            self._requeue_front(tasks[1:])
+            del tasks[1:]
+        self._report(tasks[:1] if able and all(able) else tasks)
+        receiver.give(tasks, self.leases.marks.begin if self.leases.marks.is_used else None)
+
+    def _report(self, tasks: list[Task]) -> None:
+        self.leases.reports.begin(tasks, self._on_start_reported)
+
+    def _on_start_reported(self, tasks: list[Task], refused: Runs | None) -> None:
+        if refused is None:  # the report failed
+            self._fetcher.claim_again(tasks[0].partition)
+        elif refused:
+            lost = [task.offset for task in tasks if task.offset in refused and task._state in ACTIVE]
+            self.leases.lose(tasks[0].partition, Runs.of(lost))
+
+    def _on_leases_confirmed(self, tasks: list[Task], refused: Runs | None) -> None:
+        """Handle a partition leader's confirmation that this worker still holds these tasks.
+
+        ``refused`` holds the offsets of the tasks that it no longer holds, or is None if the request failed.
+        """
+        self._unconfirmed_tasks.difference_update(tasks)
+        if self._is_closed:
+            return
+        if refused is not None:
+            self._on_start_reported(tasks, refused)
+        else:
+            for task in tasks:
+                if not task.is_lost:
+                    self._owner.release_unstarted(task, 0)
+        self._requeue_front(tasks)
+        self._hand_out()
+        self._give_back_surplus()
+        self._fetcher.update()
+
+    def _check_for_stuck(self) -> None:
+        """Take back tasks that are queued behind a slow one, and pass them to other receivers or workers."""
+        self._stuck_timer = None
+        if self._is_closed:
+            return
+        waits = False
+        for each in list(self._receivers):
+            receiver = each()
+            if receiver is None or receiver in self._waiting:
+                continue
+            if receiver.is_stuck():
+                self._requeue_front(receiver.chunk.take_back())
+            waits |= receiver.chunk.at < len(receiver.chunk.tasks)
+        self._hand_out()
+        self._give_back_surplus()
+        self._fetcher.update()
+        if self._stuck_timer is None and (waits or self._fetched_tasks):
+            self._stuck_timer = self._loop.call_later(STUCK_CHECK_INTERVAL_S, self._check_for_stuck)
+
+    def _requeue_front(self, tasks: list[Task]) -> None:
+        """Put these tasks at the front of the ready queue, so that they are handed out next."""
+        self._fetched_tasks.extendleft(reversed([task for task in tasks if task._state in ACTIVE]))
+
+    # -- fetching --------------------------------------------------------------------------------------------
+
+    def demand(self) -> tuple[int, int, bool]:
+        """Return how many more tasks this process wants, how many it aims to prefetch, and whether a request
+        for tasks is worthwhile now.
+        """
+        room, ahead = self._wanted_count(), self._prefetch_target()
+        return room, ahead, any(receiver.allowed for receiver in self._waiting) or room > ahead // 2
+
+    def _wanted_count(self) -> int:
+        """Return how many more tasks this process wants. A negative number means that it has a surplus.
+
+        Nothing is prefetched while the worker holds a task that may have crashed its previous worker.
+        """
+        if self._is_full or self._is_stopped:
+            return -len(self._fetched_tasks)
+        wanted = sum(receiver.wanted for receiver in self._waiting)
+        return (
+            max(wanted - len(self._unconfirmed_tasks), 0) + self._prefetch_target() - len(self._fetched_tasks)
+        )
+
+    def _prefetch_target(self) -> int:
+        if self.leases.failed_count or self._is_full or self._is_stopped:
+            return 0
+        ahead = 0
+        for each in list(self._receivers):
+            receiver = each()
+            if receiver is None:
+                del self._receivers[each]
+            elif receiver not in self._waiting:
+                ahead += receiver.ahead
+        return min(ahead, 2 * CHUNK_MAX)
+
+    def _give_back_surplus(self) -> None:
+        """Release prefetched tasks that no receiver will start soon, so that other workers can take them.
+
+        While the brokers still have tasks for other workers, only a large surplus is worth releasing.
+        """
+        if not self._fetched_tasks:
+            return
+        surplus = -self._wanted_count()
+        if surplus > self._prefetch_target() * (_SURPLUS_FACTOR if self._fetcher.has_more else 1):
+            for _ in range(surplus):
+                self._owner.release_unstarted(self._fetched_tasks.pop(), 0)
+
+    def receive(self, row: TakenTasks, frames: memoryview, start_deadline: float) -> None:
+        """Decode the received batches, and create a task for each record that is leased to this worker."""
+        mine, failed = Runs.unpack(row.tasks), dict(row.failed)
+        found = self.leases.held.setdefault(row.partition, {})
+        now_ms = self._context.now_ms()
+        self.leases.lives[row.partition] = row.life
+        lost_workers, retries = dict(row.lost_workers), self._context.config.retries
+        # A broker that expects no reports counts a task as started when it delivers the task.
+        state = FETCHED if start_deadline < math.inf else STARTED
+        taken: list[int] = []
+        term = -1
+        for header, position in iter_frames(frames):
+            if header.kind != FrameKind.BATCH:
+                continue
+            term = header.term
+            batch = frames[position + FRAME_HEADER_BYTES : position + header.length]
+            try:
+                records = decode_batch(batch, self._topic.name, row.partition, check=False)
+            except CorruptBatch as error:
+                log.error(
+                    "skipping the tasks in a corrupt batch of %s[%d]: %s",
+                    self._topic.name,
+                    row.partition,
+                    error,
+                )
+                continue
+            if records and mine.end_of(records[0].offset) <= records[-1].offset:
+                records = [record for record in records if record.offset in mine]
+            taken += [record.offset for record in records]
+            for record in records:
+                offset, times = record.offset, failed.get(record.offset, 0)
+                task = Task(
+                    record.topic,
+                    record.partition,
+                    offset,
+                    record.timestamp_ms,
+                    record.key,
+                    record.value,
+                    record.headers,
+                    times,
+                    is_suspect=row.is_suspect,
+                    _term=term,
+                    _owner=self._owner,
+                    _start_deadline=start_deadline,
+                    _state=state,
+                )
+                if times:
+                    # Below feature level 8, any failed attempt of a suspect may have lost its worker.
+                    is_counted = row.life != NO_LIFE
+                    task._lost_workers = lost_workers.get(offset, 0) if is_counted else times * row.is_suspect
+                # The task was redelivered before the leader confirmed the outcome of this worker's previous
+                # attempt.
+                if offset in found:
+                    self.leases.lose(row.partition, Runs.of((offset,)))
+                found[offset] = term, times, ref(task)
+                self.leases.failed_count += times > 0
+                wait_ms = self._read_headers(task) - now_ms if record.headers else 0
+                if wait_ms > 0:
+                    self._owner.release_unstarted(task, wait_ms)
+                elif times > retries:
+                    self.leases.reports.begin([task], self._on_start_reported)
+                    self._owner.attempts_exhausted(task)
+                else:
+                    self._fetched_tasks.append(task)
+        if len(taken) < mine.size:
+            self._owner.records_removed(row.partition, mine.without(Runs.of(taken)), term)
+        if len(found) > _UNSETTLED_TASKS_WARNING_THRESHOLD and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "%d tasks of %s have not been settled: wrap the work in `with task:`",
+                len(found),
+                self._topic.name,
+            )
+
+    def _read_headers(self, task: Task) -> int:
+        """Return the time at which the task is due, according to its headers.
+
+        Also warn, once, if the task has a priority although the queue ignores priorities.
+
+        The leader delivers a task only when it is due, but the leader's clock may be ahead of this worker's.
+        """
+        is_expected = self._has_warned_of_priorities or self._context.config.order == "priority"
+        if not is_expected and priority_of(task.headers):
+            self._has_warned_of_priorities = True
+            log.warning(
+                'tasks of %s have priorities, which are ignored unless the queue has order="priority"',
+                task.topic,
+            )
+        return due_ms(task.headers)
+
+    def responded(self, response: TakeTasksResponse) -> None:
+        """Hand out the fetched tasks, after all tasks of a response have been received."""
+        for worker in response.gone:
+            self._owner.worker_lost(worker)
+        self.takes_results = response.takes_results
+        self._hand_out()
+        self._give_back_surplus()
+
+    # -- shutdown --------------------------------------------------------------------------------------------
+
+    def fail(self, error: RaftlogError) -> None:
+        """Wake all waiting receivers with this error. A receiver that asks again triggers a new attempt.
+
+        If the topic was deleted, wake them without the error, so that they check whether it has been
+        recreated.
+        """
+        waiting, self._waiting = self._waiting, {}
+        for receiver in waiting:
+            receiver.error = None if self.is_outdated else error
+            receiver.wake()
+
+    async def close(self) -> None:
+        """Leave the queue, which releases the tasks that this worker still holds."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        self.leases.reports.close()
+        self.leases.marks.close()
+        for timer in (self._stuck_timer, self._backlog_timer):
+            if timer is not None:
+                timer.cancel()
+        self.fail(Closed("the queue is closed"))
+        await self._fetcher.close()
+        self.leases.lose_all()

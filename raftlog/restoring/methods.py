@@ -1,0 +1,56 @@
+"""The methods of a Log that restore a topic or a pipeline."""
+
+from __future__ import annotations
+
+import logging
+from datetime import datetime
+
+from raftlog.client.admin.methods import ClusterMethods, OfCluster
+from raftlog.restoring.results import OnProgress, RestoredTopic, RewoundGroup
+
+log = logging.getLogger("raftlog.client")
+
+
+class RestoreMethods(ClusterMethods):
+    """The methods of a Log that read the archive's points. Their code is imported on first use."""
+
+    async def restore_topic(
+        self,
+        name: str,
+        point: str | int | datetime | None = None,
+        *,
+        new_name: str | None = None,
+        dry_run: bool = False,
+        on_progress: OnProgress | None = None,
+    ) -> RestoredTopic:
+        """Restore a topic from the archive. See :meth:`raftlog.Log.restore_topic`."""
+        from raftlog.restoring.topic import TopicRestore
+
+        plan = await TopicRestore.plan(self._cluster, name, point, new_name)
+        if not dry_run:
+            for warning in plan.describe().warnings:
+                log.warning("restoring topic %s: %s", name, warning)
+            await plan.run(on_progress)
+        return plan.describe()
+
+    async def rewind_group(
+        self,
+        group: str,
+        point: str | int | datetime,
+        *,
+        dry_run: bool = False,
+        on_progress: OnProgress | None = None,
+    ) -> RewoundGroup:
+        """Take a group's state and offsets back to a point. See :meth:`raftlog.Log.rewind_group`."""
+        from raftlog.restoring.pipeline import PipelineRewind
+
+        plan = await PipelineRewind.plan(self._cluster, group, point)
+        if not dry_run:
+            for warning in plan.describe().warnings:
+                log.warning("rewinding group %s: %s", group, warning)
+            await plan.run(on_progress)
+        return plan.describe()
+
+
+class RestoreAdmin(RestoreMethods, OfCluster):
+    """Restores through one given cluster client."""

@@ -1,0 +1,244 @@
+"""Takes a pipeline back to a point: the state, internal topics and offsets of all its stages together."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import count
+from typing import Final
+
+from raftlog.archive.point import Point, PointName
+from raftlog.archive.points import resolve_point
+from raftlog.archive.topics import ArchivedTopics
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.stages import stages_in
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.client.work.retries import RETRY_TOPIC_PREFIX, retry_topic_for
+from raftlog.errors import (
+    ConfigError,
+    DamagedData,
+    DataNotFound,
+    OffsetOutOfRange,
+    StateMismatch,
+    UnknownGroup,
+)
+from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED, CreateTopicRequest
+from raftlog.record.restores import Restore
+from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of_stage
+from raftlog.record.types import TopicPartition
+from raftlog.restoring.copies import TopicCopy, copy_records, in_parallel
+from raftlog.restoring.positions import Lineage, state_topic_of
+from raftlog.restoring.results import OnProgress, RewoundGroup
+from raftlog.restoring.stage import StageRewind
+from raftlog.restoring.target import Target
+from raftlog.restoring.writers import sinks_of
+from raftlog.util.names import did_you_mean
+
+_GROUP_CHARS_MAX: Final = 80
+"""How much of a group's name becomes part of a point's name."""
+
+
+def _topics_of(pipeline: str, topics: Collection[str]) -> list[str]:
+    """Return a pipeline's own topics. Internal topics identify its stages, and so come last."""
+    stages = stages_in(topics, pipeline)
+    names = [*map(state_topic_of, (pipeline, *stages)), *(each + REGROUPED_SUFFIX for each in stages)]
+    return [name for name in names if name in topics]
+
+
+class PipelineRewind:
+    """The plan for rewinding a group to a point. Nothing changes until :meth:`run` is called."""
+
+    def __init__(self, target: Target, point: Point, archived: ArchivedTopics, group: str) -> None:
+        self._target = target
+        self._point = point
+        self._archived = archived
+        self._group = group
+        self._copies = {
+            name: TopicCopy(target.bucket, archived, name, name)
+            for name in _topics_of(group, archived.topics)
+        }
+        self._deleted = [name for name in _topics_of(group, target.topics) if name not in self._copies]
+        names = (group, *stages_in({*archived.topics, *target.topics}, group))
+        self._stages = [StageRewind(target, archived, self._copies, name) for name in names]
+        begun = [target.unfinished(name) for name in (*self._copies, *self._deleted)]
+        self._undo = next((each.undo for each in begun if each and each.undo), None)
+        self._is_resumed = bool(self._undo) and all(each and each.cut == point.cut for each in begun)
+        self._undo_prefix = f"before-rewind-{re.sub('[^A-Za-z0-9._-]', '_', group)[:_GROUP_CHARS_MAX]}-"
+        self._outputs: dict[TopicPartition, tuple[int, int]] = {}
+        self._warnings: list[str] = []
+
+    @classmethod
+    async def plan(cls, cluster: ClusterClient, group: str, at: PointName) -> PipelineRewind:
+        """Make the plan. See :meth:`raftlog.Log.rewind_group` for the arguments and errors."""
+        if not isinstance(group, str) or not group:
+            raise ConfigError(f"group must be a non-empty string, got {group!r}")
+        target = await Target.open(cluster)
+        point, cut = await resolve_point(target.bucket, at, cluster.runtime.wall_ms())
+        if pipeline := pipeline_of_stage(group):
+            raise ConfigError(
+                f"group {group!r} is a stage of the pipeline {pipeline!r}, which is only rewound as a whole",
+                hint=f"use {target.command('raftlog groups rewind', pipeline, to_point=point.cut)}",
+            )
+        self = cls(target, point, await ArchivedTopics.read(target.bucket, cut), group)
+        await self._check_stages()
+        await self._load()
+        self._check_not_abandoned()
+        await self._find_lasting_effects()
+        await self._find_earlier_rewind()
+        return self
+
+    async def _check_stages(self) -> None:
+        queues = await self._target.admin.describe_queues()
+        for stage in self._stages:
+            await self._target.check_stopped(stage.group)
+            for queue in queues:
+                if queue.group == stage.group and not queue.topic.startswith(RETRY_TOPIC_PREFIX):
+                    raise _queue_error(queue.group, queue.topic)
+
+    async def _load(self) -> None:
+        for copy in self._copies.values():
+            await copy.load()
+            if copy.queues:
+                raise _queue_error(copy.queues[0], copy.name)
+            if copy.defects:
+                raise DataNotFound(copy.defects[0], hint="choose another point from `raftlog archive cuts`")
+        groups = await self._archived.coordinators.groups()
+        for stage in self._stages:
+            await stage.plan(groups.get(stage.group))
+        if not any(stage.offsets for stage in self._stages):
+            raise UnknownGroup(
+                f"group {self._group!r} had no offsets at {self._point}{did_you_mean(self._group, groups)}",
+                hint="choose a later point, or start from the beginning with "
+                + self._target.command("raftlog groups rewind", self._group, to="earliest"),
+            )
+        state = self._copies.get(state_topic_of(self._group))
+        if state is not None and state.records and not self._stages[0].progress:
+            raise StateMismatch(
+                f"topic {state.name!r} has the name of the group's state, but no pipeline has written it",
+                hint="move the group's offsets with `raftlog groups reset`",
+            )
+
+    def _check_not_abandoned(self) -> None:
+        """Reject a point that a restore of the cluster has abandoned, unless the sources come from it too."""
+        sources = {place.topic for stage in self._stages for place in stage.offsets} - self._copies.keys()
+        restored = {name for name, each in self._target.restores.items() if each.cut == self._point.cut}
+        if self._point.is_abandoned and (others := sources - restored):
+            raise ConfigError(
+                f"cannot rewind to {self._point}: a restore of the cluster has abandoned that point, so its "
+                f"state may include records that {min(others)!r} no longer has",
+                hint="choose another point, or first restore that topic from the same point",
+            )
+
+    async def _find_earlier_rewind(self) -> None:
+        """Name the mark of a rewind that was killed when it had no closed topic to record that mark."""
+        if self._undo is None and await self._target.holds(f"group {self._group}"):
+            marks = (await self._target.admin.describe_points()).marks
+            pattern = re.compile(re.escape(self._undo_prefix) + r"\d{8}-[-\d]+")
+            if earlier := max(filter(pattern.fullmatch, marks), default=None):
+                self._warnings.append(f"the point {earlier} has the group as it was before an earlier rewind")
+
+    async def _find_lasting_effects(self) -> None:
+        """Find what the pipeline has done since the point, and the rewind does not take back."""
+        sinks = {each.sink for each in self._stages[0].progress.values() if each.sink}
+        with suppress(DamagedData):  # a later version may have another sink
+            sinks |= await sinks_of(self._target, await ArchivedTopics.read(self._target.bucket), self._group)
+        for sink in sorted(sinks):
+            self._outputs |= await self._written_since(sink)
+        if not sinks:
+            self._warnings.append(
+                "no sink of the group is known, so no outputs are listed; `raftlog archive cuts --topic "
+                "TOPIC` shows where a topic ended at this point"
+            )
+        for stage in self._stages:
+            for source in sorted({name for each in stage.progress.values() for name in each.inputs}):
+                if await self._written_since(retry_topic_for(stage.group, source)):
+                    self._warnings.append(
+                        f"dead letters of {source!r} have been retried since this point; if their records "
+                        "precede the point, the rewound state does not include them"
+                    )
+
+    async def _written_since(self, name: str) -> dict[TopicPartition, tuple[int, int]]:
+        """Return the first and last offset that each partition of a topic has committed since the point."""
+        if name not in self._target.topics:
+            return {}
+        cluster, topic = self._target.cluster, self._archived.topics.get(name)
+        found: dict[TopicPartition, tuple[int, int]] = {}
+
+        async def compare(view: PartitionView) -> None:
+            first, end = 0, await OffsetFinder(cluster, READ_UNCOMMITTED).find(view, OFFSET_LATEST)
+            if topic is not None:
+                then = await self._archived.partition(topic, view.index, "read_committed")
+                with suppress(OffsetOutOfRange):  # the topic has been replaced, so all of it may be new
+                    place, old = TopicPartition(name, view.index), then.undecided_from
+                    first = (await lineage.translate(place, topic.topic_id, [old]))[old]
+            if first < end:
+                found[TopicPartition(name, view.index)] = first, end - 1
+
+        lineage = Lineage(self._target)
+        await in_parallel(compare, (await cluster.topic(name, timeout=CALL_TIMEOUT_S)).partitions)
+        return dict(sorted(found.items()))
+
+    def describe(self) -> RewoundGroup:
+        """Return what :meth:`run` does."""
+        offsets: dict[TopicPartition, int] = {}
+        for place, offset in sorted(each for stage in self._stages for each in stage.offsets.items()):
+            if place.topic not in self._copies:
+                offsets.setdefault(place, offset)
+        return RewoundGroup(
+            name=self._group,
+            cut=self._point.cut,
+            point=str(self._point),
+            topics={name: copy.records for name, copy in self._copies.items()},
+            deleted=self._deleted,
+            offsets=offsets,
+            outputs=self._outputs,
+            undo=self._undo,
+            warnings=[*self._warnings, *sorted(each for stage in self._stages for each in stage.warnings)],
+            is_resumed=self._is_resumed,
+        )
+
+    async def run(self, on_progress: OnProgress | None) -> None:
+        """Carry out the plan, or what an interrupted run has left of it."""
+        target = self._target
+        await target.hold(f"group {self._group}", self._point.cut)
+        if not self._is_resumed:
+            self._undo = self._undo or await self._mark_present()
+            await self._check_stages()
+            await self._begin(self._undo)
+        # A commit fails if its group has a member. Any later member gets the new offsets, and then waits for
+        # the closed topics.
+        for stage in self._stages:
+            await stage.run()
+        await copy_records(target.cluster, list(self._copies.values()), on_progress)
+        for name in self._deleted:
+            await target.admin.delete_topic(name)
+        await target.finish(self._copies)
+        await target.release(f"group {self._group}")
+
+    async def _mark_present(self) -> str:
+        marks = (await self._target.admin.describe_points()).marks
+        now = datetime.fromtimestamp(self._target.cluster.runtime.wall_ms() / 1000, UTC)
+        first = f"{self._undo_prefix}{now:%Y%m%d-%H%M%S}"
+        names = (first if number == 1 else f"{first}-{number}" for number in count(1))
+        return (await self._target.admin.mark_point(next(each for each in names if each not in marks))).name
+
+    async def _begin(self, undo: str) -> None:
+        target, cut = self._target, self._point.cut
+        command = target.command("raftlog groups rewind", self._group, to_point=cut)
+        topics = [(each.creation(target.brokers), each.source.topic_id) for each in self._copies.values()]
+        # Topics that the point lacks stay closed and empty until the offsets have moved. Workers would
+        # otherwise create them again, and continue from the present offsets.
+        for row in (target.topics[name] for name in self._deleted):
+            topics.append((CreateTopicRequest(row.name, len(row.partitions), 0, row.config), b""))
+        await target.begin([(each, Restore(cut, source_id, command, undo)) for each, source_id in topics])
+
+
+def _queue_error(group: str, topic: str) -> ConfigError:
+    return ConfigError(
+        f"cannot rewind group {group!r} to a point, because it reads topic {topic!r} as a task queue",
+        hint="the states of tasks are only restored with the whole cluster",
+    )

@@ -1,0 +1,164 @@
+"""Finds where groups and pipelines were at a point, and what those offsets are in a restored topic."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+
+import msgspec
+
+from raftlog.archive.bucket import Bucket
+from raftlog.archive.points import resolve_point
+from raftlog.archive.records import count_below, last_record_with
+from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
+from raftlog.client.consumer.missed_tombstones import TombstoneWatch
+from raftlog.errors import DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
+from raftlog.net.rpc import GroupOffset
+from raftlog.processing.state.layout import PROGRESS_KEY, STATE_SUFFIX, InputProgress, Progress
+from raftlog.record.table_findings import TABLE_RANGE, TABLES_PREFIX
+from raftlog.record.types import Record, TopicPartition
+from raftlog.restoring.copies import in_parallel
+from raftlog.restoring.target import Target
+from raftlog.util.names import name_with_suffix
+
+
+def state_topic_of(group: str) -> str:
+    """Return the name of the topic that holds a group's state."""
+    return name_with_suffix(group, STATE_SUFFIX)
+
+
+def _decoded(records: Iterable[Record | None]) -> dict[int, Progress]:
+    found = {}
+    for record in records:
+        try:
+            if record is not None:
+                found[record.partition] = msgspec.json.decode(record.value or b"", type=Progress)
+        except msgspec.DecodeError as error:
+            raise StateMismatch(f"the state has an invalid progress record: {error}") from error
+    return found
+
+
+async def progress_at(bucket: Bucket, archived: ArchivedTopics, group: str) -> dict[int, Progress]:
+    """Return the progress of each partition of a group's state at a point."""
+    if state_topic_of(group) not in archived.topics:
+        return {}
+    topic = archived.topic(state_topic_of(group))
+
+    async def find(index: int) -> Record | None:
+        return await last_record_with(
+            bucket, await archived.partition(topic, index, "read_committed"), PROGRESS_KEY
+        )
+
+    return _decoded(await in_parallel(find, range(len(topic.partitions))))
+
+
+async def progress_now(target: Target, group: str) -> dict[int, Progress]:
+    """Return the progress of each partition of a group's present state. Incomplete state has none."""
+    topic = target.topics.get(state_topic_of(group))
+    if topic is None or target.unfinished(topic.name):
+        return {}
+    places = (TopicPartition(topic.name, index) for index in range(len(topic.partitions)))
+    return _decoded(await in_parallel(lambda place: target.last_record_with(place, PROGRESS_KEY), places))
+
+
+async def moved_input(
+    old: InputProgress, topic_id: bytes, translate: Callable[[list[int]], Awaitable[dict[int, int]]]
+) -> InputProgress:
+    """Return the same position in a copy of the input, which has the id ``topic_id``."""
+    new = await translate([old.offset, old.load_until])
+    load_until = new[old.load_until] if new[old.load_until] > new[old.offset] else 0
+    return msgspec.structs.replace(
+        old, topic_id=topic_id.hex(), offset=new[old.offset], load_until=load_until
+    )
+
+
+def offsets_in(row: GroupOffset) -> list[int]:
+    """Return a committed offset, followed by the offsets of tables that its metadata lists."""
+    tables = TABLE_RANGE.findall(row.metadata) if row.metadata.startswith(TABLES_PREFIX) else []
+    return [row.offset, *(int(offset) for each in tables for offset in each[1:3])]
+
+
+def moved_offset(old: GroupOffset, topic_id: bytes, new: Mapping[int, int]) -> GroupOffset:
+    """Return a committed offset for a copy, without the term and the notes that describe the original.
+
+    Args:
+        new: The translation of the offsets that :func:`offsets_in` returns.
+    """
+
+    def move_table(found: re.Match[str]) -> str:
+        table, origin, position, _, stored_id, stored = found.groups()
+        before = f"{stored_id or old.topic_id.hex()}.{stored or position}"
+        return f"{table}={new[int(origin)]}-{new[int(position)]}^{before}"
+
+    metadata = TombstoneWatch().take_note(old).metadata
+    if metadata.startswith(TABLES_PREFIX):
+        metadata = TABLE_RANGE.sub(move_table, metadata)
+    return GroupOffset(topic_id, old.partition, new[old.offset], metadata=metadata)
+
+
+def has_missed_records(reader: GroupOffset, partition: ArchivedPartition) -> bool:
+    """Return whether records or tombstones were removed unread. In a copy, the reader cannot notice that."""
+    watch = TombstoneWatch()
+    watch.take_note(reader)
+    needed_from = max(reader.offset, watch.needed_from(reader.topic_id, reader.partition))
+    if reader.offset <= partition.start:
+        return reader.offset < partition.start
+    return needed_from < partition.removed_tombstones_end
+
+
+class Lineage:
+    """Follows a topic of some point through the deletions and restores that have happened since."""
+
+    def __init__(self, target: Target) -> None:
+        self._target = target
+        self._cuts: dict[int, ArchivedTopics] = {}
+
+    async def _restores_of(self, name: str, topic_id: bytes) -> list[tuple[ArchivedTopics, bytes]]:
+        """Return the cut and the original's id of each restore since the topic had this id, oldest first."""
+        target, found = self._target, list[tuple[ArchivedTopics, bytes]]()
+        if name not in target.topics:
+            raise UnknownTopic(
+                f"the group reads topic {name!r}, which has been deleted",
+                topic=name,
+                hint=f"first run {target.command('raftlog topics restore', name)}",
+            )
+        current, origin = target.topics[name].topic_id, target.restores.get(name)
+        while current != topic_id:
+            if origin is None:
+                raise OffsetOutOfRange(
+                    f"topic {name!r} has been deleted and created again, so the point's offsets do not apply",
+                    hint="choose a later point, or delete the new topic and restore the old one",
+                )
+            if origin.cut not in self._cuts:
+                try:
+                    _, cut = await resolve_point(target.bucket, origin.cut, target.cluster.runtime.wall_ms())
+                except DataNotFound as error:
+                    raise OffsetOutOfRange(
+                        f"topic {name!r} was restored from cut {origin.cut}, which has expired, so its "
+                        "earlier offsets cannot be translated",
+                        hint="choose a point after that restore",
+                    ) from error
+                self._cuts[origin.cut] = await ArchivedTopics.read(target.bucket, cut)
+            found.insert(0, (self._cuts[origin.cut], origin.source_id))
+            current, origin = origin.source_id, self._cuts[origin.cut].origin_of(origin.source_id)
+        return found
+
+    async def translate(self, place: TopicPartition, topic_id: bytes, offsets: list[int]) -> dict[int, int]:
+        """Map offsets in the topic with this id to offsets in the present topic of the same name.
+
+        Raises:
+            UnknownTopic, OffsetOutOfRange: The present topic does not have the first of the offsets.
+        """
+        found = {each: each for each in offsets}
+        for archived, source_id in await self._restores_of(place.topic, topic_id):
+            topic = next(each for each in archived.topics.values() if each.topic_id == source_id)
+            source = await archived.partition(topic, place.partition, "read_committed")
+            if not source.start <= found[offsets[0]] <= source.end:
+                raise OffsetOutOfRange(
+                    f"the group was at offset {found[offsets[0]]} of {source}, but the topic was restored "
+                    f"from cut {archived.cut.number}, where it had offsets {source.start} to {source.end}",
+                    hint=f"rewind to point {archived.cut.number}",
+                )
+            new = await count_below(self._target.bucket, source, found.values())
+            found = {old: new[each] for old, each in found.items()}
+        return found

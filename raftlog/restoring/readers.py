@@ -1,0 +1,251 @@
+"""Decides where the groups that read a deleted topic continue in its copy, and puts them there.
+
+=========================  ==================================================================================
+a consumer group           continues at its offsets of the point
+a processor without state  continues at its latest offsets, so that it writes no output twice
+a pipeline with state      continues only if it has not moved since the point. Otherwise its state includes
+                           records that the copy may lack, and its workers stop until it is rewound.
+=========================  ==================================================================================
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import msgspec
+
+from raftlog.archive.coordinators import ArchivedGroup
+from raftlog.archive.points import last_point_with, resolve_point
+from raftlog.archive.records import offset_after
+from raftlog.archive.topics import ArchivedTopics
+from raftlog.client.admin.kept_offsets import keep_offsets
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.config import ProducerConfig
+from raftlog.errors import DamagedData, DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
+from raftlog.net.rpc import GroupOffset
+from raftlog.processing.state.layout import PROGRESS_KEY, Progress
+from raftlog.record.state_records import pipeline_of_stage
+from raftlog.record.table_findings import TABLES_PREFIX
+from raftlog.record.types import TopicPartition
+from raftlog.restoring.copies import PartitionCopy, TopicCopy, in_parallel
+from raftlog.restoring.positions import (
+    Lineage,
+    has_missed_records,
+    moved_input,
+    moved_offset,
+    offsets_in,
+    progress_at,
+    progress_now,
+    state_topic_of,
+)
+from raftlog.restoring.target import Target
+
+
+@dataclass
+class _Reader:
+    offsets: dict[int, GroupOffset]
+    """The offsets in the original topic, by partition."""
+    is_native: bool
+    is_processor: bool
+    progress: dict[int, Progress] = field(default_factory=dict)
+
+
+class Readers:
+    """The groups that read a topic which is restored under its own name.
+
+    Attributes:
+        offsets: The new offsets of each group that continues, by partition.
+        to_rewind: The pipelines that cannot continue.
+    """
+
+    def __init__(self, target: Target, archived: ArchivedTopics, copy: TopicCopy) -> None:
+        self._target = target
+        self._archived = archived
+        self._copy = copy
+        self._lineage = Lineage(target)
+        self._readers: dict[str, _Reader] = {}
+        self._is_abandoned = False
+        self._translations: dict[int, dict[int, int]] = {}
+        self.offsets: dict[str, dict[int, int]] = {}
+        self.to_rewind: set[str] = set()
+        self.warnings: list[str] = []
+
+    async def find(self, *, is_abandoned: bool) -> None:
+        """Decide for each group, without changing anything.
+
+        Args:
+            is_abandoned: Whether the cluster has since been restored to an earlier point. The groups'
+                present offsets then count other records than the point has.
+
+        Raises:
+            GroupNotEmpty: A pipeline with state is still running.
+        """
+        self._is_abandoned = is_abandoned
+        if is_abandoned:
+            self.warnings.append(
+                "a restore of the cluster has abandoned this point, so all groups get their offsets of the "
+                "point, newer groups get none, and their outputs may lack or repeat records"
+            )
+        groups = await self._archived.coordinators.groups()
+        for name in sorted({*groups, *await self._target.admin.groups()}):
+            await self._consider(name, groups.get(name))
+        self.offsets = {name: {} for name in self._readers}
+        await in_parallel(self._translate, self._copy.partitions)
+
+    async def _consider(self, name: str, group: ArchivedGroup | None) -> None:
+        topic = self._copy.source
+        keys = [(topic.topic_id, index) for index in range(len(topic.partitions))]
+        stored = {} if group is None else {key: group.offsets[key] for key in keys if key in group.offsets}
+        then = {
+            key[1]: GroupOffset(*key, each.offset, metadata=each.metadata) for key, each in stored.items()
+        }
+        has_state = any(state_topic_of(name) in each.topics for each in (self._archived, self._target))
+        is_processor = group is not None and group.is_processor
+        reader = _Reader(dict(then), not stored or any(each.order for each in stored.values()), is_processor)
+        has_tables = any(each.metadata.startswith(TABLES_PREFIX) for each in then.values())
+        if not self._is_abandoned and (group is None or is_processor or has_state or has_tables):
+            reader.offsets |= {key[1]: each for key, each in (await self._target.offsets(name, keys)).items()}
+            if not has_state:
+                await self._follow_deleted_copy(name, group, reader)
+        if not reader.offsets:
+            return
+        pipeline = pipeline_of_stage(name) or name
+        if group is None:
+            rewind = self._target.command("raftlog groups rewind", pipeline, to="earliest")
+        else:
+            rewind = self._target.command(
+                "raftlog groups rewind", pipeline, to_point=self._archived.cut.number
+            )
+        if has_state and not await self._load_unmoved_progress(name, reader):
+            if pipeline not in self.to_rewind:
+                self.warnings.append(
+                    f"the state of pipeline {pipeline!r} has changed since this point, so it cannot continue "
+                    f"until you run {rewind}"
+                )
+            self.to_rewind.add(pipeline)
+            return
+        self._readers[name] = reader
+        moved = [
+            at for at, each in reader.offsets.items() if at not in then or then[at].offset != each.offset
+        ]
+        if moved and is_processor and not has_tables:
+            self.warnings.append(
+                f"group {name!r} has committed since this point, and continues after the records that it has "
+                f"processed; to take it back to the point, run {rewind}"
+            )
+
+    async def _follow_deleted_copy(self, name: str, group: ArchivedGroup | None, reader: _Reader) -> None:
+        """Adopt the position that a group has reached in an earlier copy, which was deleted again."""
+        target, topic_id = self._target, self._copy.source.topic_id
+        known = {each.topic_id for each in target.topics.values()}
+        known.update(each.topic_id for each in self._archived.topics.values())
+        known.update(key[0] for key in (() if group is None else group.offsets))
+        if known.issuperset(key[0] for key in await target.recent_offsets(name)):
+            return
+        with suppress(DataNotFound, DamagedData):  # the warning below covers a copy whose points are gone
+            last = await ArchivedTopics.read(
+                target.bucket, (await last_point_with(target.bucket, self._copy.name))[1]
+            )
+            copy = last.topic(self._copy.name)
+            origin = last.origin_of(copy.topic_id)
+            rows = await target.offsets(
+                name, [(copy.topic_id, index) for index in range(len(self._copy.partitions))]
+            )
+            has_tables = any(each.metadata.startswith(TABLES_PREFIX) for each in rows.values())
+            if rows and origin is not None and origin.source_id == topic_id and not has_tables:
+                _, cut = await resolve_point(target.bucket, origin.cut, target.cluster.runtime.wall_ms())
+                first = await ArchivedTopics.read(target.bucket, cut)
+                for (_, index), row in rows.items():
+                    source = await first.partition(self._copy.source, index, "read_committed")
+                    offset = await offset_after(target.bucket, source, row.offset)
+                    if offset == source.end and index in reader.offsets:  # it may have been beyond that copy
+                        offset = max(offset, reader.offsets[index].offset)
+                    reader.offsets[index] = GroupOffset(topic_id, index, offset, metadata=row.metadata)
+                return
+        if reader.offsets:
+            self.warnings.append(
+                f"group {name!r} has read a later topic that was deleted too; if that was a copy of this "
+                "one, the group processes some records again"
+            )
+
+    async def _load_unmoved_progress(self, name: str, reader: _Reader) -> bool:
+        """Load a pipeline's progress, and return whether it is where it was at the point in all sources."""
+        target, copy = self._target, self._copy
+        if copy.name not in target.topics:  # workers that have started since then wait for the restore
+            await target.check_stopped(name)
+        try:
+            then, now = (
+                await progress_at(target.bucket, self._archived, name),
+                await progress_now(target, name),
+            )
+        except (StateMismatch, DataNotFound):  # the state is damaged, or was being rewound at the point
+            return False
+        if not any(copy.name in each.inputs for each in (*then.values(), *now.values())):
+            return True  # the state does not depend on this topic
+        if then.keys() != now.keys():
+            return False
+        for index, progress in now.items():
+            own = progress.inputs.get(copy.name)
+            if own and copy.name in target.topics and own.topic_id == target.topics[copy.name].topic_id.hex():
+                continue  # an interrupted restore has already rewritten this record
+            if own is None or own.topic_id != copy.source.topic_id.hex():
+                return False
+            if own.offset > copy.partitions[index].source.end or not await self._is_at(
+                index, progress, then[index]
+            ):
+                return False
+            reader.progress[index] = progress
+        return True
+
+    async def _is_at(self, index: int, now: Progress, then: Progress) -> bool:
+        """Return whether two progress records have the same positions. Other sources may be restored too."""
+        for name, old in then.inputs.items():
+            if (new := now.inputs.get(name)) is None:
+                return False
+            offset = old.offset
+            if new.topic_id != old.topic_id:
+                place, topic_id = TopicPartition(name, index), bytes.fromhex(old.topic_id)
+                try:
+                    offset = (await self._lineage.translate(place, topic_id, [offset]))[offset]
+                except (UnknownTopic, OffsetOutOfRange):
+                    return False
+            if new.offset != offset:
+                return False
+        return len(now.inputs) == len(then.inputs)
+
+    async def _translate(self, partition: PartitionCopy) -> None:
+        index = partition.source.index
+        old = {name: each.offsets[index] for name, each in self._readers.items() if index in each.offsets}
+        new = await partition.translate(at for each in old.values() for at in offsets_in(each))
+        self._translations[index] = new
+        for name, each in old.items():
+            self.offsets[name][index] = new[each.offset]
+            if has_missed_records(each, partition.source):
+                self.warnings.append(
+                    f"records or tombstones of {partition.source} were removed before group {name!r} had "
+                    "read them, and the group continues without them"
+                )
+
+    async def attach(self) -> None:
+        """Commit the groups' offsets, and rewrite the pipelines' progress.
+
+        No worker can interfere: it fetches its offsets before it loads state, and that waits for the restore.
+        """
+        target, name = self._target, self._copy.name
+        topic_id = target.topics[name].topic_id
+        for group, reader in self._readers.items():
+            rows = [
+                moved_offset(each, topic_id, self._translations[at]) for at, each in reader.offsets.items()
+            ]
+            await target.restore_offsets(group, rows, is_native=reader.is_native)
+            if reader.is_processor:
+                await keep_offsets(target.cluster, group)
+            if not reader.progress:
+                continue
+            async with Producer(target.cluster, ProducerConfig()) as producer:
+                for index, progress in reader.progress.items():
+                    translate = self._copy.partitions[index].translate
+                    progress.inputs[name] = await moved_input(progress.inputs[name], topic_id, translate)
+                    value = msgspec.json.encode(progress)
+                    await (await producer.send(state_topic_of(group), value, PROGRESS_KEY, partition=index))

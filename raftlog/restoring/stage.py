@@ -1,0 +1,181 @@
+"""Takes the offsets and the progress of one group, or of one stage of a pipeline, back to a point."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from raftlog.archive.coordinators import ArchivedGroup
+from raftlog.archive.topics import ArchivedTopics
+from raftlog.client.admin.kept_offsets import keep_offsets
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.consumer.compaction_check import compacted_beyond, is_compacted
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.errors import OffsetOutOfRange, UnknownTopic
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, GroupOffset
+from raftlog.processing.state.layout import PROGRESS_KEY, Progress
+from raftlog.record.codec import encode_batch
+from raftlog.record.table_findings import TABLES_PREFIX
+from raftlog.record.types import TopicPartition
+from raftlog.restoring.copies import TopicCopy, in_parallel
+from raftlog.restoring.positions import (
+    Lineage,
+    moved_input,
+    moved_offset,
+    offsets_in,
+    progress_at,
+    state_topic_of,
+)
+from raftlog.restoring.target import Target
+
+
+class StageRewind:
+    """The part of a rewind that concerns one group.
+
+    Args:
+        copies: The pipeline's topics that are restored, by name.
+
+    Attributes:
+        offsets: The offsets at which the group continues.
+        progress: The progress of each partition of its state at the point.
+    """
+
+    def __init__(
+        self, target: Target, archived: ArchivedTopics, copies: Mapping[str, TopicCopy], group: str
+    ) -> None:
+        self._target = target
+        self._archived = archived
+        self._copies = copies
+        self._lineage = Lineage(target)
+        self._then: dict[TopicPartition, GroupOffset] = {}
+        self._now: dict[tuple[bytes, int], GroupOffset] = {}
+        self._is_processor = False
+        self.group: Final = group
+        self.offsets: dict[TopicPartition, int] = {}
+        self.progress: dict[int, Progress] = {}
+        self.warnings: set[str] = set()
+
+    async def plan(self, group: ArchivedGroup | None) -> None:
+        """Find the offsets, and check that the sources still have them."""
+        target = self._target
+        self._now = await target.offsets(self.group)
+        if any(each.metadata.startswith(TABLES_PREFIX) for each in self._now.values()):
+            self.warnings.add(
+                f"group {self.group!r} writes to tables, which keep their own offsets: to load the records "
+                "again, roll the tables back as well"
+            )
+        self._is_processor = group is not None and group.is_processor
+        names = {topic.topic_id: name for name, topic in self._archived.topics.items()}
+        for (topic_id, index), each in () if group is None else group.offsets.items():
+            if topic_id in names:
+                self._then[TopicPartition(names[topic_id], index)] = GroupOffset(
+                    topic_id, index, each.offset, metadata=each.metadata
+                )
+        if state_topic_of(self.group) in self._copies:
+            self.progress = await progress_at(target.bucket, self._archived, self.group)
+        for index, progress in self.progress.items():
+            for name, stored in progress.inputs.items():
+                place, topic_id = TopicPartition(name, index), bytes.fromhex(stored.topic_id)
+                known = self._then.get(place)  # a higher offset means that records were skipped on purpose
+                if known is None or known.topic_id != topic_id or known.offset < stored.offset:
+                    self._then[place] = GroupOffset(topic_id, index, stored.offset)
+        await in_parallel(self._locate, self._then)
+        read = {place.topic for place in self.offsets if place.topic not in self._copies}
+        sources = {target.topics[name].topic_id: name for name in read}
+        for topic_id, index in self._now:
+            if topic_id in sources and (sources[topic_id], index) not in self.offsets:
+                self.warnings.add(
+                    f"group {self.group!r} had no offset in some partitions of {sources[topic_id]!r} at this "
+                    "point, so its auto_offset_reset decides where it starts there"
+                )
+
+    async def _translate(self, place: TopicPartition, offsets: list[int]) -> dict[int, int]:
+        if place.topic in self._copies:
+            return await self._copies[place.topic].partitions[place.partition].translate(offsets)
+        return await self._lineage.translate(place, self._then[place].topic_id, offsets)
+
+    async def _locate(self, place: TopicPartition) -> None:
+        old = self._then[place]
+        try:
+            offset = (await self._translate(place, [old.offset]))[old.offset]
+            if place.topic not in self._copies:
+                await self._check_source(place, offset)
+                await self._check_way_back(place)
+            self.offsets[place] = offset
+        except (UnknownTopic, OffsetOutOfRange):
+            if not self._is_left_over(place):
+                raise
+            if place.topic in self._target.topics:
+                self.offsets[place] = old.offset
+
+    async def _check_way_back(self, place: TopicPartition) -> None:
+        """Warn if the present state is ahead of a restored source, so that no rewind can return to it."""
+        now = self._now.get((self._then[place].topic_id, place.partition))
+        if now is not None and (self._target.topics[place.topic].topic_id, place.partition) not in self._now:
+            try:
+                await self._translate(place, [now.offset])
+            except OffsetOutOfRange:
+                self.warnings.add(
+                    f"the present state includes records that the restored topic {place.topic!r} lacks, so "
+                    "this rewind can be undone only after restoring that topic from a later point"
+                )
+
+    def _is_left_over(self, place: TopicPartition) -> bool:
+        """Return whether an offset is irrelevant, as in a topic that the group no longer reads."""
+        old, topic = self._then[place], self._target.topics.get(place.topic)
+        now = self._now.get((old.topic_id, old.partition))
+        return (
+            now is not None
+            and now.offset == old.offset
+            and (topic is None or topic.topic_id == old.topic_id)
+            and not any(place.topic in each.inputs for each in self.progress.values())
+        )
+
+    async def _check_source(self, place: TopicPartition, offset: int) -> None:
+        cluster = self._target.cluster
+        view, finder = (
+            await cluster.partition(*place, timeout=CALL_TIMEOUT_S),
+            OffsetFinder(cluster, READ_UNCOMMITTED),
+        )
+        start, end = await finder.find(view, OFFSET_EARLIEST), await finder.find(view, OFFSET_LATEST)
+        if not start <= offset <= end:
+            raise OffsetOutOfRange(
+                f"group {self.group!r} was at offset {offset} of {view} at this point, but the partition now "
+                f"has only offsets {start} to {end}",
+                start=start,
+                end=end,
+                hint="choose a later point",
+            )
+        if is_compacted(cluster, place.topic) and await compacted_beyond(cluster, {view: offset}):
+            self.warnings.add(
+                f"topic {place.topic!r} has been compacted beyond the group's offsets, so values that have "
+                "been replaced since are not processed again"
+            )
+
+    async def run(self) -> None:
+        """Commit the offsets, and prepare the progress records that end the copy of the state.
+
+        Raises:
+            GroupNotEmpty: A worker has started, and may have fetched the former offsets.
+        """
+        target, rows = self._target, []
+        for place in self.offsets:
+            old, topic_id = self._then[place], target.topics[place.topic].topic_id
+            new = None if old.topic_id == topic_id else await self._translate(place, offsets_in(old))
+            rows.append(old if new is None else moved_offset(old, topic_id, new))
+        await target.replace_offsets(self.group, rows)
+        if self._is_processor:
+            await keep_offsets(target.cluster, self.group)
+        for index, progress in self.progress.items():
+            inputs = dict(progress.inputs)
+            for name, stored in progress.inputs.items():
+                if (topic_id := target.topics[name].topic_id).hex() != stored.topic_id:
+                    translate = partial(self._translate, TopicPartition(name, index))
+                    inputs[name] = await moved_input(stored, topic_id, translate)
+            if inputs != progress.inputs:
+                value = msgspec.json.encode(msgspec.structs.replace(progress, inputs=inputs))
+                copy = self._copies[state_topic_of(self.group)].partitions[index]
+                copy.last_batch = encode_batch([value], [PROGRESS_KEY], self._archived.cut.wall_ms)

@@ -1,0 +1,184 @@
+"""The running cluster, as a restore sees and changes it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import aclosing
+from hashlib import sha256
+from typing import Final, Self, TypeVar
+
+import msgspec
+
+from raftlog.archive.bucket import Bucket
+from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.points import open_archive
+from raftlog.client.admin.sync_methods import AllMethods
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
+from raftlog.client.consumer.offsets import OffsetFinder
+from raftlog.errors import GroupNotEmpty, NeedsUpgrade
+from raftlog.net import rpc
+from raftlog.net.rpc_restores import (
+    BeginRestoreRequest,
+    DescribeRestoresRequest,
+    FinishRestoreRequest,
+    RestoreOffsetsRequest,
+    RestoresResponse,
+)
+from raftlog.processing.state.topic import read_batches
+from raftlog.record.restores import RESTORES_LEVEL, Restore
+from raftlog.record.types import Record, TopicPartition
+from raftlog.util.visible import shell_command
+
+R = TypeVar("R", bound=msgspec.Struct)
+
+_HOLD: Final = "7d"
+"""How long the point of an interrupted restore is kept."""
+_TRANSACTION_WAIT_S: Final = 120.0
+"""How long to wait for the transaction of a worker that was killed."""
+_SEARCHED_OFFSETS: Final = 16
+
+
+class Target:
+    """The cluster into which topics are restored.
+
+    Attributes:
+        topics: The existing topics by name.
+        restores: The origins of those that were restored, or are being restored.
+    """
+
+    bucket: Bucket
+
+    def __init__(self, cluster: ClusterClient) -> None:
+        self.cluster: Final = cluster
+        self.admin: Final = AllMethods(cluster)
+        self.topics: dict[str, rpc.TopicRow] = {}
+        self.restores: dict[str, Restore] = {}
+        self.brokers = 0
+
+    @classmethod
+    async def open(cls, cluster: ClusterClient) -> Self:
+        """Look at the cluster, and open its archive.
+
+        Raises:
+            NeedsUpgrade, PermissionDenied, ConfigError: The cluster or this user cannot restore anything.
+        """
+        level = (await cluster.metadata([], timeout=CALL_TIMEOUT_S)).feature_level
+        if level < RESTORES_LEVEL:
+            raise NeedsUpgrade(
+                f"restoring needs feature level {RESTORES_LEVEL}; the cluster runs at {level}",
+                level=level,
+                needed=RESTORES_LEVEL,
+            )
+        target = cls(cluster)
+        await target._call_metadata(DescribeRestoresRequest())
+        target.bucket = await open_archive(cluster)
+        return target
+
+    def command(self, words: str, *arguments: object, **options: object) -> str:
+        """Format a command for this cluster."""
+        name = self.cluster.bootstrap.name
+        return shell_command(words, *arguments, **options, cluster=None if name == "default" else name)
+
+    # -- topics ----------------------------------------------------------------------------------------------
+
+    async def _call_metadata(self, request: rpc.Request[RestoresResponse]) -> None:
+        cluster = self.cluster
+        response, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=CALL_TIMEOUT_S)
+        cluster.cache.version = max(cluster.cache.version, response.version)  # accept no older metadata
+        metadata = await cluster.metadata(None, timeout=CALL_TIMEOUT_S)
+        self.topics = {row.name: row for row in metadata.topics}
+        self.restores, self.brokers = response.restores, len(metadata.brokers)
+
+    def unfinished(self, name: str) -> Restore | None:
+        """Return the origin of a topic if it is incomplete, and otherwise None."""
+        found = self.restores.get(name)
+        return None if found is None or found.is_complete else found
+
+    async def begin(self, topics: list[tuple[rpc.CreateTopicRequest, Restore]]) -> None:
+        """Create closed topics, which replace any existing topics of their names."""
+        replaced = [self.topics[each.name].topic_id for each, _ in topics if each.name in self.topics]
+        await self._call_metadata(BeginRestoreRequest(topics, replaced))
+        for each, _ in topics:
+            if each.name not in self.topics:  # the lookup says why, for example that a permission is missing
+                await self.admin.describe_topic(each.name)
+
+    async def finish(self, names: Iterable[str]) -> None:
+        """Open these topics."""
+        await self._call_metadata(FinishRestoreRequest([self.topics[name].topic_id for name in names]))
+
+    async def last_record_with(self, place: TopicPartition, key: bytes) -> Record | None:
+        """Return the last committed record with this key, which is expected near the end, or None."""
+        view = await self.cluster.partition(*place, timeout=CALL_TIMEOUT_S)
+        finder = OffsetFinder(self.cluster, rpc.READ_UNCOMMITTED)
+        first, end = await finder.find(view, rpc.OFFSET_EARLIEST), await finder.find(view, rpc.OFFSET_LATEST)
+        found, count = None, _SEARCHED_OFFSETS
+        while found is None and end > first:
+            async with aclosing(read_batches(self.cluster, place, max(first, end - count), end)) as batches:
+                async for records in batches:
+                    found = next((each for each in reversed(records) if each.key == key), found)
+            end, count = end - count, count * _SEARCHED_OFFSETS
+        return found
+
+    # -- points ----------------------------------------------------------------------------------------------
+
+    async def hold(self, user: str, cut: int) -> None:
+        """Keep a point until :meth:`release`. ``user`` says which topic or group needs it."""
+        await self.admin.mark_point(f"{_hold_prefix(user)}{cut}", at=cut, keep=_HOLD)
+
+    async def holds(self, user: str) -> list[str]:
+        """Return the names under which this topic or group keeps points."""
+        marks = (await self.admin.describe_points()).marks
+        return [name for name in marks if name.startswith(_hold_prefix(user))]
+
+    async def release(self, user: str) -> None:
+        """Give up the points that this topic or group keeps, including those of earlier attempts."""
+        for name in await self.holds(user):
+            await self.admin.unmark_point(name, missing_ok=True)
+
+    # -- groups ----------------------------------------------------------------------------------------------
+
+    async def _call_group(self, group: str, make: Callable[..., rpc.Request[R]], *fields: object) -> R:
+        view = await coordinator(self.cluster, GROUPS_TOPIC, group, timeout=CALL_TIMEOUT_S)
+        request = make(view.topic_id, view.index, *fields)
+        return (await self.cluster.call_leader(view, request, timeout=_TRANSACTION_WAIT_S))[0]
+
+    async def check_stopped(self, group: str) -> None:
+        """Raise GroupNotEmpty if the group has members."""
+        for row in (await self._call_group(group, rpc.DescribeGroupsRequest, [group])).groups:
+            if row.members:
+                raise GroupNotEmpty(
+                    f"group {group!r} has members",
+                    members=[each.member_id for each in row.members],
+                    hint="stop its workers or its deployment, and repeat the command",
+                )
+
+    async def offsets(
+        self, group: str, keys: Sequence[tuple[bytes, int]] | None = None
+    ) -> dict[tuple[bytes, int], rpc.GroupOffset]:
+        """Return a group's offsets, also in deleted topics, once no open transaction can change them."""
+        response = await self._call_group(group, rpc.OffsetFetchRequest, group, keys)
+        return {(each.topic_id, each.partition): each for each in response.offsets}
+
+    async def recent_offsets(self, group: str) -> dict[tuple[bytes, int], int]:
+        """Return the offsets of a group that may be running, without waiting for its transactions."""
+        rows = (await self._call_group(group, rpc.DescribeGroupsRequest, [group])).groups
+        return {(each.topic_id, each.partition): each.offset for row in rows for each in row.offsets}
+
+    async def restore_offsets(self, group: str, offsets: list[rpc.GroupOffset], *, is_native: bool) -> None:
+        """Commit offsets in an incomplete topic."""
+        await self._call_group(group, RestoreOffsetsRequest, group, offsets, is_native)
+
+    async def replace_offsets(self, group: str, offsets: list[rpc.GroupOffset]) -> None:
+        """Make these the group's only offsets in existing topics, or raise GroupNotEmpty."""
+        await self._call_group(group, rpc.OffsetCommitRequest, group, rpc.NO_MEMBER, rpc.LEAVE_EPOCH, offsets)
+        existing, kept = (
+            {row.topic_id for row in self.topics.values()},
+            {(each.topic_id, each.partition) for each in offsets},
+        )
+        if others := [key for key in await self.offsets(group) if key[0] in existing and key not in kept]:
+            await self._call_group(group, rpc.DeleteOffsetsRequest, group, others)
+
+
+def _hold_prefix(user: str) -> str:
+    return f"restoring-{sha256(user.encode()).hexdigest()[:12]}-"

@@ -1,0 +1,183 @@
+"""Restores one topic from a point, with its settings and the positions of its readers."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from raftlog.archive.cuts import Cut
+from raftlog.archive.point import Point, PointName
+from raftlog.archive.points import last_point_with, resolve_point
+from raftlog.archive.topics import ArchivedTopics
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.errors import ConfigError, DamagedData, DataNotFound, InvalidTopic, TopicExists
+from raftlog.record.restores import Restore
+from raftlog.record.state_records import pipeline_of, pipeline_of_stage
+from raftlog.restoring.copies import TopicCopy, copy_records
+from raftlog.restoring.positions import state_topic_of
+from raftlog.restoring.readers import Readers
+from raftlog.restoring.results import OnProgress, RestoredTopic
+from raftlog.restoring.target import Target
+from raftlog.restoring.writers import missing_outputs
+from raftlog.util.names import validate_topic_name
+
+
+class TopicRestore:
+    """The plan for restoring a topic. Nothing changes until :meth:`run` is called."""
+
+    def __init__(
+        self, target: Target, point: Point, archived: ArchivedTopics, source: str, name: str
+    ) -> None:
+        self._target = target
+        self._point = point
+        self._archived = archived
+        self._copy = TopicCopy(target.bucket, archived, source, name)
+        self._readers = Readers(target, archived, self._copy)
+        self._warnings: list[str] = []
+        self._is_resumed = name in target.restores
+        self._is_complete = self._is_resumed and target.unfinished(name) is None
+
+    @classmethod
+    async def plan(
+        cls, cluster: ClusterClient, source: str, at: PointName | None, name: str | None
+    ) -> TopicRestore:
+        """Make the plan. See :meth:`raftlog.Log.restore_topic` for the arguments and errors."""
+        validate_topic_name(source)
+        name = source if name is None else validate_topic_name(name)
+        target = await Target.open(cluster)
+        begun = target.restores.get(name)
+        if begun is not None and begun.is_complete and not await target.holds(f"topic {name}"):
+            begun = None
+        point, cut = await _choose_point(target, source, begun.cut if at is None and begun else at)
+        self = cls(target, point, await ArchivedTopics.read(target.bucket, cut), source, name)
+        self._check_name(begun)
+        if at is None and begun is None:
+            await self._check_default_point()
+        await self._copy.load()
+        if name == source and not self._is_complete:
+            await self._check_stands_alone()
+            await self._readers.find(is_abandoned=point.is_abandoned)
+            self._warnings += await missing_outputs(target, self._archived, name)
+        return self
+
+    def _check_name(self, begun: Restore | None) -> None:
+        target, name, source = self._target, self._copy.name, self._copy.source
+        if source.internal:
+            raise InvalidTopic(f"topic {source.name!r} is internal, and is only restored with the cluster")
+        if (
+            begun is not None
+            and not begun.undo
+            and (begun.cut, begun.source_id) == (self._point.cut, source.topic_id)
+        ):
+            return
+        if begun is not None and not begun.is_complete:
+            raise TopicExists(
+                f"topic {name!r} is being restored from cut {begun.cut}",
+                topic=name,
+                hint=f"to finish that, run {begun.command}; to start again, delete the topic first",
+            )
+        if name in target.topics:
+            origin = target.restores.get(name)
+            again = self._command()
+            if target.topics[name].topic_id == source.topic_id:  # the default point would be the present
+                again = target.command("raftlog topics restore", name, from_="POINT")
+            raise TopicExists(
+                f"topic {name!r} already exists"
+                + (f": its restore from cut {origin.cut} is complete" if origin else ""),
+                topic=name,
+                hint=f"choose another name with --as (new_name=), or delete the topic and run {again}",
+            )
+
+    async def _check_default_point(self) -> None:
+        """Reject or report a default point that may not be the one which the user means."""
+        target, source = self._target, self._copy.source
+        listing = target.command("raftlog archive cuts", topic=source.name)
+        if source.name in target.topics:
+            is_deleted = target.topics[source.name].topic_id != source.topic_id
+            raise ConfigError(
+                f"topic {source.name!r} exists, so choose the point to copy with --from (point=)",
+                hint=f"see {listing}"
+                + f"; cut {self._point.cut} has a deleted topic of that name" * is_deleted,
+            )
+        origin = self._archived.origin_of(source.topic_id)
+        with suppress(DataNotFound, DamagedData):
+            earlier, _ = await last_point_with(target.bucket, source.name, other_than=source.topic_id)
+            if origin is None or origin.cut != earlier.cut:
+                self._warnings.append(
+                    f"this is the topic that was deleted last; for the earlier topic named {source.name!r}, "
+                    f"use --from {earlier.cut}, and see {listing}"
+                )
+
+    def _command(self) -> str:
+        source, name = self._copy.source.name, self._copy.name
+        return self._target.command(
+            "raftlog topics restore", source, from_=self._point.cut, as_=None if name == source else name
+        )
+
+    async def _check_stands_alone(self) -> None:
+        """Reject a topic whose records would give wrong results without other things of the same point."""
+        name, copy_hint = self._copy.name, "to look at its records, restore a copy with --as (new_name=)"
+        if queues := self._copy.queues:
+            raise ConfigError(
+                f"cannot restore topic {name!r}, because group {queues[0]!r} reads it as a task queue, and "
+                "its finished tasks would run again",
+                hint=copy_hint,
+            )
+        owner = pipeline_of(name)
+        for group, each in (await self._archived.coordinators.groups()).items():
+            if each.is_processor and state_topic_of(group) == name:
+                owner = pipeline_of_stage(group) or group
+        if owner is not None:
+            rewind = self._target.command("raftlog groups rewind", owner, to_point=self._point.cut)
+            raise ConfigError(
+                f"topic {name!r} belongs to the pipeline {owner!r}, and must match its offsets",
+                hint=f"run {rewind}; {copy_hint}",
+            )
+
+    def describe(self) -> RestoredTopic:
+        """Return what :meth:`run` does."""
+        copy, readers, brokers = self._copy, self._readers, self._target.brokers
+        warnings = [*copy.defects, *self._warnings, *readers.warnings]
+        if copy.source.replication > brokers:
+            warnings.append(
+                f"the topic had {copy.source.replication} replicas, but there are only {brokers} brokers"
+            )
+        if self._is_complete:
+            warnings.append(
+                f"topic {copy.name!r} has already been restored from this point, and stays as it is"
+            )
+        return RestoredTopic(
+            name=copy.name,
+            cut=self._point.cut,
+            point=str(self._point),
+            partitions=len(copy.partitions),
+            config=copy.source.config,
+            records=copy.records,
+            groups=readers.offsets,
+            to_rewind=sorted(readers.to_rewind),
+            warnings=warnings,
+            is_resumed=self._is_resumed,
+        )
+
+    async def run(self, on_progress: OnProgress | None) -> None:
+        """Carry out the plan, or what an interrupted run has left of it."""
+        target, copy, cut = self._target, self._copy, self._point.cut
+        if not self._is_complete:
+            await target.hold(f"topic {copy.name}", cut)
+            if not self._is_resumed:
+                origin = Restore(cut, copy.source.topic_id, self._command())
+                await target.begin([(copy.creation(target.brokers), origin)])
+            await copy_records(target.cluster, [copy], on_progress)
+            await self._readers.attach()
+            for pipeline in sorted(self._readers.to_rewind):  # its rewind needs the point, and releases it
+                await target.hold(f"group {pipeline}", cut)
+            await target.finish([copy.name])
+        await target.release(f"topic {copy.name}")
+
+
+async def _choose_point(target: Target, topic: str, at: PointName | None) -> tuple[Point, Cut]:
+    if at is not None:
+        return await resolve_point(target.bucket, at, target.cluster.runtime.wall_ms())
+    if topic in target.topics:  # a program may have created the deleted topic again
+        with suppress(DataNotFound):
+            return await last_point_with(target.bucket, topic, other_than=target.topics[topic].topic_id)
+    return await last_point_with(target.bucket, topic)

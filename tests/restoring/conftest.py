@@ -1,0 +1,5 @@
+"""Shares the fixtures of the client's tests."""
+
+from tests.client.conftest import world
+
+__all__ = ["world"]
