@@ -8,33 +8,12 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-import grimp
-
 ROOT: Final = Path(__file__).parents[2]
 PACKAGE: Final = ROOT / "raftlog"
-
-LAYERS: Final = (
-    ("start", "metrics"),
-    ("requests",),
-    ("broker",),
-    ("archiving.cuts", "archiving.restore"),
-    ("hosting",),
-    ("coordinators", "bootstrap"),
-    ("metadata",),
-    ("partitions", "queues", "archiving.volumes"),
-    ("replication",),
-    ("archiving.access", "tuning"),
-)
-"""The layers of ``broker/`` from top to bottom, as ``pyproject.toml`` defines them."""
-
-ACTOR_ONLY_IMPORT: Final = {"importer": "raftlog.actors.metadata", "imported": "raftlog.actors.cluster_host"}
-"""An import that crosses into another process. Clients import the metadata actor's class in order to call it,
-but only the actor's own process imports the implementation, which is itself a client of the cluster.
-"""
 
 SENDING: Final = re.compile(r"(^|[._])((ask|send)(_\w+)?|(query|request)_\w+|call(_broker)?|probe)$")
 """Matches the names of functions that send a request."""
@@ -61,44 +40,6 @@ def files_that_name_the_broker() -> list[str]:
             for node in ast.walk(tree)
         )
     ]
-
-
-def largest_circle() -> list[str]:
-    """Return the largest set of modules that all import each other, counting imports for types.
-
-    The imports in ``raftlog/__init__.py`` are left out, because that file imports every public class, and
-    would connect all packages.
-    """
-    graph = grimp.build_graph("raftlog", cache_dir=None)
-    for imported in graph.find_modules_directly_imported_by("raftlog"):
-        graph.remove_import(importer="raftlog", imported=imported)
-    graph.remove_import(**ACTOR_ONLY_IMPORT)
-    modules = sorted(graph.modules)
-    below = {each: graph.find_upstream_modules(each) for each in modules}
-    circles = [
-        [other for other in modules if other == each or (other in below[each] and each in below[other])]
-        for each in modules
-    ]
-    return max(circles, key=len)
-
-
-def imports_upwards() -> list[str]:
-    """Return the imports from a lower layer of ``broker/`` to a higher one, including imports for types."""
-    level = {part: number for number, parts in enumerate(LAYERS) for part in parts}
-    found = set()
-    for file, tree in sources("broker"):
-        lower = _layer_of(Path(file).with_suffix("").parts[1:])
-        for node in ast.walk(tree):
-            if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("raftlog.broker."):
-                upper = _layer_of(str(node.module).split(".")[2:])
-                if level.get(upper, 99) < level.get(lower, -1):
-                    found.add(f"{lower} -> {upper}")
-    return sorted(found)
-
-
-def _layer_of(path: Sequence[str]) -> str:
-    """Return the entry of ``LAYERS`` for a module, given its path below ``broker/``."""
-    return ".".join(path[: 2 if path[0] == "archiving" else 1])
 
 
 def choices_between_brokers() -> list[str]:
@@ -169,10 +110,8 @@ def lines() -> int:
 
 MEASURES: Final[dict[str, Callable[[], list[str]]]] = {
     "files that name the class Broker": files_that_name_the_broker,
-    "largest circle of files, types included": largest_circle,
     "choices between here and another broker": choices_between_brokers,
     "notions of who leads": notions_of_who_leads,
-    "imports that run upwards in broker/": imports_upwards,
 }
 
 

@@ -9,8 +9,17 @@ import grimp
 import pytest
 from grimp import ImportGraph
 
-from tests.style.structure import ACTOR_ONLY_IMPORT
-
+ACTOR_ONLY_IMPORT = {"importer": "raftlog.actors.metadata", "imported": "raftlog.actors.cluster_host"}
+"""An import that crosses into another process. Clients import the metadata actor's class in order to call it,
+but only the actor's own process imports the implementation, which is itself a client of the cluster.
+"""
+IMPORTS_BY_NAME = (
+    ("actors.deployment_supervisor", "actors.deployment_host"),
+    ("client.producer.delivery", "actors.promises"),
+)
+"""The calls of ``importlib.import_module`` that close a cycle. The graph does not contain them by itself."""
+CYCLE_MODULES_MAX = 12
+"""The largest cycle runs from ``launch`` through the deployment supervisor and ``aio`` back to ``launch``."""
 KNOWN_CYCLES = (
     ("actors.processors", "api.log"),
     ("broker.coordinators.classic_groups", "broker.coordinators.group_replica"),
@@ -33,6 +42,16 @@ def circles(graph: ImportGraph) -> list[str]:
     )
 
 
+def graph_with_types() -> ImportGraph:
+    """Return the imports of raftlog, including those for type annotations."""
+    graph = grimp.build_graph("raftlog", cache_dir=None)
+    # Ignore the imports in raftlog/__init__.py. That file imports every public class, so ``from raftlog
+    # import Log`` in another module would look like a cycle.
+    for imported in graph.find_modules_directly_imported_by("raftlog"):
+        graph.remove_import(importer="raftlog", imported=imported)
+    return graph
+
+
 def test_import_cycles_are_detected() -> None:
     graph = ImportGraph()
     for importer, imported in (("a", "b"), ("b", "c"), ("c", "b"), ("c", "d")):
@@ -49,13 +68,20 @@ def test_there_are_no_import_cycles(package: str) -> None:
 
 
 def test_imports_for_types_close_only_the_known_cycles() -> None:
-    graph = grimp.build_graph("raftlog", cache_dir=None)
-    # Ignore the imports in raftlog/__init__.py. That file imports every public class, so ``from raftlog
-    # import Log`` in another module would look like a cycle.
-    for imported in graph.find_modules_directly_imported_by("raftlog"):
-        graph.remove_import(importer="raftlog", imported=imported)
+    graph = graph_with_types()
     graph.remove_import(**ACTOR_ONLY_IMPORT)
     for importer, imported in KNOWN_CYCLES:
         assert graph.chain_exists(importer=f"raftlog.{imported}", imported=f"raftlog.{importer}")
         graph.remove_import(importer=f"raftlog.{importer}", imported=f"raftlog.{imported}")
     assert circles(graph) == []
+
+
+def test_cycles_stay_small_when_every_kind_of_import_counts() -> None:
+    graph = graph_with_types()
+    for importer, imported in IMPORTS_BY_NAME:
+        graph.add_import(importer=f"raftlog.{importer}", imported=f"raftlog.{imported}")
+    # The other tests show that every cycle contains one of these imports.
+    starts = [f"raftlog.{importer}" for importer, _ in (*KNOWN_CYCLES, *IMPORTS_BY_NAME)]
+    for module in (*starts, ACTOR_ONLY_IMPORT["importer"]):
+        cycle = {module} | (graph.find_upstream_modules(module) & graph.find_downstream_modules(module))
+        assert 1 < len(cycle) <= CYCLE_MODULES_MAX, sorted(cycle)
