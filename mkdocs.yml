@@ -186,6 +186,9 @@ nav:
           - docs/reference/benchmarks.md
   - For contributors:
       - docs/contributing/ARCHITECTURE.md
+      - docs/contributing/BROKER.md
+      - docs/contributing/PROCESSING.md
+      - docs/contributing/CLUSTER.md
       - docs/contributing/DIVERGENCE.md
       - docs/contributing/FORMAT.md
       - docs/contributing/LAYOUTS.md

@@ -14,7 +14,7 @@ some later records.
 A record with an invalid field fails in the same way every time, so one failure and one witness are enough.
 
 Some settings replace this with *counting*, where a record is bad once it has used up its retries. Queues
-always count. docs/contributing/ARCHITECTURE.md gives the reasons for the rules.
+always count. docs/contributing/PROCESSING.md gives the reasons for the rules.
 """
 
 from __future__ import annotations

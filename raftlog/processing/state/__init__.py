@@ -1,4 +1,4 @@
-"""Keyed state and event time for ``log.process``. "Keyed state" in ARCHITECTURE.md explains the design.
+"""Keyed state and event time for ``log.process``. docs/contributing/PROCESSING.md explains the design.
 
 Without I/O: ``layout`` and ``values`` define what is stored, ``store`` holds a partition's entries and
 timers, and ``partition`` adds its inputs and its watermark. A ``step`` applies records and timers to
