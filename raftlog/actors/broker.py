@@ -55,6 +55,7 @@ from raftlog.net.network import ignore_exception, real_runtime
 from raftlog.net.tunnel_serve import Tunnels
 from raftlog.storage.identity import Identity, find_identity
 from raftlog.storage.real_disk import RealDisk
+from raftlog.util.shielding import shield
 from raftlog.version import software_version
 
 logger = logging.getLogger("raftlog.actors")
@@ -492,7 +493,7 @@ class BrokerHost:
             restarted.
         """
         assert self._broker is not None, "start() must be called first"
-        error = await asyncio.shield(self._broker.failed)
+        error = await shield(self._broker.failed)
         return str(error), isinstance(error, ForeignDataDir)
 
     async def clients(self) -> list[str]:

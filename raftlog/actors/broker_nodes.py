@@ -14,6 +14,7 @@ from raftlog.actors import start_records
 from raftlog.actors.broker_processes import PING_TIMEOUT_S, RayBrokerProcesses
 from raftlog.actors.node_settings import differing_settings, why_overridden
 from raftlog.actors.reservations import Reservations, oversized_reservation_warning
+from raftlog.util.shielding import shield
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -62,7 +63,7 @@ class BrokerNodes:
             await asyncio.sleep(_UPDATE_INTERVAL_S)
             # An update must not be abandoned. Its record could otherwise land after that of a shutdown.
             self._update = asyncio.create_task(self._update_nodes())
-            await asyncio.shield(self._update)
+            await shield(self._update)
 
     async def after_shutdown(self) -> None:
         """Record that the cluster was shut down on purpose, and release its reservations."""

@@ -91,6 +91,7 @@ from raftlog.errors import (
 )
 from raftlog.net.network import real_runtime
 from raftlog.telemetry.logs import log_event
+from raftlog.util.shielding import shield
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -187,7 +188,7 @@ class ClusterHost:
             self._archive.skip_takeover_wait(take_over)
         attempt = self._current_attempt()
         try:
-            await asyncio.shield(self._started)
+            await shield(self._started)
         except RaftlogError as error:
             attempt.attach_to(error)
             raise
@@ -214,7 +215,7 @@ class ClusterHost:
 
     async def origin(self) -> Origin:
         """Wait until the cluster is running, and return how it was started."""
-        await asyncio.shield(self._started)
+        await shield(self._started)
         return self._origin
 
     async def pid(self) -> int:
@@ -240,7 +241,7 @@ class ClusterHost:
         Raises:
             RaftlogError: The metadata could not be read from any broker.
         """
-        await asyncio.shield(self._started)
+        await shield(self._started)
         assert self._controller is not None, "the cluster must have started"
         moves = await self._controller.plan()
         if begin:
@@ -249,7 +250,7 @@ class ClusterHost:
 
     async def deployment_supervisor(self, creates: bool) -> Actor | None:
         """Return the deployment supervisor, or None if there are no deployments and ``creates`` is false."""
-        await asyncio.shield(self._started)
+        await shield(self._started)
         return await self._deployments.supervisor(creates)
 
     async def stop(self, force: bool, ignore: tuple[str, ...] = ()) -> None:

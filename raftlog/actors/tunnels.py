@@ -19,6 +19,7 @@ from raftlog.client.cluster.connections import Address
 from raftlog.errors import ConnectionLost
 from raftlog.net.network import StreamProtocol, ignore_exception
 from raftlog.net.tunnel_dial import dial
+from raftlog.util.shielding import shield
 
 INFO_TIMEOUT_S: Final = 2.0
 """How long to wait for the broker actors to report their addresses."""
@@ -78,7 +79,7 @@ class ActorTunnels:
         if self._refresh_task is None or self._refresh_task.done():
             self._refresh_task = asyncio.get_running_loop().create_task(self._update_actors())
             self._refresh_task.add_done_callback(ignore_exception)
-        await asyncio.shield(self._refresh_task)
+        await shield(self._refresh_task)
 
     async def _update_actors(self) -> None:
         self._actors = await asyncio.get_running_loop().run_in_executor(None, _find_actors, self._cluster)

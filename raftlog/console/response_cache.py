@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from raftlog.api.extension import ignore_exception
+from raftlog.util.shielding import shield
 
 T = TypeVar("T")
 
@@ -34,7 +35,7 @@ class ResponseCache:
             # Mark any error as retrieved, because the browser may disconnect and leave the request unawaited.
             request.add_done_callback(ignore_exception)
             self._entries[name] = (now, request)
-        response: T = await asyncio.shield(self._entries[name][1])
+        response: T = await shield(self._entries[name][1])
         return response
 
     def clear(self) -> None:

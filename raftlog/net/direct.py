@@ -19,6 +19,7 @@ from typing import Any
 
 from raftlog.net.network import RealNetwork, StreamProtocol, connecting
 from raftlog.net.tls import ClientTls
+from raftlog.util.shielding import shield
 
 _CLOSE_RETRY_S = 0.01
 _WOULD_BLOCK_ERRORS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -149,7 +150,7 @@ class DirectNetwork(RealNetwork):
                 options = {} if tls is None else await tls.options(host)
                 dial = loop.run_in_executor(None, _dial, host, port, timeout, options)
                 try:
-                    connected = await asyncio.shield(dial)
+                    connected = await shield(dial)
                 except asyncio.CancelledError:
                     dial.add_done_callback(_close_abandoned_socket)
                     raise

@@ -21,6 +21,7 @@ from raftlog.net.tunnel import (
     TunnelEnd,
     as_protocol,
 )
+from raftlog.util.shielding import shield
 
 Call: TypeAlias = Callable[[bytes], asyncio.Future[bytes]]
 """A function that makes one actor call, and returns a future for its result. The future is never
@@ -54,7 +55,7 @@ async def dial(
         opened = call(tunnel.opening())
         opened.add_done_callback(ignore_exception)
         async with asyncio.timeout(timeout):
-            first = Message.decode(await asyncio.shield(opened))
+            first = Message.decode(await shield(opened))
     except TimeoutError:
         raise ConnectionLost(f"{peer} did not respond within {round(timeout, 3):g} s") from None
     except Exception as error:  # Any failure of the call means that there is no connection.

@@ -27,6 +27,7 @@ from raftlog.client.work.work import Work
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.errors import ConfigError
 from raftlog.processing.call_watch import CallWatch
+from raftlog.util.shielding import shield
 
 log = logging.getLogger("raftlog.client")
 
@@ -140,9 +141,9 @@ class Caller:
             return asyncio.wrap_future(self._own_loop.submit(make))
         # Unlike the task itself, the shield ends at once when it is cancelled, even if the function resists.
         task = asyncio.get_running_loop().create_task(make())
-        shield = asyncio.shield(task)
-        shield.add_done_callback(lambda _: task.cancel())
-        return shield
+        shielded = shield(task)
+        shielded.add_done_callback(lambda _: task.cancel())
+        return shielded
 
     async def close(self) -> None:
         """Close the object that :meth:`load` has constructed, and let the threads end."""

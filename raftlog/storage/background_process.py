@@ -23,6 +23,7 @@ import msgspec
 
 from raftlog.errors import RaftlogError, from_wire, to_wire
 from raftlog.storage.disk import Disk
+from raftlog.util.shielding import shield
 
 _LENGTH_BYTES: Final = 8
 _LOWEST_PRIORITY: Final = 19
@@ -59,7 +60,7 @@ async def run_in_process(open_disk: Callable[[Path], Disk], root: Path, work: Wo
     # Use a daemon thread and not a pool, because Python waits for pool threads when it exits.
     threading.Thread(target=serve, name="raftlog-background-process", daemon=True).start()
     try:
-        data = await asyncio.shield(ended)
+        data = await shield(ended)
     except asyncio.CancelledError:
         call.kill()
         await ended  # Wait for the child to exit, because it may write files until then.

@@ -36,6 +36,7 @@ from raftlog.storage.volatile_note import VolatileNote
 from raftlog.telemetry.counters import Latency
 from raftlog.util.buffers import uninitialized_buffer
 from raftlog.util.ensure import ensure
+from raftlog.util.shielding import shield
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -454,7 +455,7 @@ async def _in_thread(
         file.acquire()
     future = asyncio.get_running_loop().run_in_executor(pool, function, *args)
     future.add_done_callback(lambda _: _release(files))
-    return await asyncio.shield(future)
+    return await shield(future)
 
 
 def _acquire(writes: Sequence[Write]) -> tuple[list[RealFile], list[int]]:

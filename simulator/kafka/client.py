@@ -25,6 +25,7 @@ from kio.serial import entity_reader, entity_writer
 from raftlog.errors import ConnectionLost
 from raftlog.kafka.entities import API_KEYS, make_entity
 from raftlog.net.network import Network
+from raftlog.util.shielding import shield
 from simulator.checks.history import Place
 from simulator.kafka.invariants import KafkaInvariants
 
@@ -359,7 +360,7 @@ class KafkaClient:
         if opening is None:
             opening = self._connecting[line] = asyncio.create_task(self._open(line))
             opening.add_done_callback(lambda _: self._connecting.pop(line))
-        return await asyncio.shield(opening)
+        return await shield(opening)
 
     async def _open(self, line: _Line) -> Connection:
         """Connect to a broker, and request the API versions that it supports."""

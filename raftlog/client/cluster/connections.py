@@ -38,6 +38,7 @@ from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import RealNetwork, Runtime, ignore_exception
 from raftlog.net.rpc import BrokerRow
 from raftlog.security.credentials import Credentials
+from raftlog.util.shielding import shield
 
 log = logging.getLogger("raftlog.client")
 
@@ -197,7 +198,7 @@ class Connections:
         link = self.links.get(broker_id)
         if link is None or self._closed:
             raise ConnectionLost(f"cannot connect to broker {broker_id}: its address is not known")
-        connection = await asyncio.shield(self._dial(link.address))
+        connection = await shield(self._dial(link.address))
         if connection.peer.broker_id != broker_id:
             raise ConnectionLost(
                 f"cannot connect to broker {broker_id}: it is not at {link.address} any more"
@@ -268,7 +269,7 @@ class Connections:
         try:
             # All callers share one task that looks for a reachable broker. It must continue even if this
             # caller times out.
-            return await asyncio.shield(search)
+            return await shield(search)
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if search.cancelled() and not (task and task.cancelling()):

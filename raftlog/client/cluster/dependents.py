@@ -12,6 +12,7 @@ from functools import partial
 from typing import Protocol
 
 from raftlog.net.network import ignore_exception
+from raftlog.util.shielding import shield
 
 log = logging.getLogger("raftlog.client")
 
@@ -69,7 +70,7 @@ class Dependents:
         """
         closing = self.close_soon(core)
         if closing is not None:
-            await asyncio.shield(closing)
+            await shield(closing)
 
     async def close_all(self, timeout: float) -> None:
         """Close all registered queues, runs and consumers. Stop waiting for them, and cancel the closing,

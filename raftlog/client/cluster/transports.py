@@ -12,6 +12,7 @@ from raftlog.client.cluster.connections import Address, Bootstrap
 from raftlog.errors import ConnectionLost
 from raftlog.net.network import Listener, Network, RealNetwork, StreamProtocol, ignore_exception
 from raftlog.net.tls import ClientTls, ServerTls
+from raftlog.util.shielding import shield
 
 log = logging.getLogger("raftlog.client")
 
@@ -96,7 +97,7 @@ class ChosenNetwork:
             self._transport_choice_task = asyncio.get_running_loop().create_task(self._probe_transports())
             self._transport_choice_task.add_done_callback(ignore_exception)
         # All callers share the task that chooses the transport, so one caller's timeout must not cancel it.
-        await asyncio.shield(self._transport_choice_task)
+        await shield(self._transport_choice_task)
 
     async def _probe_transports(self) -> None:
         addresses = await self._tunnels.addresses()

@@ -62,6 +62,7 @@ from raftlog.net.rpc_transactions import EndTransactionRequest, EnlistRequest, I
 from raftlog.record.runs import PackedRuns
 from raftlog.record.types import TopicPartition
 from raftlog.util.ensure import ensure
+from raftlog.util.shielding import shield
 
 log = logging.getLogger("raftlog.client")
 
@@ -514,7 +515,7 @@ class TransactionManager:
             if enlisted is None:
                 enlisted = self._wanted_groups[member.group] = asyncio.get_running_loop().create_future()
                 self._enlist_soon()
-            await asyncio.shield(enlisted)
+            await shield(enlisted)
 
         def request(place: PartitionView, member_id: str, epoch: int, order: int) -> StageOffsetsRequest:
             return StageOffsetsRequest(
@@ -581,7 +582,7 @@ class TransactionManager:
                 enlisted.append(waiting)
         if enlisted:
             self._enlist_soon()
-            await asyncio.gather(*map(asyncio.shield, enlisted))
+            await asyncio.gather(*map(shield, enlisted))
 
         async def settle(index: int) -> None:
             each = SettledTasks(index, tasks[index].tasks, newest_term=tasks[index].newest_term)

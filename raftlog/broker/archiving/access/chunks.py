@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 from raftlog.archive.bucket import Bucket
 from raftlog.errors import DamagedData
 from raftlog.record.frame import Buffer
+from raftlog.util.shielding import shield
 
 CHUNK_BYTES: Final = 4 << 20
 PREFETCH_CHUNKS: Final = 3
@@ -60,7 +61,7 @@ class ChunkCache:
             FileNotFoundError, ArchiveUnavailable, ArchiveRefused: The download failed.
         """
         data = self.get(chunk)
-        return await asyncio.shield(self.fetch(chunk)) if data is None else data
+        return await shield(self.fetch(chunk)) if data is None else data
 
     def fetch(self, chunk: Chunk) -> asyncio.Task[memoryview]:
         """Start downloading a chunk that is not cached, or return the download that is already in flight."""
