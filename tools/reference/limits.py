@@ -32,7 +32,7 @@ _LIMITS: Final = {
         "Topic name": "{raftlog.util.names._NAME_CHARS_MAX} characters. The allowed characters are "
         "`a-z A-Z 0-9 . _ -`.",
         "Group id, member id or transactional id": "{raftlog.util.names.ID_LENGTH_MAX} characters",
-        "Custom task id": "{queue.custom_ids.ID_CHARS_MAX} characters",
+        "Custom task id": "{queues.custom_ids.ID_CHARS_MAX} characters",
         "Name of a schedule": "{scheduler.NAME_CHARS_MAX} characters",
         "Name of a run of `log.run`": "{runs.core.NAME_LENGTH_MAX} characters",
     },
@@ -70,7 +70,7 @@ _LIMITS: Final = {
             "{task_queues.BROKEN_SESSION_MS}"
         ),
         "Backoff before a failed task is retried": "The backoff stops doubling at "
-        "{failure_policy.DELAY_MAX_S}. You can get a longer backoff by setting `retry_delay`, or by passing "
+        "{counted_retries.DELAY_MAX_S}. You can get a longer backoff by setting `retry_delay`, or by passing "
         "a delay to `task.retry`.",
         "Number of schedules on one topic": "{state.schedules.SCHEDULES_MAX}",
         "Total size of the schedules on one topic": "{state.schedules.BYTES_MAX}",
