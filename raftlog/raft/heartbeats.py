@@ -41,9 +41,9 @@ def send_due(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[
 
     Brokers exchange their own heartbeats, and a follower does not campaign while it hears from its leader's
     broker. A follower that is up to date then needs only one Raft heartbeat per half election timeout. A
-    follower that is behind gets them at the normal interval. No follower is sent a heartbeat before its
-    broker has processed the previous one. For ``heard_ms`` and ``answered_ms``, see
-    :func:`raftlog.raft.election.on_deadline`.
+    follower that is behind gets them at the normal interval, unless it has just acknowledged entries. No
+    follower is sent a heartbeat before its broker has processed the previous one. For ``heard_ms`` and
+    ``answered_ms``, see :func:`raftlog.raft.election.on_deadline`.
 
     Returns:
         The time of the next check.
@@ -57,6 +57,12 @@ def send_due(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[
                 progress.unanswered_heartbeat_ms
                 and answered_ms(progress.id) < progress.unanswered_heartbeat_ms
             ):
+                next_ms = min(next_ms, soon_ms)
+                continue
+            # While entries are flowing, the next ones carry the commit index. They do not carry the round of
+            # a read, so a waiting read still needs heartbeats, in case the first one of its round was lost.
+            has_acknowledged = node.now_ms < progress.acknowledged_ms + node.config.heartbeat_ms
+            if has_acknowledged and progress.state is REPLICATE and not node.reads.waiting:
                 next_ms = min(next_ms, soon_ms)
                 continue
             is_caught_up = (
@@ -94,7 +100,7 @@ def read(node: Node, replica: int, context: int) -> None:
 def start_round(node: Node) -> None:
     """Start a heartbeat round that confirms the queued reads, once an entry of this term is committed."""
     reads = node.reads
-    if not reads.arrived or node.log.commit < node.term_start:
+    if node.log.commit < node.term_start:
         return
     reads.round += 1
     for replica, context in reads.arrived:

@@ -92,7 +92,8 @@ def replicate(node: Node, *, announce: bool = False) -> None:
     node.replication_due = False
     node.tick_soon()
     announce = announce or node.config.announce_commits
-    heartbeats.start_round(node)
+    if node.reads.arrived:
+        heartbeats.start_round(node)
     for progress in node.progress.values():
         if progress.connected:
             if progress.state is REPLICATE:
@@ -246,6 +247,7 @@ def handle_append_response(node: Node, message: AppendResponse) -> None:
     if can_replicate or progress.next <= node.log.last_index:
         node.replication_due = True
     if match_advanced:
+        progress.acknowledged_ms = node.now_ms
         if node.transfer_to:
             transfer.continue_transfer(node, progress)
         if message.index > node.log.commit:

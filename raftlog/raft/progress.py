@@ -33,6 +33,7 @@ class ProgressState(Enum):
 PROBE: Final = ProgressState.PROBE
 REPLICATE: Final = ProgressState.REPLICATE
 SNAPSHOT: Final = ProgressState.SNAPSHOT
+_LONG_AGO_MS: Final = -(2**62)
 
 
 class Progress:
@@ -40,6 +41,7 @@ class Progress:
 
     __slots__ = (
         "_inflight",
+        "acknowledged_ms",
         "commit_sent",
         "connected",
         "heard_ms",
@@ -74,6 +76,8 @@ class Progress:
         """The commit index that was last sent to the follower."""
         self.heard_ms = now_ms
         """The time of the follower's last response (for CheckQuorum)."""
+        self.acknowledged_ms = _LONG_AGO_MS
+        """When the follower last acknowledged new entries."""
         self.unanswered_heartbeat_ms = 0
         """When the heartbeat that the follower has not answered yet was sent, or 0 if there is none."""
         self.last_heartbeat_ms = now_ms
