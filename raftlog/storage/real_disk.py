@@ -5,7 +5,9 @@ back takes as long as the write, and much longer on a busy machine. A synced wri
 small. An unsynced write counts as short unless it is huge, because the kernel only copies it.
 
 Other journal writes go, in order, to a dedicated thread while the event loop continues. So do short writes
-while the device is slow. If a write touches several files, helper threads sync them concurrently.
+while the device is slow. Time in which a write waits for a CPU does not count as slowness of the device,
+because a thread would wait just as long, and would cost processor time when it is scarce. If a write touches
+several files, helper threads sync them concurrently.
 
 A small thread pool handles background writes, blocking reads, and directory operations.
 """
@@ -35,6 +37,7 @@ from raftlog.storage.disk import Disk, DiskFile, Write
 from raftlog.storage.volatile_note import VolatileNote
 from raftlog.telemetry.counters import Latency
 from raftlog.util.buffers import uninitialized_buffer
+from raftlog.util.cpu_wait import CpuWait
 from raftlog.util.ensure import ensure
 from raftlog.util.shielding import shield
 
@@ -189,9 +192,10 @@ class RealDisk:
         self._commits_in_thread = 0
         """The number of journal (WAL) writes that the writer thread has not finished yet."""
         self._average_write_s = [0.0, 0.0]
-        """The moving average duration of short journal (WAL) writes: first unsynced ones, then synced
-        ones.
+        """The moving average of the device's time for short journal (WAL) writes: first unsynced ones, then
+        synced ones.
         """
+        self._cpu_wait = CpuWait()
         self._awaiting_write_back: list[_Commit] = []
         """The unsynced journal (WAL) writes whose write-back has not been started. Their files are held
         open.
@@ -225,14 +229,12 @@ class RealDisk:
     def begin_commit(
         self, writes: Sequence[Write], done: Callable[[BaseException | None], None], sync: bool = True
     ) -> None:
-        loop = asyncio.get_running_loop()
-        if self._closed:
-            loop.call_soon(done, StorageFailed("the disk is closed"))
-            return
         try:
+            if self._closed:
+                raise StorageFailed("the disk is closed")
             files, fds = _acquire(writes)
         except StorageFailed as error:
-            loop.call_soon(done, error)
+            asyncio.get_running_loop().call_soon(done, error)
             return
         commit = _Commit(writes, fds, sync, files, done)
         if (
@@ -240,13 +242,13 @@ class RealDisk:
             and not self._commits_in_thread
             and self._average_write_s[sync] < _INLINE_LATENCY_MAX_S[sync]
         ):
-            commit.execute()
+            commit.execute(self._cpu_wait)
             self._finish(commit)
             return
         if self._writer is None:
             self._writer = threading.Thread(
                 target=_serve_commits,
-                args=(self, self._queue, loop, self._on_thread_done, self._sync_pool),
+                args=(self, self._queue, asyncio.get_running_loop(), self._on_thread_done, self._sync_pool),
                 name="raftlog-journal",
                 daemon=True,
             )
@@ -268,7 +270,7 @@ class RealDisk:
                     syncs.add(commit.took_s)
             if commit.is_short:
                 average_s = self._average_write_s[commit.sync]
-                self._average_write_s[commit.sync] += (commit.took_s - average_s) * _EWMA_WEIGHT
+                self._average_write_s[commit.sync] += (commit.device_s - average_s) * _EWMA_WEIGHT
         if commit.error is None and not commit.sync and commit.size > _SHORT_SYNCED_BYTES_MAX:
             self._awaiting_write_back.append(commit)
         else:
@@ -367,6 +369,7 @@ class RealDisk:
         if self._closed:
             return
         self._closed = True
+        self._cpu_wait.close()
         if self._awaiting_write_back:
             self._write_back(is_synced=True)
         if self._volatile_note is not None:
@@ -385,7 +388,7 @@ class RealDisk:
 
 
 class _Commit:
-    __slots__ = ("done", "error", "fds", "files", "is_short", "size", "sync", "took_s", "writes")
+    __slots__ = ("device_s", "done", "error", "fds", "files", "is_short", "size", "sync", "took_s", "writes")
 
     def __init__(
         self,
@@ -409,16 +412,21 @@ class _Commit:
             else self.size <= _SHORT_UNSYNCED_BYTES_MAX
         )
         self.took_s = 0.0
+        self.device_s = 0.0
+        """The part of ``took_s`` in which the thread was not waiting for a CPU."""
         self.error: BaseException | None = None
 
-    def execute(self, helpers: ThreadPoolExecutor | None = None) -> None:
+    def execute(self, cpu_wait: CpuWait, helpers: ThreadPoolExecutor | None = None) -> None:
         """Perform the write and the sync on the calling thread."""
         began = time.perf_counter()
+        waited_s = cpu_wait.total_s()
         try:
             system_calls.write_all(self.writes, self.fds, self.sync, helpers)
         except BaseException as caught:  # noqa: BLE001 - every error must reach the waiter
             self.error = caught
+        waited_s = cpu_wait.total_s() - waited_s
         self.took_s = time.perf_counter() - began
+        self.device_s = max(self.took_s - waited_s, 0.0)
 
 
 def _settle(future: asyncio.Future[None], error: BaseException | None) -> None:
@@ -438,12 +446,13 @@ def _serve_commits(
     returned: Callable[[_Commit], None],
     helpers: ThreadPoolExecutor,
 ) -> None:
-    while (commit := queue.get()) is not None:
-        disk.busy_since = time.monotonic()  # This is the same clock that event loops use.
-        commit.execute(helpers)
-        disk.busy_since = None
-        with contextlib.suppress(RuntimeError):  # the loop was closed during the write
-            loop.call_soon_threadsafe(returned, commit)
+    with contextlib.closing(CpuWait()) as cpu_wait:
+        while (commit := queue.get()) is not None:
+            disk.busy_since = time.monotonic()  # This is the same clock that event loops use.
+            commit.execute(cpu_wait, helpers)
+            disk.busy_since = None
+            with contextlib.suppress(RuntimeError):  # the loop was closed during the write
+                loop.call_soon_threadsafe(returned, commit)
 
 
 async def _in_thread(

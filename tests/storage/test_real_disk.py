@@ -343,6 +343,15 @@ def test_background_writes_are_sent_to_the_device_immediately(
     asyncio.run(main())
 
 
+@pytest.fixture
+def clock(monkeypatch):
+    """Provide the fake clock that times commits, on a machine that is never short of CPUs."""
+    clock = Clock()
+    monkeypatch.setattr(real_disk.time, "perf_counter", clock)
+    monkeypatch.setattr(real_disk.CpuWait, "total_s", lambda _: 0.0)
+    return clock
+
+
 class Clock:
     """A fake ``perf_counter`` that makes each commit appear to take ``seconds``."""
 
@@ -374,11 +383,7 @@ async def lanes(disk: RealDisk, file: DiskFile, sizes: list[int], *, sync: bool 
     return found
 
 
-def test_a_small_commit_runs_inline_and_a_large_one_in_a_thread(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(real_disk.time, "perf_counter", Clock())
-
+def test_a_small_commit_runs_inline_and_a_large_one_in_a_thread(tmp_path: Path, clock: Clock) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         file = await disk.open("a", create=True)
@@ -392,12 +397,8 @@ def test_a_small_commit_runs_inline_and_a_large_one_in_a_thread(
     asyncio.run(main())
 
 
-def test_unsynced_writes_run_inline_unless_they_are_slow(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unsynced_writes_run_inline_unless_they_are_slow(tmp_path: Path, clock: Clock) -> None:
     """When the kernel has too many dirty pages, it blocks writers, so even an unsynced write can be slow."""
-    clock = Clock()
-    monkeypatch.setattr(real_disk.time, "perf_counter", clock)
 
     async def main() -> None:
         disk = RealDisk(tmp_path)
@@ -446,10 +447,27 @@ def test_unsynced_writes_are_written_back_before_many_accumulate(
     asyncio.run(main())
 
 
-def test_a_slow_device_does_not_block_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Clock()
-    monkeypatch.setattr(real_disk.time, "perf_counter", clock)
+def test_waiting_for_a_cpu_does_not_move_commits_to_a_thread(tmp_path, monkeypatch, clock):
+    waiting = Clock()
+    monkeypatch.setattr(real_disk.CpuWait, "total_s", lambda _: waiting())
 
+    async def main():
+        disk = RealDisk(tmp_path)
+        file = await disk.open("a", create=True)
+        clock.seconds, waiting.seconds = 0.0203, 0.02
+        assert await lanes(disk, file, [400] * 30) == ["loop"] * 30
+        clock.seconds = 0.04  # Now the device is slow as well.
+        assert await lanes(disk, file, [400, 400]) == ["loop", "thread"]
+        clock.seconds = 0.0203
+        found = [(await lanes(disk, file, [400]))[0] for _ in range(60)]
+        assert found[-1] == "loop", "commits should return to the loop while the machine is still busy"
+        file.close()
+        await disk.close()
+
+    asyncio.run(main())
+
+
+def test_a_slow_device_does_not_block_the_event_loop(tmp_path: Path, clock: Clock) -> None:
     async def main() -> None:
         disk = RealDisk(tmp_path)
         file = await disk.open("a", create=True)
