@@ -71,8 +71,8 @@ more.
 - A nonsensical request, such as one with a duplicate partition, a timeout of 0 or a cursor that does not
   match the request, may get a different error or a best-effort response.
 
-The modules, from the top layer down, are ``listener``, ``connection``, ``apis`` and ``produce_pipeline``, the
-handlers, the helpers that handlers share, ``errors`` and ``session``, ``entities``, ``lengths`` and
+The modules, from the top layer down, are ``listener``, ``connection``, ``apis``, the handlers, the helpers
+that handlers share, ``errors`` and ``session``, ``entities`` and ``produce_request``, ``lengths`` and
 ``partial_frame``.
 """
 

@@ -63,7 +63,7 @@ class Api:
         highest: the highest supported version.
         handler: the function that serves the request. It returns a response entity, a list of buffers with
             the encoded body, or None if the client expects no response.
-            Produce has no handler, because :mod:`raftlog.kafka.produce_pipeline` serves it.
+            Produce has no handler, because the connection serves it without a task.
         advertised_from: the lowest version that ApiVersions reports, if it differs from ``lowest``.
     """
 

@@ -1,9 +1,10 @@
 """A Kafka client's connection: reads request frames, and writes the responses in request order.
 
 Consecutive Produce requests are pipelined, because appending is synchronous and one disk sync can cover many
-of them. As in Kafka, every other request starts only when all earlier ones have been answered, and clients
-may rely on this. A waiting Fetch would therefore block the requests behind it, so it ends its wait as soon as
-another request arrives (:attr:`raftlog.kafka.session.Session.interrupted`).
+of them. The next one starts as soon as all batches of the previous one have been appended. As in Kafka, every
+other request starts only when all earlier ones have been answered, and clients may rely on this. A waiting
+Fetch would therefore block the requests behind it, so it ends its wait as soon as another request arrives
+(:attr:`raftlog.kafka.session.Session.interrupted`).
 
 The memory that a client can make this process use is limited. A frame's buffer grows with the bytes that have
 arrived, regardless of the length that the frame claims. Reading pauses while the in-flight requests of this
@@ -19,6 +20,7 @@ import datetime
 import functools
 import io
 import logging
+import math
 import struct
 import types
 from collections import deque
@@ -26,15 +28,19 @@ from collections.abc import Callable, Coroutine, Generator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
+import msgspec
+
 from raftlog.errors import AuthenticationFailed, Busy, ProtocolError, RaftlogError, TlsRequired
 from raftlog.kafka.apis import APIS, BEFORE_LOGIN, Api, reject_anonymous, unsupported_version
+from raftlog.kafka.encoding import NO_TAGS
 from raftlog.kafka.entities import API_KEYS, Schema, find_null, load_schema
 from raftlog.kafka.errors import refuse
 from raftlog.kafka.lengths import check_lengths, skip_header_tags
 from raftlog.kafka.partial_frame import PartialFrame
 from raftlog.kafka.produce import PendingProduce
-from raftlog.kafka.produce_pipeline import ProducePipeline
+from raftlog.kafka.produce_request import FLEXIBLE_VERSION, decode_produce
 from raftlog.kafka.session import Session
+from raftlog.kafka.write_permits import WritePermits
 from raftlog.net.activity import ACTIVE_S
 from raftlog.net.budget import REQUEST_BYTES
 from raftlog.net.frames import FRAME_BYTES_MAX, Buffer, thread_inbox
@@ -53,6 +59,7 @@ _LENGTH_AND_API_KEY: Final = struct.Struct(">ih")  # The start of a request: its
 # A request header: API key, API version, correlation id, and the length of the client id.
 _HEADER: Final = struct.Struct(">hhih")
 _RESPONSE: Final = struct.Struct(">ii")  # The start of a response: its length and its correlation id.
+_NO_BYTES: Final = memoryview(b"")
 _PRODUCE: Final = API_KEYS["produce"]
 _AUTHENTICATE: Final = API_KEYS["sasl_authenticate"]
 _GROUP_MEMBER_API_KEYS: Final = frozenset(
@@ -82,30 +89,23 @@ _WORK_APIS: Final = frozenset(
 """The requests with which Kafka clients produce and consume."""
 
 
-class _Call:
-    """A request that has not been answered yet."""
+class _Call(msgspec.Struct, eq=False):
+    """A request that has not been answered yet.
 
-    __slots__ = ("answer", "api", "body", "correlation", "is_done", "is_raw_token", "size", "version")
+    Attributes:
+        is_raw_token: True for a raw SASL token, which has no request header. Its response has none either.
+        produce: the state of a Produce request, from its start until its response has been encoded.
+    """
 
-    def __init__(
-        self,
-        api: Api,
-        version: int,
-        correlation: int,
-        body: memoryview,
-        size: int,
-        *,
-        is_raw_token: bool = False,
-    ) -> None:
-        self.api = api
-        self.version = version
-        self.correlation = correlation
-        self.body = body
-        self.size = size
-        self.is_raw_token = is_raw_token
-        """True for a raw SASL token, which has no request header. Its response has no header either."""
-        self.is_done = False
-        self.answer: Sequence[Buffer] = ()
+    api: Api
+    version: int
+    correlation: int
+    body: memoryview
+    size: int
+    is_raw_token: bool = False
+    produce: PendingProduce | None = None
+    is_done: bool = False
+    answer: Sequence[Buffer] = ()
 
 
 class KafkaConnection(asyncio.BufferedProtocol):
@@ -142,7 +142,13 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._active_until_s = 0.0
         self._accepted_before_ready = not port.is_open
         self._session: Session
-        self._produces: ProducePipeline[_Call]
+        self._permits: WritePermits
+        self._is_blocked = False
+        """True while a Produce request has a batch that cannot be appended yet."""
+        self._timer: asyncio.TimerHandle | None = None
+        """The timer for the deadlines of all Produce requests. It usually outlives the one that set it."""
+        self._timer_at = math.inf
+        self._inbox = thread_inbox()
         self.buffered_bytes = 0
         self.is_encrypted = False
         self.last_active_s = self._loop.time()
@@ -182,7 +188,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._transport.set_write_buffer_limits(high=self._limits.write_buffer_bytes)
         host, port = (transport.get_extra_info("peername") or ("?", 0))[:2]
         self._session = self._listener.session(str(host), int(port))
-        self._produces = ProducePipeline(self._session, self._answer_produces, self._spawn)
+        self._permits = WritePermits(self._session)
         self.is_encrypted = is_encrypted(transport)
         self._session.connected(self, is_encrypted=self.is_encrypted)
         self._first_request_timer = self._loop.call_later(
@@ -221,7 +227,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
     def get_buffer(self, sizehint: int) -> memoryview:
         room = None if self._partial is None else self._partial.room()
         self._is_reading_in_place = room is not None
-        return thread_inbox() if room is None else room
+        return self._inbox if room is None else room
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._closed or self._session.is_over:
@@ -232,32 +238,31 @@ class KafkaConnection(asyncio.BufferedProtocol):
             assert self._partial is not None
             self._partial.received_bytes += nbytes
         else:
-            data = bytes(thread_inbox()[:nbytes])
+            data = self._inbox[:nbytes].tobytes()
         try:
             self._split_frames(data)
         except ProtocolError as error:
             self.close(error)
             return
         self._start_ready()
-        if self._session.gone.done():  # A request was invalid, and has closed the connection.
+        if self._closed:  # A request was invalid, and has closed the connection.
             return
         if self._held_bytes > self._limits.connection_bytes:
             self._pauses.pause(OVER_CONNECTION_BUDGET)
-        if self._budget.is_exceeded and self._held_bytes:
+        if self._budget.used > self._budget.limit and self._held_bytes:
             self._budget.wait(self)
             self._pauses.pause(OVER_BROKER_BUDGET)
-        self._pause_for_quota()
+        if self._quotas.is_set:
+            self._pause_for_quota()
         if self._partial is not None or self.buffered_bytes:
             self._check_buffered()
 
     def _split_frames(self, data: bytes) -> None:
         """Split received bytes into frames, queue the complete ones, and keep the start of the next one."""
         partial, position, end, view = self._partial, 0, len(data), memoryview(data)
-        start, frame_size = _LENGTH_AND_API_KEY, _frame_size
+        start, frame_size = _LENGTH_AND_API_KEY, self._frame_size
         if self._session.expects_raw_sasl_tokens:
             start, frame_size = _LENGTH, _token_size
-        elif self._session.must_log_in:
-            frame_size = _size_before_login
         if partial is not None:
             # Copy only the bytes that complete the partial frame. That frame is then copied just once, and
             # the frames after it are not copied at all.
@@ -280,6 +285,24 @@ class KafkaConnection(asyncio.BufferedProtocol):
             position += size
         if position < end:
             self._buffer_partial_frame(data, position, 0)
+
+    def _frame_size(self, data: Buffer, position: int) -> int:
+        """Return the size of the request frame at ``position``, including its length prefix."""
+        length: int
+        length, key = _LENGTH_AND_API_KEY.unpack_from(data, position)
+        limit = FRAME_BYTES_MAX if key == _PRODUCE else _REQUEST_BYTES_MAX
+        if not _HEADER.size <= length <= limit:
+            raise ProtocolError(
+                f"a request of {length} bytes is not a valid Kafka request: the size must be from "
+                f"{_HEADER.size} to {limit} bytes"
+            )
+        size = _LENGTH.size + length
+        if size > _REQUEST_BYTES_MAX and self._session.must_log_in:
+            raise ProtocolError(
+                f"a request of {size} bytes is too large: the limit is {_REQUEST_BYTES_MAX} bytes until the "
+                "client has logged in"
+            )
+        return size
 
     def _buffer_partial_frame(self, data: bytes, position: int, size: int) -> None:
         """Buffer the start of an incomplete frame. ``size`` is the frame's total size, or 0 if that is not
@@ -320,7 +343,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
             position = skip_header_tags(frame, position)
         if key in _GROUP_MEMBER_API_KEYS:
             self._session.pause_max_s = PAUSE_MAX_S
-        if key == _PRODUCE:
+        if key == _PRODUCE and self._quotas.is_set:
             self._session.use_quota(PRODUCED, len(frame))
         self._enqueue(_Call(api, version, correlation, frame[position:], len(frame) + REQUEST_BYTES))
 
@@ -335,14 +358,14 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     def _start_ready(self) -> None:
         started, waiting = self._started_calls, self._waiting_calls
-        while waiting and not self._pauses.reasons & RESPONSES_UNREAD:
+        while waiting and not self._is_blocked and not self._pauses.reasons & RESPONSES_UNREAD:
             is_produce = waiting[0].api.key == _PRODUCE
             if started and not (is_produce and started[-1].api.key == _PRODUCE):
                 self._session.interrupt_wait()
                 return
             call = waiting.popleft()
             started.append(call)
-            if is_produce and not self._session.must_log_in:
+            if is_produce and self._permits.refresh():
                 self._start_produce(call)
             else:
                 self._session.reset_interrupt()
@@ -381,34 +404,87 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._send_ready()
 
     def _start_produce(self, call: _Call) -> None:
+        session = self._session
         # If a request that has just ended starts this one, the time is already being measured.
-        is_timed = self._quotas.is_set and not self._session.is_in_step
+        is_timed = self._quotas.is_set and not session.is_in_step
         if is_timed:
-            self._session.begin_step()
-        request = None
+            session.begin_step()
+        body, call.body = call.body, _NO_BYTES
         try:
-            request = _decode(call, load_schema(_PRODUCE, call.version))
-            self._produces.start(call, request)
+            request = decode_produce(call.version, body)
+            deadline = self._loop.time() + request.timeout_ms / 1000
+            call.produce = PendingProduce(session, self._permits, request, deadline, self._answer_produces)
+            if not call.produce.append_batches():
+                self._is_blocked = True
+                self._spawn(functools.partial(self._append_blocked, call.produce))
+            elif deadline < self._timer_at:
+                self._set_timer(deadline)
         except Exception as error:  # noqa: BLE001 - it must not take the other connections down
-            self._fail(call, error if request is None else _null_error(call.api, request) or error)
+            self._fail(call, error)
             self._finish(call)
+            self._send_ready()
         if is_timed:
             self._end_step()
 
-    def _answer_produces(self, finished: list[tuple[_Call, PendingProduce]]) -> None:
+    async def _append_blocked(self, produce: PendingProduce) -> None:
+        await produce.append_remaining_batches()
+        self._is_blocked = False
+        if produce.deadline < self._timer_at:
+            self._set_timer(produce.deadline)
+        self._start_ready()
+        if self._closed and not self._is_blocked:
+            self._drop_waiting_calls()
+
+    def _answer_produces(self) -> None:
+        """Respond to the oldest Produce requests as far as they are finished, and watch the next one's
+        deadline. Later requests need not time out before it, because their responses could not be sent yet.
+        """
         is_timed = self._quotas.is_set
         if is_timed:
             self._session.begin_step()
-        for call, produce in finished:
+        for call in self._started_calls:
+            produce = call.produce
+            if produce is None:
+                continue
+            if not produce.is_finished:
+                # A request that is still appending watches its own deadline.
+                if produce.is_appended and produce.deadline < self._timer_at:
+                    self._set_timer(produce.deadline)
+                break
+            call.produce = None
             try:
-                schema = load_schema(_PRODUCE, call.version)
-                call.answer = _encode(call.correlation, schema, produce.response())
+                body = produce.response()
+                if body is not None:
+                    tags = NO_TAGS if call.version >= FLEXIBLE_VERSION else b""
+                    size = _RESPONSE.size - _LENGTH.size + len(tags) + len(body)
+                    call.answer = (_RESPONSE.pack(size, call.correlation) + tags + body,)
             except Exception as error:  # noqa: BLE001 - it must not take the other connections down
-                self._fail(call, _null_error(call.api, produce.request) or error)
+                self._fail(call, error)
             self._finish(call)
         self._send_ready()
         if is_timed:
             self._end_step()
+
+    def _set_timer(self, deadline: float) -> None:
+        self._cancel_timer()
+        self._timer, self._timer_at = self._loop.call_at(deadline, self._time_out_produces), deadline
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_at = None, math.inf
+
+    def _time_out_produces(self) -> None:
+        # A timer may fire slightly before its time, because the event loop rounds it.
+        now = max(self._timer_at, self._loop.time())
+        self._cancel_timer()
+        for call in self._started_calls:
+            produce = call.produce
+            if produce is not None and produce.is_appended and not produce.is_finished:
+                if produce.deadline > now:
+                    self._set_timer(produce.deadline)
+                    break
+                produce.finish()
 
     def _fail(self, call: _Call, error: Exception) -> None:
         """Close the connection because a request cannot be answered, and report the error if it is a bug."""
@@ -447,12 +523,17 @@ class KafkaConnection(asyncio.BufferedProtocol):
             answers.extend(started.popleft().answer)
         assert self._transport is not None
         if self._closed or self._transport.is_closing():
+            if not started:
+                self._cancel_timer()
             return
-        if sum(map(len, answers)) > JOIN_BYTES_MAX:
+        if len(answers) == 1:
+            self._transport.write(answers[0])
+        elif sum(map(len, answers)) > JOIN_BYTES_MAX:
             self._transport.writelines(answers)
         elif answers:
             self._transport.write(b"".join(answers))
-        self._check_buffered()
+        if self.buffered_bytes or self._transport.get_write_buffer_size():
+            self._check_buffered()
         if self._session.is_over:
             self._drop_waiting_calls()
             self._loop.call_later(CLOSE_AFTER_FAILED_LOGIN_S, self.close)
@@ -522,9 +603,14 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._partial = None
         self.count_buffered()
         self._budget.forget(self)
-        self._drop_waiting_calls()
+        # Produce requests that have arrived are appended even if the client leaves, as a client with acks=0
+        # may do at once. Those behind a blocked request are therefore kept until it has been appended.
+        if not self._is_blocked:
+            self._drop_waiting_calls()
         self._session.end()
-        self._produces.stop_if_unused()
+        # Unanswered requests count against the broker's memory limit, so they still have to time out.
+        if not self._started_calls:
+            self._cancel_timer()
 
     def _drop_waiting_calls(self) -> None:
         for call in self._waiting_calls:
@@ -561,31 +647,6 @@ def _null_error(api: Api, request: Any) -> ProtocolError | None:
     return None if name is None else ProtocolError(f"{name} must not be null in a {api.name} request")
 
 
-def _frame_size(data: Buffer, position: int) -> int:
-    """Return the size of the request frame at ``position``, including its length prefix."""
-    length, key = _LENGTH_AND_API_KEY.unpack_from(data, position)
-    limit = FRAME_BYTES_MAX if key == _PRODUCE else _REQUEST_BYTES_MAX
-    if _HEADER.size <= length <= limit:
-        return _LENGTH.size + cast(int, length)
-    raise ProtocolError(
-        f"a request of {length} bytes is not a valid Kafka request: the size must be from {_HEADER.size} "
-        f"to {limit} bytes"
-    )
-
-
-def _size_before_login(data: Buffer, position: int) -> int:
-    """Return the size of the frame at ``position`` for a client that has not logged in yet. Until the login,
-    Produce requests have the same size limit as all other requests.
-    """
-    size = _frame_size(data, position)
-    if size > _REQUEST_BYTES_MAX:
-        raise ProtocolError(
-            f"a request of {size} bytes is too large: the limit is {_REQUEST_BYTES_MAX} bytes until the "
-            "client has logged in"
-        )
-    return size
-
-
 def _token_size(data: Buffer, position: int) -> int:
     """Return the size of the raw SASL token at ``position``, including its length prefix."""
     (length,) = _LENGTH.unpack_from(data, position)
@@ -602,7 +663,7 @@ def _decode(call: _Call, schema: Schema) -> Any:
     Raises:
         ProtocolError: the bytes are not a valid request of this version.
     """
-    body, call.body = call.body, memoryview(b"")
+    body, call.body = call.body, _NO_BYTES
     body = check_lengths(schema.step, body)
     try:
         return schema.read(body, 0)[0]
@@ -623,6 +684,6 @@ def _encode(correlation: int, schema: Schema, response: Any) -> Sequence[Buffer]
         buffer = io.BytesIO()
         schema.write(buffer, response)
         body = [buffer.getvalue()]
-    tags = b"\0" if schema.has_response_tags else b""
+    tags = NO_TAGS if schema.has_response_tags else b""
     size = _RESPONSE.size - _LENGTH.size + len(tags) + sum(map(len, body))
     return [_RESPONSE.pack(size, correlation) + tags, *body]

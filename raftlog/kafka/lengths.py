@@ -17,7 +17,7 @@ import typing
 from collections.abc import Callable, Iterator
 from dataclasses import fields, is_dataclass
 from functools import cache
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NoReturn, TypeAlias
 
 from raftlog.errors import ProtocolError
 
@@ -47,13 +47,13 @@ _VARINT_BITS_MAX: Final = 21
 """The largest bit shift at which a byte of a 32-bit varint may be followed by another byte. This limits a
 varint to five bytes.
 """
-_UnknownTags: TypeAlias = list[tuple[int, int, int]]
+UnknownTags: TypeAlias = list[tuple[int, int, int]]
 """The locations of the tagged fields that the schema does not know, so that they can be removed.
 
 Each entry holds three byte positions: that of the enclosing structure's tag count, the start of the field,
 and the end of the field.
 """
-Step: TypeAlias = Callable[[memoryview, int, int, _UnknownTags | None], int]
+Step: TypeAlias = Callable[[memoryview, int, int, UnknownTags | None], int]
 """A function that skips one structure: (request, position, end, unknown tags) -> the position after it.
 
 If the request is truncated, the function returns a position beyond ``end``, or raises IndexError or
@@ -72,7 +72,7 @@ def check_lengths(step: Step, request: memoryview) -> memoryview:
     Raises:
         ProtocolError: a length is invalid, or there are too many elements.
     """
-    end, unknown = len(request), _UnknownTags()
+    end, unknown = len(request), UnknownTags()
     try:
         is_valid = step(request, 0, end, unknown) <= end
     except (IndexError, struct.error):
@@ -82,7 +82,7 @@ def check_lengths(step: Step, request: memoryview) -> memoryview:
     return _strip_tags(unknown, request) if unknown else request
 
 
-def _strip_tags(unknown: _UnknownTags, request: memoryview) -> memoryview:
+def _strip_tags(unknown: UnknownTags, request: memoryview) -> memoryview:
     """Return a copy of the request without the given tagged fields, which must be sorted by position."""
     counted = bytearray(request)
     for count, _, _ in unknown:
@@ -102,7 +102,7 @@ def skip_header_tags(request: memoryview, position: int) -> int:
         ProtocolError: a length is invalid, or there are implausibly many fields.
     """
     try:
-        return _skip_tags({}, request, position, len(request), [])
+        return skip_tags({}, request, position, len(request), []) if request[position] else position + 1
     except IndexError:
         raise ProtocolError(
             "cannot parse the request: a tagged field of the header is invalid, or the request is truncated"
@@ -124,9 +124,9 @@ def _compile(write: Callable[[dict[str, Any]], Iterator[str]]) -> Step:
     names: dict[str, Any] = {
         "i16": struct.Struct(">h").unpack_from,
         "i32": struct.Struct(">i").unpack_from,
-        "varint": _varint,
-        "skip_tags": _skip_tags,
-        "refuse": _raise_too_many_elements,
+        "varint": read_length,
+        "skip_tags": skip_tags,
+        "refuse": raise_too_many_elements,
     }
     lines = ["def step(d, p, end, unknown):", f"    left = {ELEMENTS_MAX}", *write(names), "    return p"]
     exec("\n".join(lines), names)
@@ -209,22 +209,29 @@ def _field_lines(
         yield from _field_lines(element, kafka_type, is_flexible, names, depth + 1)
 
 
-def _raise_too_many_elements() -> None:
+def raise_too_many_elements() -> NoReturn:
+    """Reject a request that has more than ELEMENTS_MAX elements."""
     raise ProtocolError(f"a request must have at most {ELEMENTS_MAX} elements in all of its arrays together")
 
 
-def _skip_tags(
-    tags: dict[int, Step], data: memoryview, position: int, end: int, unknown: _UnknownTags | None
+def skip_tags(
+    tags: dict[int, Step], data: memoryview, position: int, end: int, unknown: UnknownTags | None
 ) -> int:
-    """Skip the tagged fields whose count is at ``position``, and return the position after them."""
+    """Skip the tagged fields whose count is at ``position``, and return the position after them.
+
+    ``tags`` has the function that skips each known field. The other fields are added to ``unknown``.
+
+    Raises:
+        IndexError: a field is invalid or truncated, or there are too many.
+    """
     number_at, count = position, data[position]
     if count >= 0x80:
         raise IndexError  # No real client sends 128 or more tagged fields.
     position += 1
     for _ in range(count):
         begin = position
-        tag, position = _varint(data, position)
-        size, position = _varint(data, position)
+        tag, position = read_length(data, position)
+        size, position = read_length(data, position)
         field_end = position + size + 1
         if field_end > end:
             raise IndexError
@@ -242,7 +249,7 @@ def _skip_tags(
     return position
 
 
-def _varint(data: memoryview, position: int) -> tuple[int, int]:
+def read_length(data: memoryview, position: int) -> tuple[int, int]:
     """Read a compact length (an unsigned varint minus one), and return it with the position after it.
 
     The varint's size is limited. Each step takes time proportional to the number's length, so an endless

@@ -1,8 +1,7 @@
 """Produce: appends record batches as clients have encoded them.
 
 While a partition has no room for more uncommitted records, a batch waits instead of being rejected, because a
-non-idempotent client would retry it after later batches. :mod:`raftlog.kafka.produce_pipeline` keeps the
-requests of a connection in order meanwhile.
+non-idempotent client would retry it after later batches. The connection starts no other request meanwhile.
 
 ``acks=1`` is served as ``all``. With ``acks=0`` there is no response. As in Kafka, the connection is then
 closed if a batch is rejected, which tells the client to refresh its metadata.
@@ -19,10 +18,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import lru_cache, partial
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from kio.schema.errors import ErrorCode
 
@@ -32,18 +31,18 @@ from raftlog.errors import (
     ConcurrentTransactions,
     CorruptBatch,
     InvalidTransaction,
-    PermissionDenied,
     RaftlogError,
     RequestTimeout,
     TransactionAborted,
     UnknownProducer,
 )
-from raftlog.kafka.encoding import I32, NO_TAGS, length, text, topic_key
+from raftlog.kafka.encoding import I32, NO_TAGS, length, text
 from raftlog.kafka.partitions import find_replica, partition_error
-from raftlog.kafka.permissions import topic_denials
+from raftlog.kafka.produce_request import FLEXIBLE_VERSION, ProduceBatch, ProduceRequest
 from raftlog.kafka.producer_ids import should_retry_rejected_batch
 from raftlog.kafka.session import Session
 from raftlog.kafka.transaction_errors import rejected_batch_error
+from raftlog.kafka.write_permits import WritePermits
 from raftlog.net.rpc import Produced
 from raftlog.net.rpc_transactions import KafkaTransaction
 from raftlog.raft.types import Role
@@ -59,17 +58,15 @@ from raftlog.record.batch import (
 from raftlog.record.codec import check_records_decode
 from raftlog.record.frame import Buffer
 from raftlog.record.record_keys import missing_key_error, records_without_key
-from raftlog.security.acls import Operation, Resource
 
-_FLEXIBLE: Final = 9
 _HAS_LOG_START: Final = 5
 _HAS_ZSTD: Final = 7
 _HAS_MESSAGE: Final = 8
 _IMPLICIT_ADD_PARTITIONS_VERSION: Final = 12
 """The first version of Produce in which the broker adds partitions to the transaction (KIP-890)."""
-_HAS_TOPIC_IDS: Final = 13
 _PARTITION: Final = struct.Struct(">ihqq")
 _OFFSET: Final = struct.Struct(">q")
+_NOT_COMMITTED: Final = "the batch is not committed yet, but may still be committed"
 _BUSY_BACKOFF_S: Final = 0.005
 _RECORD_ERRORS_MAX: Final = 10_000
 """The maximum number of invalid records that one response lists. Without a limit, small compressed batches
@@ -81,78 +78,54 @@ block the event loop.
 """
 
 
-class _Batch:
-    """The batch for one partition in a Produce request.
-
-    Attributes:
-        topic, data: the request's entries for the topic and for the partition.
-        rejection: the reason why the batch must not be appended, if one is known.
-        checked: the batch as it will be appended, or None until its records have been validated.
-        has_keys: whether the validation required a key in every record.
-        outcome: the result or the error, or None while it is unknown.
-    """
-
-    __slots__ = (
-        "checked",
-        "data",
-        "has_keys",
-        "outcome",
-        "rejection",
-        "topic",
-        "uses_log_append_time",
-    )
-
-    def __init__(self, topic: Any, data: Any, rejection: RaftlogError | None) -> None:
-        self.topic = topic
-        self.data = data
-        self.rejection = rejection
-        self.checked: Buffer | None = None
-        self.has_keys = False
-        self.uses_log_append_time = False
-        self.outcome: Produced | RaftlogError | None = None
-
-
 class PendingProduce:
     """A Produce request that has not been answered yet.
 
+    A task and a timer for each request would cost more than appending a small batch does. A request therefore
+    uses callbacks, and its connection watches the deadline.
+
     Args:
+        permits: the connection's permits, which the caller has just refreshed.
         deadline: the loop time at which the client's timeout expires.
-        on_finished: called once, when the response is due.
+        respond: called once the response is due, at the end of that event loop iteration.
 
     Attributes:
         is_appended: whether every batch has been appended or rejected.
+        is_finished: whether the response is due.
     """
 
     __slots__ = (
-        "_batches",
         "_bug",
-        "_is_finished",
         "_next",
-        "_on_finished",
+        "_permits",
         "_record_errors_left",
+        "_request",
+        "_respond",
         "_session",
         "_slow_check",
         "_unresolved",
         "deadline",
         "is_appended",
-        "request",
+        "is_finished",
     )
 
     def __init__(
-        self, session: Session, request: Any, deadline: float, on_finished: Callable[[PendingProduce], None]
+        self,
+        session: Session,
+        permits: WritePermits,
+        request: ProduceRequest,
+        deadline: float,
+        respond: Callable[[], None],
     ) -> None:
         self._session = session
-        self.request = request
-        self._on_finished = on_finished
+        self._permits = permits
+        self._request = request
+        self._respond = respond
         self.deadline = deadline
-        self.is_appended = self._is_finished = False
-        self._batches: list[_Batch] = []
-        for topic, denial in zip(request.topic_data, _write_denials(session, request), strict=True):
-            for data in topic.partition_data:
-                self._batches.append(_Batch(topic, data, denial))
+        self.is_appended = self.is_finished = False
         self._next = 0
         """The index of the first batch that has been neither appended nor rejected."""
-        self._unresolved = len(self._batches)
+        self._unresolved = len(request.batches)
         self._slow_check: Callable[[], Buffer] | None = None
         """The validation of the next batch, if that has to run in a thread."""
         self._record_errors_left = _RECORD_ERRORS_MAX
@@ -160,13 +133,18 @@ class PendingProduce:
         listing them.
         """
         self._bug: Exception | None = None
+        name = request.transactional_id
+        if name is not None and name != permits.transactional_id:
+            denial = permits.check_transactional_id(name)
+            for batch in request.batches:
+                batch.rejection = denial
 
     def append_batches(self) -> bool:
         """Append or reject the remaining batches in order, and return whether all have been handled.
 
-        After False, await :meth:`wait_for_next_batch` and call this method again.
+        After False, await :meth:`append_remaining_batches`.
         """
-        batches = self._batches
+        batches = self._request.batches
         while self._next < len(batches) and self._bug is None:
             batch = batches[self._next]
             try:
@@ -178,17 +156,25 @@ class PendingProduce:
                 self._bug = bug
             self._next += 1
         self.is_appended = True
-        if not self._unresolved or self.request.acks == 0 or self._bug is not None:
+        if not self._unresolved or self._request.acks == 0 or self._bug is not None:
             self.finish()
         return True
 
-    async def wait_for_next_batch(self) -> None:
+    async def append_remaining_batches(self) -> None:
+        """Append or reject the remaining batches, and wait whenever the next one cannot be appended yet."""
+        while True:
+            await self._wait_for_next_batch()
+            self._permits.refresh()
+            if self.append_batches():
+                return
+
+    async def _wait_for_next_batch(self) -> None:
         """Validate the next batch in a thread if it needs that, or else back off."""
         check, self._slow_check = self._slow_check, None
         if check is None:
             await asyncio.sleep(_BUSY_BACKOFF_S)
             return
-        batch = self._batches[self._next]
+        batch = self._request.batches[self._next]
         try:
             batch.checked = await self._session.runtime.compute(check)
         except RaftlogError as error:
@@ -196,36 +182,49 @@ class PendingProduce:
         except Exception as bug:  # noqa: BLE001 - response() raises it
             self._bug = bug
 
-    def response(self) -> list[Buffer] | None:
-        """Return the encoded response, or None with ``acks=0``. A batch without an outcome has timed out.
+    def response(self) -> bytes | None:
+        """Return the response's body, or None with ``acks=0``. A batch without an outcome has timed out.
 
         Raises:
             RaftlogError: a batch was rejected, and the client expects no response that could say so.
         """
         if self._bug is not None:
             raise self._bug
-        if self.request.acks != 0:
-            return _encode(self._session, self.request, self._batches)
-        for batch in self._batches:
+        if self._request.acks != 0:
+            return _encode(self._session, self._request)
+        for batch in self._request.batches:
             if isinstance(batch.outcome, RaftlogError):
                 raise batch.outcome
         return None
 
-    def _try_append(self, batch: _Batch) -> bool:
+    def _try_append(self, batch: ProduceBatch) -> bool:
         """Append one batch, or return False if it has to wait. Raise a RaftlogError to reject it."""
-        request = self.request
+        request, session, topic, records = self._request, self._session, batch.topic, batch.records
         if batch.rejection is not None:
             raise batch.rejection
+        topic_id = self._permits.topic_ids.get(topic.key)
+        replica = None if topic_id is None else session.replicas.by_partition.get((topic_id, batch.partition))
+        if type(replica) is not PartitionReplica:
+            # Keep a denial for the topic's other partitions, so that it is audited only once.
+            topic.denial = topic.denial or self._permits.check_topic(topic)
+            if topic.denial is not None:
+                raise topic.denial
+            replica = find_replica(session, topic, batch.partition)
         if request.acks not in (-1, 0, 1):
             raise _InvalidAcks(f"acks must be -1, 0 or 1, got {request.acks}")
-        replica = find_replica(self._session, batch.topic, batch.data.index)
         if replica.staged is None and _is_new_leader(replica) and self._may_wait():
             # Rejecting the batch would make the client refresh its metadata, only to find the same leader.
             return False
-        records = batch.data.records or b""
         header = BatchHeader.parse(records)
         if batch.checked is None:
-            _check_header(request.__version__, replica, records, header)
+            if request.version < _HAS_ZSTD and header.compression == Compression.ZSTD:
+                raise _UnsupportedCompression(
+                    f"zstd needs Produce version {_HAS_ZSTD} or newer, got {request.version}"
+                )
+            if len(records) > replica.batch_bytes_max:
+                # If the topic's maximum batch size was lowered, enforce the new limit immediately. The
+                # replica would accept the old limit for a while, but only for raftlog's own producers.
+                check_batch(records, replica.batch_bytes_max)
             # The topic's settings may change while a large batch is being decoded.
             batch.has_keys = replica.needs_keys
             if len(records) >= _LARGE_BYTES and header.compression:
@@ -254,7 +253,7 @@ class PendingProduce:
         """Validate a batch by decoding its records, and return it with a correct maximum timestamp in its
         header.
         """
-        greatest = check_records_decode(batch)
+        greatest = check_records_decode(batch, header)
         if needs_keys:
             found = list(islice(records_without_key(batch, header), self._record_errors_left + 1))
             if found:
@@ -268,8 +267,8 @@ class PendingProduce:
         check_crc(batch, header)
         return with_max_timestamp(batch, greatest)
 
-    def _resolve(self, batch: _Batch, produced: Produced | None, error: RaftlogError | None) -> None:
-        if self._is_finished:
+    def _resolve(self, batch: ProduceBatch, produced: Produced | None, error: RaftlogError | None) -> None:
+        if self.is_finished:
             return  # The request has timed out, or has acks=0.
         batch.outcome = error if produced is None else produced
         self._unresolved -= 1
@@ -278,8 +277,10 @@ class PendingProduce:
 
     def finish(self) -> None:
         """Stop waiting for outcomes, because all are known, none is needed, or the deadline has passed."""
-        self._is_finished = True
-        self._on_finished(self)
+        self.is_finished = True
+        # A replica calls this while it applies entries. Responding may start the client's next requests,
+        # which must wait until the replica has finished. The delay also lets responses share a write.
+        self._session.settle(self._respond)
 
 
 def _is_new_leader(replica: PartitionReplica) -> bool:
@@ -287,21 +288,10 @@ def _is_new_leader(replica: PartitionReplica) -> bool:
     return replica.node.role is Role.LEADER and not replica.node.serving
 
 
-def _transaction_of(request: Any) -> KafkaTransaction:
+def _transaction_of(request: ProduceRequest) -> KafkaTransaction:
     if request.transactional_id is None:
         raise _MissingTransactionalId("the batch is transactional, but the request has no transactional id")
-    return KafkaTransaction(request.transactional_id, request.__version__ < _IMPLICIT_ADD_PARTITIONS_VERSION)
-
-
-def _write_denials(session: Session, request: Any) -> Iterable[PermissionDenied | None]:
-    """Check the client's permission to write to each topic, and to use the request's transactional id.
-
-    Return one item per topic: None if the write is allowed, or else the permission error.
-    """
-    name, refusal = request.transactional_id, None
-    if name is not None:
-        refusal = session.refusal(Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
-    return topic_denials(session, Operation.WRITE, request.topic_data, refusal)
+    return KafkaTransaction(request.transactional_id, request.version < _IMPLICIT_ADD_PARTITIONS_VERSION)
 
 
 class _InvalidAcks(RaftlogError):
@@ -316,47 +306,31 @@ class _UnsupportedCompression(RaftlogError):
     """The batch uses a compression codec that this version of the protocol does not support."""
 
 
-def _check_header(version: int, replica: PartitionReplica, batch: Buffer, header: BatchHeader) -> None:
-    if version < _HAS_ZSTD and header.compression == Compression.ZSTD:
-        raise _UnsupportedCompression(f"zstd needs Produce version {_HAS_ZSTD} or newer, got {version}")
-    if len(batch) > replica.batch_bytes_max:
-        # If the topic's maximum batch size was lowered, enforce the new limit immediately. The replica would
-        # accept the old limit for a while, but that grace period is meant for raftlog's own producers.
-        check_batch(batch, replica.batch_bytes_max)
-
-
-def _encode(session: Session, request: Any, batches: list[_Batch]) -> list[Buffer]:
-    version = request.__version__
-    is_flexible = version >= _FLEXIBLE
-    tags = NO_TAGS if is_flexible else b""
-    no_error = _no_error(version)
-    left = iter(batches)
-    parts: list[bytes] = [length(len(request.topic_data), is_flexible)]
-    for topic in request.topic_data:
-        by_id = version >= _HAS_TOPIC_IDS
-        parts.append(topic_key(None if by_id else topic.name, topic.topic_id if by_id else None, is_flexible))
-        parts.append(length(len(topic.partition_data), is_flexible))
-        for data in topic.partition_data:
-            batch = next(left)
+def _encode(session: Session, request: ProduceRequest) -> bytes:
+    version, batches = request.version, request.batches
+    tags = NO_TAGS if version >= FLEXIBLE_VERSION else b""
+    parts, first = [request.head], 0
+    for topic in request.topics:
+        parts.append(topic.head)
+        for batch in batches[first : first + topic.batch_count]:
             outcome = batch.outcome
-            if isinstance(outcome, Produced):
+            if type(outcome) is Produced:
                 time_ms = outcome.timestamp_ms if batch.uses_log_append_time else -1
-                parts.append(_PARTITION.pack(data.index, 0, outcome.base_offset, time_ms))
-                log_start, errors = outcome.log_start, no_error
+                parts.append(_PARTITION.pack(batch.partition, 0, outcome.base_offset, time_ms))
+                log_start, errors = outcome.log_start, _no_error(version)
             else:
-                error = outcome or RequestTimeout(
-                    "the batch is not committed yet, but may still be committed"
-                )
-                code = _code_of(session, error, version, topic, data)
-                parts.append(_PARTITION.pack(data.index, code, -1, -1))
+                error = outcome if isinstance(outcome, RaftlogError) else RequestTimeout(_NOT_COMMITTED)
+                code = _code_of(session, error, version, batch)
+                parts.append(_PARTITION.pack(batch.partition, code, -1, -1))
                 log_start = -1
                 errors = _record_errors(version, error) + _message(version, str(error))
             if version >= _HAS_LOG_START:
                 parts.append(_OFFSET.pack(log_start))
             parts.append(errors)
+        first += topic.batch_count
         parts.append(tags)
     parts.append(I32.pack(session.throttle_ms()) + tags)
-    return [b"".join(parts)]
+    return b"".join(parts)
 
 
 @lru_cache
@@ -368,7 +342,7 @@ def _record_errors(version: int, error: RaftlogError | None) -> bytes:
     """Encode the list of records that caused the error, which is empty if the error names none."""
     if version < _HAS_MESSAGE:
         return b""
-    is_flexible = version >= _FLEXIBLE
+    is_flexible = version >= FLEXIBLE_VERSION
     numbers = error.details.get("records", ()) if error is not None else ()
     message = _message(version, "a record of a compacted topic needs a key") if numbers else b""
     return length(len(numbers), is_flexible) + b"".join(I32.pack(number) + message for number in numbers)
@@ -381,11 +355,11 @@ def _message(version: int, message: str | None) -> bytes:
     """
     if version < _HAS_MESSAGE:
         return b""
-    is_flexible = version >= _FLEXIBLE
+    is_flexible = version >= FLEXIBLE_VERSION
     return text(message, is_flexible) + (NO_TAGS if is_flexible else b"")
 
 
-def _code_of(session: Session, error: RaftlogError, version: int, topic: Any, data: Any) -> ErrorCode:
+def _code_of(session: Session, error: RaftlogError, version: int, batch: ProduceBatch) -> ErrorCode:
     if isinstance(error, _InvalidAcks):
         return ErrorCode.invalid_required_acks
     if isinstance(error, _UnsupportedCompression):
@@ -397,18 +371,18 @@ def _code_of(session: Session, error: RaftlogError, version: int, topic: Any, da
     if isinstance(error, CorruptBatch):
         # Clients retry CORRUPT_MESSAGE, which suits damage in transit. They do not retry INVALID_RECORD,
         # which suits a batch that can never be accepted.
-        is_damaged = _is_damaged(data.records or b"")
+        is_damaged = _is_damaged(batch.records)
         return ErrorCode.corrupt_message if is_damaged else ErrorCode.invalid_record
     if isinstance(error, ConcurrentTransactions):
         return ErrorCode.not_enough_replicas  # This code makes clients retry the batch.
     if isinstance(error, UnknownProducer | Busy):
-        header = BatchHeader.parse(data.records)
+        header = BatchHeader.parse(batch.records)
         with contextlib.suppress(RaftlogError):  # The replica may have been removed in the meantime.
             if header.producer_id >= 0 and should_retry_rejected_batch(
-                find_replica(session, topic, data.index), header, error
+                find_replica(session, batch.topic, batch.partition), header, error
             ):
                 return ErrorCode.not_enough_replicas
-    return partition_error(error, topic)
+    return partition_error(error, batch.topic)
 
 
 def _is_damaged(batch: Buffer) -> bool:

@@ -1,6 +1,6 @@
 """Encodes and decodes the records of a batch, with aiokafka's compiled codec.
 
-Importing this module imports aiokafka (0.2 s), so only clients import it, never brokers.
+Importing this module imports aiokafka, which takes 0.2 s.
 
 Code that runs once per record has to be compiled. Throughput on one core, in million records per second:
 
@@ -45,7 +45,7 @@ from raftlog.record.compression import UNCOMPRESSED_BYTES_MAX, compress, decompr
 from raftlog.record.frame import Buffer
 from raftlog.record.layout import NULL, record_bytes, varint
 from raftlog.record.types import Record
-from raftlog.record.uniform import is_uniform
+from raftlog.record.uniform import BULK_CHECK_RECORDS_MIN, is_uniform
 
 
 def _missing_codec_message() -> str:
@@ -400,7 +400,7 @@ def decode_batch(
     return records
 
 
-def check_records_decode(batch: Buffer) -> int:
+def check_records_decode(batch: Buffer, header: BatchHeader) -> int:
     """Validate a producer's batch by decoding its records as consumers will, and discarding them.
 
     This is as fast as counting the records (:func:`raftlog.record.record_count.check_records`), and
@@ -408,6 +408,7 @@ def check_records_decode(batch: Buffer) -> int:
 
     Args:
         batch: exactly one batch.
+        header: the batch's parsed header.
 
     Returns:
         The greatest timestamp of the batch's records.
@@ -416,12 +417,12 @@ def check_records_decode(batch: Buffer) -> int:
         CorruptBatch: the records cannot be decoded, or their number differs from the header's count. Other
             header fields are not checked.
     """
-    header = BatchHeader.parse(batch)
     found, greatest, last = 0, header.max_timestamp, header.base_offset
     lacks_max_timestamp = greatest < header.first_timestamp  # Some clients leave max_timestamp unset.
-    plain = uncompressed(batch, header)
+    plain = uncompressed(batch, header) if header.attributes & COMPRESSION_MASK else batch
     if (
-        type(plain) is bytes
+        header.record_count >= BULK_CHECK_RECORDS_MIN
+        and type(plain) is bytes
         and not lacks_max_timestamp
         and is_uniform(plain, BATCH_HEADER_BYTES, header.record_count)
     ):

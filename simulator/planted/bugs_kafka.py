@@ -47,9 +47,9 @@ KAFKA: Final = (
     ),
     Mutation(
         "a Produce request overtakes one that waits for room",
-        "raftlog.kafka.produce_pipeline",
-        "if not self._blocked and produce.append_batches():",
-        "if produce.append_batches():",
+        "raftlog.kafka.connection",
+        "while waiting and not self._is_blocked and not",
+        "while waiting and not",
         ("disk stall", "slow link"),
         _PROFILE
         | {

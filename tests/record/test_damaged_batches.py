@@ -49,7 +49,7 @@ def as_columns(batch, _):
 
 
 def as_leader(batch, _):
-    return [check_records_decode(batch)]
+    return [check_records_decode(batch, BatchHeader.parse(batch))]
 
 
 @pytest.mark.parser

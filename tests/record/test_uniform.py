@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftlog.errors import CorruptBatch
-from raftlog.record.batch import BATCH_HEADER_BYTES, Compression
+from raftlog.record.batch import BATCH_HEADER_BYTES, BatchHeader, Compression
 from raftlog.record.codec import BatchBuilder, check_records_decode, decode_batch, encode_batch
 from raftlog.record.uniform import is_uniform
 
@@ -68,14 +68,14 @@ def test_uniform_records_can_be_decoded(
         decode_batch(batch, "t", 0, check=False)
     except CorruptBatch:
         with pytest.raises(CorruptBatch):
-            check_records_decode(batch)
+            check_records_decode(batch, BatchHeader.parse(batch))
 
 
 @pytest.mark.parametrize("compression", [Compression.NONE, Compression.LZ4, Compression.ZSTD])
 def test_the_checked_record_count_matches_the_header(compression: Compression) -> None:
     for values in ([b"v" * 50] * 100, [b"v" * (50 + number % 3) for number in range(100)]):
         batch = bytearray(encode_batch(values, None, 5, compression=compression))
-        assert check_records_decode(bytes(batch)) == 5
+        assert check_records_decode(bytes(batch), BatchHeader.parse(batch)) == 5
         batch[60] -= 1
         with pytest.raises(CorruptBatch):
-            check_records_decode(bytes(batch))
+            check_records_decode(bytes(batch), BatchHeader.parse(batch))

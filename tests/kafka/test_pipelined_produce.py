@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
 from raftlog.config import BrokerConfig
+from raftlog.errors import Busy
+from raftlog.kafka import produce
+from raftlog.record.batch import Compression
 from raftlog.record.codec import encode_batch
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import RAW, TOPIC, World
@@ -21,6 +25,7 @@ class Producer(asyncio.Protocol):
 
     def __init__(self, world):
         self.world = world
+        self.records = encode_batch([b"a"], None, 5)
         self.responses = []
         self.times = []
         self._received = b""
@@ -30,7 +35,7 @@ class Producer(asyncio.Protocol):
         self._began = world.loop.time()
 
     def send(self, *timeouts_s, then_close=False):
-        data = [{"name": TOPIC, "partition_data": [{"index": 0, "records": encode_batch([b"a"], None, 5)}]}]
+        data = [{"name": TOPIC, "partition_data": [{"index": 0, "records": self.records}]}]
         requests = [
             encode("produce", VERSION, acks=-1, timeout=timedelta(seconds=each), topic_data=data)
             for each in timeouts_s
@@ -105,8 +110,53 @@ def test_a_closed_connection_leaves_no_timer_behind(world):
     producer.send(86_400)
     producer.wait_for(1)
     (connection,) = world.broker(0).kafka.connections
-    timer = connection._produces._timer
+    timer = connection._timer
     producer.send(86_400, then_close=True)
     world.loop.run_for(1)
     assert timer.cancelled()
-    assert connection._produces._timer is None
+    assert connection._timer is None
+
+
+def reject_as_busy(world, monkeypatch):
+    """Make the partition reject batches as if it had no room, until the returned list is emptied."""
+    replica, is_full = world.replica(0), [True]
+    append = replica.produce
+
+    def produce_unless_full(*arguments, **options):
+        if is_full:
+            raise Busy("the partition has no room")
+        append(*arguments, **options)
+
+    monkeypatch.setattr(replica, "produce", produce_unless_full)
+    return is_full
+
+
+def test_requests_behind_one_that_waits_for_room_keep_their_order(world, monkeypatch):
+    is_full = reject_as_busy(world, monkeypatch)
+    producer = Producer(world)
+    producer.send(30, 30)
+    world.loop.run_for(0.1)
+    is_full.clear()
+    producer.send(30)
+    producer.wait_for(3)
+    assert producer.responses == [0, 1, 2]
+
+
+def test_requests_behind_a_slow_validation_are_appended_after_the_client_has_left(world, monkeypatch):
+    monkeypatch.setattr(produce, "_LARGE_BYTES", 0)
+    validated = world.loop.create_future()
+
+    async def compute(check):
+        await asyncio.shield(validated)
+        return check()
+
+    producer = Producer(world)
+    world.loop.run_for(0.1)
+    (connection,) = world.broker(0).kafka.connections
+    monkeypatch.setattr(connection._session, "runtime", SimpleNamespace(compute=compute))
+    producer.records = encode_batch([bytes(1000)], None, 5, compression=Compression.LZ4)
+    producer.send(30, 30, 30, then_close=True)
+    world.until(lambda: connection.closed)
+    assert world.committed(0) == 0
+    validated.set_result(None)
+    world.until(lambda: world.committed(0) == 3 and world.broker(0).kafka.budget.used == 0)
