@@ -37,10 +37,6 @@ class Budget:
         self.used = 0
         self._waiting: dict[Reader, None] = {}
 
-    @property
-    def is_exceeded(self) -> bool:
-        return self.used > self.limit
-
     def wait(self, reader: Reader) -> None:
         """Register a connection that has paused reading, to be resumed when unanswered requests use less
         memory.

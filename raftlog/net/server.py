@@ -118,18 +118,15 @@ class Reply(Protocol):
         """Encode an error for use in a response, and count it in the server's error statistics."""
 
 
-class ConnectionReply:
+class ConnectionReply(msgspec.Struct, eq=False):
     """The :class:`Reply` to a request that arrived on a connection. If the connection has closed since, the
     response is dropped.
     """
 
-    __slots__ = ("_api", "_bytes", "_connection", "_correlation")
-
-    def __init__(self, connection: ServerConnection, api: int, correlation: int, size: int) -> None:
-        self._connection: ServerConnection | None = connection
-        self._api = api
-        self._correlation = correlation
-        self._bytes = size
+    _connection: ServerConnection | None
+    _api: int
+    _correlation: int
+    _bytes: int
 
     @property
     def connection(self) -> ServerConnection | None:
@@ -528,18 +525,16 @@ class ServerConnection(FrameStream):
         self._write(head, payload, size, skip_batching=skip_batching)
 
     def _on_chunk_end(self) -> None:
-        if self.in_flight_bytes and self._is_open:
-            self._check_budgets()
-
-    # -- budgets ---------------------------------------------------------------------------------------------
-
-    def _check_budgets(self) -> None:
+        if not (self.in_flight_bytes and self._is_open):
+            return
         if self.in_flight_bytes > self._limits.connection_bytes:
             self._pause_reading(OVER_CONNECTION_BUDGET)
         budget = self._server.budget
-        if budget.is_exceeded and self.in_flight_bytes:
+        if budget.used > budget.limit:
             budget.wait(self)
             self._pause_reading(OVER_BROKER_BUDGET)
+
+    # -- budgets ---------------------------------------------------------------------------------------------
 
     def _release(self, size: int) -> None:
         """Release the bytes of an answered request from the memory budgets.

@@ -52,4 +52,4 @@ class LogTime:
         """
         if not self._time_ms:
             self.on_entry_received(wall_ms, now_ms)
-        return self.at(now_ms)
+        return self._time_ms + now_ms - self._since_ms

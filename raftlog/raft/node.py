@@ -284,7 +284,9 @@ class Node:
         """Make this leader's next tick happen within one heartbeat interval, because followers have something
         to acknowledge or to be told.
         """
-        self.deadline_ms = min(self.deadline_ms, self.now_ms + self.config.heartbeat_ms)
+        soon_ms = self.now_ms + self.config.heartbeat_ms
+        if soon_ms < self.deadline_ms:
+            self.deadline_ms = soon_ms
 
     def quiesce(self) -> None:
         """Quiesce this leader or follower: stop its timer and evict its entries from memory.

@@ -12,7 +12,6 @@ from raftlog.raft.progress import Progress
 from raftlog.raft.quorum import is_voter
 from raftlog.raft.types import LEADER, Entry
 from raftlog.record.frame import CONF, FRAME_HEADER_BYTES, Buffer
-from raftlog.util.ensure import ensure
 
 
 def require_leader(node: Node) -> None:
@@ -28,8 +27,9 @@ def require_leader(node: Node) -> None:
 
 def propose(node: Node, kind: int, payload: Buffer, leader_time_ms: int, head: bytes = b"") -> Entry:
     """Append one entry as leader (see RawNode.propose)."""
-    require_leader(node)
-    ensure(kind != CONF, "configuration changes must use propose_conf")
+    if node.role is not LEADER or kind == CONF:
+        require_leader(node)
+        raise AssertionError("configuration changes must use propose_conf")
     if node.transfer_to:
         raise Busy(f"leadership is being transferred to replica {node.transfer_to}")
     size = FRAME_HEADER_BYTES + len(head) + len(payload)
@@ -70,15 +70,9 @@ def append_entry(node: Node, kind: int, payload: Buffer, leader_time_ms: int, he
     if node.quiet:
         node.wake()
     log = node.log
-    entry = Entry.create(
-        log.last_crc,
-        kind,
-        node.term,
-        log.last_index + 1,
-        max(leader_time_ms, log.last_leader_time_ms),
-        payload,
-        head,
-    )
+    if leader_time_ms < log.last_leader_time_ms:
+        leader_time_ms = log.last_leader_time_ms
+    entry = Entry.create(log.last_crc, kind, node.term, log.last_index + 1, leader_time_ms, payload, head)
     if node.append((entry,)):
         track_members(node)
     node.uncommitted_bytes += len(entry.frame)

@@ -33,6 +33,8 @@ _LENGTH = struct.Struct(">i")
 _UNTIL_CRC = struct.Struct(">qiibI")
 _AFTER_CRC = struct.Struct(">hiqqqhii")
 
+unpack_batch_header: Final = _HEADER.unpack_from
+"""Returns the fields of a :class:`BatchHeader`, for callers that know the header to be complete."""
 BATCH_HEADER_BYTES: Final = _HEADER.size  # 61 bytes
 MAGIC: Final = 2
 NO_PRODUCER: Final = -1
@@ -82,6 +84,7 @@ def compression_named(name: str | None) -> Compression:
 _WRITABLE_COMPRESSIONS: Final = {
     kind.name.lower(): kind for kind in (Compression.NONE, Compression.LZ4, Compression.ZSTD)
 }
+_COMPRESSION_MAX: Final = int(Compression.ZSTD)
 _ATTRIBUTES_ACCEPTED: Final = COMPRESSION_MASK | TRANSACTIONAL
 """The attribute bits that a producer may set. They exclude the control bit, because only brokers write
 transaction markers, and the LogAppendTime bit, because producers send their own timestamps.
@@ -213,18 +216,21 @@ def check_batch(buffer: Buffer, bytes_max: int = BATCH_BYTES_LIMIT, more_attribu
             f"record batch has {size} bytes, but its header says {header.batch_length + LENGTH_END}"
         )
     check_crc(buffer, header)
-    _check_attributes(header.attributes & ~more_attributes)
+    attributes = header.attributes & ~more_attributes
+    if attributes & ~_ATTRIBUTES_ACCEPTED or attributes & COMPRESSION_MASK > _COMPRESSION_MAX:
+        raise _attributes_error(attributes)
     if header.record_count < 1 or header.record_count != header.last_offset_delta + 1:
         raise CorruptBatch(
             f"invalid record batch header: it has {header.record_count} records and last offset delta "
             f"{header.last_offset_delta}, but the count must be at least 1 and the delta must be the "
             "count minus 1"
         )
-    _check_producer(header)
+    if header.producer_id < 0 or header.producer_epoch < 0 or header.base_sequence < 0:
+        _check_has_no_producer(header)
     return header
 
 
-def _check_attributes(attributes: int) -> None:
+def _attributes_error(attributes: int) -> CorruptBatch:
     if attributes & ~_ATTRIBUTES_ACCEPTED:
         names = [
             name
@@ -235,19 +241,19 @@ def _check_attributes(attributes: int) -> None:
             if attributes & bit
         ]
         what = ", ".join(names) or "unknown bits"
-        raise CorruptBatch(
+        return CorruptBatch(
             f"record batch attributes {attributes & 0xFFFF:#06x} include flags that a producer must not "
             f"set: {what}"
         )
     compression = attributes & COMPRESSION_MASK
-    if compression > Compression.ZSTD:
-        raise CorruptBatch(
-            f"record batch compression {compression} is not known: expected none, gzip, snappy, lz4 or zstd"
-        )
+    return CorruptBatch(
+        f"record batch compression {compression} is not known: expected none, gzip, snappy, lz4 or zstd"
+    )
 
 
-def _check_producer(header: BatchHeader) -> None:
-    """Raise CorruptBatch if the producer id, epoch and sequence number are inconsistent.
+def _check_has_no_producer(header: BatchHeader) -> None:
+    """Check a batch whose producer id, epoch or sequence number is negative, and raise CorruptBatch if they
+    are inconsistent.
 
     A batch with a producer id must have an epoch and a sequence number. Without a producer id these fields
     are ignored, because some clients write 0 there and others -1. A transactional batch must have a producer
@@ -256,7 +262,7 @@ def _check_producer(header: BatchHeader) -> None:
     if header.producer_id == NO_PRODUCER:
         if header.attributes & TRANSACTIONAL:
             raise CorruptBatch("record batch is transactional but has no producer id")
-    elif header.producer_id < 0 or header.producer_epoch < 0 or header.base_sequence < 0:
+    else:
         raise CorruptBatch(
             f"record batch has producer id {header.producer_id}, epoch {header.producer_epoch}, sequence "
             f"{header.base_sequence}; none of these may be negative"

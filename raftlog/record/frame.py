@@ -17,15 +17,16 @@ The Raft core, storage, brokers and clients import this module. It does no I/O.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import IntEnum
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 from crc32c import crc32c
 
 from raftlog.errors import CorruptFrame
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
+T = TypeVar("T")
 
 _HEADER = struct.Struct(">IIIBBQQQ")
 _LENGTH_CRC = struct.Struct(">II")
@@ -176,19 +177,24 @@ def iter_frames(buffer: Buffer, *, check: bool = True) -> Iterator[tuple[FrameHe
         position += header.length
 
 
-def split_frames(buffer: memoryview) -> list[tuple[int, int, int, int, int, int, memoryview]]:
+def split_frames(
+    buffer: memoryview, make: Callable[[int, int, int, int, int, int, Buffer], T], *, copy: bool
+) -> list[T]:
     """Split a buffer into verified log frames.
 
     This is faster than :func:`iter_frames` because it creates no header objects, which matters because it
     runs for every replicated batch.
 
-    Returns:
-        (index, term, kind, leader_time_ms, prev_crc, crc, the whole frame) for each frame.
+    Args:
+        buffer: the frames.
+        make: creates the result for one frame from its index, term, kind, leader_time_ms, prev_crc and crc,
+            and the whole frame.
+        copy: whether ``make`` gets a copy of the frame, instead of a view of the buffer.
 
     Raises:
         CorruptFrame: a frame is truncated or corrupt.
     """
-    found: list[tuple[int, int, int, int, int, int, memoryview]] = []
+    found: list[T] = []
     position, end = 0, len(buffer)
     while position < end:
         if end - position >= FRAME_HEADER_BYTES:
@@ -197,7 +203,8 @@ def split_frames(buffer: memoryview) -> list[tuple[int, int, int, int, int, int,
             if FRAME_HEADER_BYTES <= length <= FRAME_BYTES_MAX and after <= end and version == FRAME_VERSION:
                 frame = buffer[position:after]
                 if crc32c(frame[8:]) == crc:
-                    found.append((index, term, kind, time_ms, prev_crc, crc, frame))
+                    data = frame.tobytes() if copy else frame
+                    found.append(make(index, term, kind, time_ms, prev_crc, crc, data))
                     position = after
                     continue
         parse_frame(buffer, position)  # The frame is invalid, so this raises CorruptFrame with the reason.

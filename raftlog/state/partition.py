@@ -28,7 +28,7 @@ from raftlog.errors import (
     TransactionAborted,
 )
 from raftlog.raft.types import Entry
-from raftlog.record.batch import CONTROL, TRANSACTIONAL, BatchHeader
+from raftlog.record.batch import CONTROL, TRANSACTIONAL, BatchHeader, unpack_batch_header
 from raftlog.record.control import ANY_TRANSACTION_NUMBER, Marker, decode_marker
 from raftlog.record.frame import BATCH, COMMAND, CONF, FRAME_HEADER_BYTES, NOOP, SEGMENT_END, Buffer
 from raftlog.record.volume import Volume
@@ -719,8 +719,9 @@ class PartitionState:
             self.applied_index = entry.index
 
     def _apply_batch(self, entry: Entry) -> int:
-        header = BatchHeader.parse(entry.frame, FRAME_HEADER_BYTES)
-        base_offset = self.next_offset
+        # This method runs four times for each batch of a partition with three replicas, so it avoids calls.
+        header = BatchHeader(*unpack_batch_header(entry.frame, FRAME_HEADER_BYTES))
+        base_offset, producer_id = self.next_offset, header.producer_id
         if header.base_offset != base_offset or header.leader_epoch != entry.term:
             raise ApplyMismatch(
                 f"batch at index {entry.index} has base offset {header.base_offset} and epoch "
@@ -728,30 +729,30 @@ class PartitionState:
             )
         if header.attributes & CONTROL:
             self._apply_marker(entry, header)
-        elif header.producer_id >= 0:
+        elif producer_id >= 0:
+            known = self.producers.get(producer_id)
             try:
-                duplicate = self.check(header)
+                has_transactions = self.open or self.queues.finishing
+                duplicate = self.check(header) if has_transactions else check_sequence(known, header)
             except RaftlogError as error:
                 raise ApplyMismatch(f"batch at index {entry.index} is invalid: {error}") from error
             if duplicate is not None:
                 raise ApplyMismatch(
                     f"batch at index {entry.index} duplicates the batch at offset {duplicate.base_offset}"
                 )
-            self._record_producer_batch(header, base_offset, entry.leader_time_ms)
+            if known is None:
+                self._evict_producer()
+            else:
+                del self.producers[producer_id]  # Reinserting it moves it to the end of the eviction order.
+            self.producers[producer_id] = record_batch(known, header, base_offset, entry.leader_time_ms)
+            if header.attributes & TRANSACTIONAL and producer_id not in self.open:
+                self.open[producer_id] = OpenTransaction(
+                    header.producer_epoch, base_offset, entry.leader_time_ms
+                )
         if self.schedules.announced is not None:
             self.schedules.batch_applied(header)
         self.next_offset = base_offset + header.last_offset_delta + 1
         return base_offset
-
-    def _record_producer_batch(self, header: BatchHeader, base_offset: int, time_ms: int) -> None:
-        producer_id = header.producer_id
-        # Remove and reinsert the producer, to move it to the end of the eviction order.
-        known = self.producers.pop(producer_id, None)
-        if known is None:
-            self._evict_producer()
-        self.producers[producer_id] = record_batch(known, header, base_offset, time_ms)
-        if header.attributes & TRANSACTIONAL and producer_id not in self.open:
-            self.open[producer_id] = OpenTransaction(header.producer_epoch, base_offset, time_ms)
 
     def _evict_producer(self) -> None:
         if len(self.producers) >= self.PRODUCERS_MAX:

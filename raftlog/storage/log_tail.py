@@ -15,9 +15,10 @@ from array import array
 from bisect import bisect_left, bisect_right
 
 from raftlog.raft.types import ENTRY_BYTES, Entry
+from raftlog.record.batch import CONTROL
 from raftlog.record.frame import BATCH, Buffer
 from raftlog.storage.segments.index import NO_TIMESTAMP
-from raftlog.storage.segments.segment import batch_fields, is_marker
+from raftlog.storage.segments.segment import batch_fields, unpack_batch_entry
 from raftlog.util.ensure import ensure
 
 _JOIN_BYTES = 16 << 10
@@ -87,8 +88,9 @@ class LogTail:
             raise AssertionError(entry.index, self.last_index)
         last_time = times[-1] if times else self.base_time
         if entry.kind == BATCH:
-            end, time = batch_fields(entry.frame)
-            if is_marker(entry.frame):
+            base_offset, attributes, last_delta, time = unpack_batch_entry(entry.frame)
+            end = base_offset + last_delta + 1
+            if attributes & CONTROL:
                 self.markers.append(entry.index)
             if time < last_time:
                 time = last_time

@@ -17,11 +17,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from operator import attrgetter
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
@@ -49,6 +49,8 @@ from raftlog.util.ensure import ensure
 if TYPE_CHECKING:
     from raftlog.storage.store import BrokerStore
 
+_NO_DIRECT_WRITES: Final = 1 << 62
+"""A threshold for direct writes to segments that no entry reaches."""
 _base_index = attrgetter("base_index")
 _base_offset = attrgetter("base_offset")
 
@@ -188,8 +190,7 @@ class ReplicaLog:
         """Segments that Raft has truncated away. Their files stay open until that truncation is durable,
         because earlier appends may still be writing to them.
         """
-        for entry in recovered.tail:
-            self._append_entry(entry)
+        self._append_entries(recovered.tail, _NO_DIRECT_WRITES)
 
     # -- what recovery found, under the Raft core's names ----------------------------------------------------
 
@@ -289,7 +290,7 @@ class ReplicaLog:
         if not entries:
             self._pending_appends.append((0, 0))
             return 0, None
-        first, end = entries[0].index, self.tail.last_index + 1
+        first, end = entries[0].index, self.tail.first_index + len(self.tail.entries)
         dropped = 0
         if first < end:
             dropped = self._truncate(first)
@@ -300,16 +301,8 @@ class ReplicaLog:
             end = self.tail.last_index + 1
         if first != end:
             raise AssertionError("an append leaves a gap", first, self.last_index)
-        direct: dict[int, Segment] | None = None
-        direct_bytes = 1 << 62 if self._direct_barrier else self.config.direct_bytes
-        for entry in entries:
-            segment, position = self._append_entry(entry)
-            if len(entry.frame) >= direct_bytes:
-                direct = {} if direct is None else direct
-                direct[entry.index] = segment
-                self._direct_write_locations[entry.index] = FrameLocation(
-                    segment.base_index, segment.base_offset, position
-                )
+        direct_bytes = _NO_DIRECT_WRITES if self._direct_barrier else self.config.direct_bytes
+        direct = self._append_entries(entries, direct_bytes)
         self._pending_appends.append((first, entries[-1].index))
         return dropped, direct
 
@@ -323,27 +316,41 @@ class ReplicaLog:
         """Record that recovery found this large entry already written to its segment."""
         self._direct_write_locations[index] = place
 
-    def _append_entry(self, entry: Entry) -> tuple[Segment, int]:
-        segment = self.segments[-1]
-        if segment.append_position >= segment.limit:
-            previous = self.tail.entries[-1] if self.tail.entries else None
-            segment = Segment(
-                self.spec,
-                entry.index,
-                self.tail.end_offset,
-                previous.term if previous else segment.last_term,
-                previous.crc if previous else segment.last_crc,
-                self.config.index_interval_bytes,
-            )
-            self.segments.append(segment)
-        position = segment.append_position
-        segment.append_position += len(entry.frame)
-        self.tail.append(entry, position)
-        if entry.kind == CONF and entry.index > self.confs[-1][0]:
-            self.confs.append((entry.index, decode_conf(entry.payload)))
-        elif entry.kind == SEGMENT_END:
-            segment.limit = segment.append_position
-        return segment, position
+    def _append_entries(self, entries: Sequence[Entry], direct_bytes: int) -> dict[int, Segment] | None:
+        """Add entries to the tail, and return the segments of those that have at least ``direct_bytes``."""
+        direct: dict[int, Segment] | None = None
+        segment, tail = self.segments[-1], self.tail
+        for entry in entries:
+            if segment.append_position >= segment.limit:
+                segment = self._begin_segment(entry.index)
+            position, size = segment.append_position, len(entry.frame)
+            segment.append_position = position + size
+            tail.append(entry, position)
+            if entry.kind == CONF and entry.index > self.confs[-1][0]:
+                self.confs.append((entry.index, decode_conf(entry.payload)))
+            elif entry.kind == SEGMENT_END:
+                segment.limit = segment.append_position
+            if size >= direct_bytes:
+                direct = {} if direct is None else direct
+                direct[entry.index] = segment
+                self._direct_write_locations[entry.index] = FrameLocation(
+                    segment.base_index, segment.base_offset, position
+                )
+        return direct
+
+    def _begin_segment(self, index: int) -> Segment:
+        full = self.segments[-1]
+        previous = self.tail.entries[-1] if self.tail.entries else None
+        segment = Segment(
+            self.spec,
+            index,
+            self.tail.end_offset,
+            previous.term if previous else full.last_term,
+            previous.crc if previous else full.last_crc,
+            self.config.index_interval_bytes,
+        )
+        self.segments.append(segment)
+        return segment
 
     def _truncate(self, index: int) -> int:
         ensure(index > self.committed, "a committed entry cannot be replaced", index, self.committed)
@@ -618,7 +625,12 @@ class ReplicaLog:
         state machine applies.
         """
         self.bytes_since_snapshot += len(applied.frame)
-        return self.bytes_since_snapshot >= self.config.snapshot_bytes or self.is_segment_end(applied.index)
+        if self.bytes_since_snapshot >= self.config.snapshot_bytes:
+            return True
+        active = self.segments[-1]
+        if applied.index >= active.base_index and active.append_position < active.limit:
+            return False  # The entry's segment has not ended yet, which is the usual case.
+        return self.is_segment_end(applied.index)
 
     def is_segment_end(self, index: int) -> bool:
         """Return whether the entry at ``index`` is the last one of a segment."""

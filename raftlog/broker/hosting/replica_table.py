@@ -78,7 +78,9 @@ class ReplicaTable:
             InvalidTopic: The topic is internal.
             Busy: The topic is being restored.
         """
-        found = self.find(topic_id, partition)
+        found = self.by_partition.get((topic_id, partition))
+        if found is None:
+            found = self.find(topic_id, partition)
         if topic_id in self.metadata.machine.restores:
             self.metadata.machine.check_complete(topic_id)
         if not isinstance(found, PartitionReplica):

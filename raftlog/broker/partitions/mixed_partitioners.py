@@ -94,10 +94,11 @@ class MixedPartitioners:
         """Examine the keys of a batch that was appended to a partition, unless its producer's last batch was
         examined just now.
         """
-        topic, producer = image.topics.get(name), (name, header.producer_id)
-        if topic is None or len(topic.partitions) < 2:
-            return
+        producer = name, header.producer_id
         if now_ms - self._sampled_ms.get(producer, -_PRODUCER_PAUSE_MS) < _PRODUCER_PAUSE_MS:
+            return
+        topic = image.topics.get(name)
+        if topic is None or len(topic.partitions) < 2:
             return
         if len(self._sampled_ms) >= _PRODUCERS_MAX:
             self._sampled_ms.clear()

@@ -489,14 +489,14 @@ class BrokerLiveness:
             self._on_members_out_of_service(retired - before, now)
             self._on_members_back_in_service(before - retired, now)
 
-    def on_raft_messages(self, broker_id: int) -> None:
+    def on_raft_messages(self, broker_id: int, now_ms: int) -> None:
         """Record that Raft messages arrived from another broker.
 
         They prove that the broker is alive, even if its heartbeat is still unread behind thousands of them.
         """
         heard = self._heard.get(broker_id)
         if heard is not None:
-            heard.at_ms = self._now_ms()
+            heard.at_ms = now_ms
 
     def heard_ms(self, broker_id: int, replica_id: int) -> int:
         """Return when another broker was last heard from.

@@ -15,11 +15,12 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from raftlog.errors import CorruptFrame, ProtocolError
 from raftlog.net.rpc import RaftMessages
 from raftlog.raft import types as t
-from raftlog.record.frame import Buffer, split_frames
+from raftlog.record.frame import Buffer, frame_length, split_frames
 
 _APPEND: Final = 3
 _RECEIVE_BUFFERS: Final = bytes, bytearray
@@ -127,19 +128,11 @@ def decode_messages(frame: RaftMessages, payload: memoryview) -> list[t.Message]
 
 
 def _append_request(head: _AppendRow, frames: memoryview) -> t.AppendRequest:
-    received = frames.obj
-    assert isinstance(received, _RECEIVE_BUFFERS)
     try:
-        found = split_frames(frames)
-        if len(frames) >= _ZERO_COPY_ENTRY_BYTES_MIN * len(found) and 4 * len(frames) >= 3 * len(received):
-            entries = tuple([t.Entry(*fields) for fields in found])
-        else:  # Copy the entries, because a view would keep the whole receive buffer in memory.
-            entries = tuple(
-                [
-                    t.Entry(index, term, kind, time_ms, prev_crc, crc, frame.tobytes())
-                    for index, term, kind, time_ms, prev_crc, crc, frame in found
-                ]
-            )
+        if len(frames) < _ZERO_COPY_ENTRY_BYTES_MIN:
+            entries = split_frames(frames, t.Entry, copy=True)
+        else:
+            entries = _split_large(frames)
     except CorruptFrame as error:
         raise ProtocolError(f"received a damaged log entry from another broker: {error}") from error
     if entries and (
@@ -157,5 +150,19 @@ def _append_request(head: _AppendRow, frames: memoryview) -> t.AppendRequest:
         head.prev_term,
         head.prev_crc,
         head.commit,
-        entries,
+        tuple(entries),
     )
+
+
+def _split_large(frames: memoryview) -> list[t.Entry]:
+    """Return the entries as views of the receive buffer if they are large and fill most of it. Otherwise copy
+    them, because a view would keep the whole buffer in memory.
+    """
+    received = frames.obj
+    assert isinstance(received, _RECEIVE_BUFFERS)
+    if 4 * len(frames) < 3 * len(received) or frame_length(frames) < _ZERO_COPY_ENTRY_BYTES_MIN:
+        return split_frames(frames, t.Entry, copy=True)
+    entries = split_frames(frames, t.Entry, copy=False)
+    if len(frames) >= _ZERO_COPY_ENTRY_BYTES_MIN * len(entries):
+        return entries
+    return [replace(entry, frame=bytes(entry.frame)) for entry in entries]

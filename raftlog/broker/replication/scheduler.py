@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from raftlog.broker.replication.peers import Peers
@@ -95,67 +95,69 @@ class ReplicaScheduler:
         """
         if self._closed:
             return
-        peers, processed = self._peers, self._processed
+        peers, queued = self._peers, self._replicas_to_process
         end = self._clock_s() + _TIME_SLICE_S
         followers: dict[Replica[Any], None] = {}
         try:
-            while self._replicas_to_process or followers or self._responses_to_send:
-                marked = self._take_queued_batch()
-                persisting = [replica for replica in marked if _run_step(replica, replica.send_messages)]
-                peers.flush()
-                for replica in persisting:
-                    _run_step(replica, replica.persist_entries)
+            while queued or self._responses_to_send:
+                # Thousands of replicas may be queued, so a large queue is not copied.
+                if len(queued) > _BATCH_SIZE:
+                    marked = [queued.popleft() for _ in range(_BATCH_SIZE)]
+                else:
+                    marked = list(queued)
+                    queued.clear()
+                self._send_and_persist(marked)
+                leaders = []
                 for replica in marked:
                     if replica.staged is None:
                         followers[replica] = None
                     else:
-                        _run_step(replica, replica.apply_committed)
-                        processed(replica)
+                        leaders.append(replica)
+                if leaders:
+                    self._apply(leaders)
                 if self._responses_to_send:
-                    self._send_answers()
+                    responses, self._responses_to_send = self._responses_to_send, []
+                    for send in responses:
+                        send()
                 self._store.start_write()
                 # Derive the count from the queue's length, so that it includes replicas whose batch was
                 # interrupted by an exception.
-                self.processed = self.marked - len(self._replicas_to_process)
+                self.processed = self.marked - len(queued)
                 is_slice_used_up = self._clock_s() >= end
-                if is_slice_used_up or not self._replicas_to_process:
-                    for replica in followers:
-                        _run_step(replica, replica.apply_committed)
-                        processed(replica)
+                if followers and (is_slice_used_up or not queued):
+                    self._apply(followers)
                     followers.clear()
                 if is_slice_used_up:
                     break
         finally:
-            self._is_scheduled = bool(self._replicas_to_process or self._responses_to_send)
+            self._is_scheduled = bool(queued or self._responses_to_send)
             if self._is_scheduled:
                 self._loop.call_soon(self._run)
         peers.flush()
 
-    def _take_queued_batch(self) -> list[Replica[Any]]:
-        """Remove and return the next batch of queued replicas. Thousands more may be queued, so the rest is
-        not copied.
-        """
-        marked = self._replicas_to_process
-        if len(marked) > _BATCH_SIZE:
-            return [marked.popleft() for _ in range(_BATCH_SIZE)]
-        taken = list(marked)
-        marked.clear()
-        return taken
+    # A replica whose step raises an exception is taken out of service, but the others in the batch must still
+    # be processed. They are flagged as queued, so nothing would queue them again if they were skipped.
 
-    def _send_answers(self) -> None:
-        answers, self._responses_to_send = self._responses_to_send, []
-        for send in answers:
-            send()
+    def _send_and_persist(self, replicas: list[Replica[Any]]) -> None:
+        """Send the replicas' messages, and then hand their new entries to the store."""
+        persisting = []
+        for replica in replicas:
+            try:
+                if replica.send_messages():
+                    persisting.append(replica)
+            except Exception as bug:  # noqa: BLE001 - the broker's other groups continue
+                replica.halt("cannot continue", bug)
+        self._peers.flush()
+        for replica in persisting:
+            try:
+                replica.persist_entries()
+            except Exception as bug:  # noqa: BLE001 - the broker's other groups continue
+                replica.halt("cannot continue", bug)
 
-
-def _run_step(replica: Replica[Any], step: Callable[[], bool | None]) -> bool | None:
-    """Run one step of one replica, and take the replica out of service if the step raises an exception.
-
-    The other replicas in the batch must still be processed. They are flagged as queued, so nothing would
-    queue them again if they were skipped.
-    """
-    try:
-        return step()
-    except Exception as bug:  # noqa: BLE001 - the broker's other groups continue
-        replica.halt("cannot continue", bug)
-        return False
+    def _apply(self, replicas: Iterable[Replica[Any]]) -> None:
+        for replica in replicas:
+            try:
+                replica.apply_committed()
+            except Exception as bug:  # noqa: BLE001 - the broker's other groups continue
+                replica.halt("cannot continue", bug)
+            self._processed(replica)

@@ -198,7 +198,7 @@ class RequestDispatcher:
             raise ProtocolError(
                 f"a peer that is connected as a {connection.peer.role} may not send {type(request).__name__}"
             )
-        self.serve(request, payload, reply)
+        self._handlers[type(request)](request, payload, reply)
 
     def _serve_user(
         self, connection: ServerConnection, request: rpc.Request[Any], payload: memoryview, reply: Reply

@@ -168,11 +168,10 @@ class Journal:
         ``done`` is called once the append is durable or, for a replica with ``flush_interval_ms``, once it is
         written.
         """
-        size, written = 0, HARD_STATE_BYTES
+        size = 0
         for entry in append.entries:
             size += len(entry.frame)
-            written += RECORD_HEADER_BYTES
-        written += size
+        written = HARD_STATE_BYTES + RECORD_HEADER_BYTES * len(append.entries) + size
         if direct is not None:
             for index in direct:
                 written += ENTRY_REF_BYTES - len(log.tail.at(index).frame)

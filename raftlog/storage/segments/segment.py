@@ -39,6 +39,8 @@ REPLICAS_FOLDER: Final = "replicas"
 
 _BATCH = struct.Struct(">q15xi8xq")
 """The RecordBatch v2 fields that storage needs: base offset, last offset delta and greatest timestamp."""
+unpack_batch_entry: Final = struct.Struct(f">{FRAME_HEADER_BYTES}xq13xhi8xq").unpack_from
+"""Returns the base offset, attributes, last offset delta and greatest timestamp of a BATCH entry."""
 _ATTRIBUTES_AT: Final = FRAME_HEADER_BYTES + ATTRIBUTES_AT + 1
 """The position of the low byte of the batch's attributes within an encoded entry."""
 
