@@ -1,4 +1,4 @@
-"""Decides which separator a CSV file has, and which of its lines is the header.
+"""Decides which separator a CSV file has, which line is its header, and whether spaces pad its cells.
 
 The default is that of Python's ``csv`` module: commas, and the header in the first line. Another layout is
 chosen only if the first rows show it clearly. If they allow several readings, the error names the option that
@@ -7,6 +7,7 @@ decides, because a wrong guess would drop rows or give every record the wrong fi
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import itertools
 import re
@@ -14,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from raftlog.cli.csv_spaces import spaces_after_separators, trim_cells
 from raftlog.cli.lines import BadLine
 from raftlog.errors import ConfigError
 
@@ -30,8 +32,8 @@ class Layout(NamedTuple):
     separator: str
     header_line: int
     """The number of the line at which the header begins, counted from 1."""
-    skips_spaces: bool = False
-    """Whether spaces after a separator are dropped, as in ``"a", "b"``."""
+    trims_spaces: bool = False
+    """Whether the spaces around cells are dropped, as in ``a, b, "c"``. Spaces within quotes always stay."""
 
     def reader(self, lines: Iterator[str]) -> Iterator[tuple[int, list[str]]]:
         """Parse lines that begin at ``header_line``. Yield each row with the number of its last line.
@@ -39,7 +41,8 @@ class Layout(NamedTuple):
         Raises:
             BadLine: The quotes in a row are not balanced.
         """
-        rows = csv.reader(lines, delimiter=self.separator, skipinitialspace=self.skips_spaces, strict=True)
+        text = trim_cells(lines, self.separator) if self.trims_spaces else lines
+        rows = csv.reader(text, delimiter=self.separator, strict=True)
         try:
             for cells in rows:
                 yield self.header_line - 1 + rows.line_num, cells
@@ -71,6 +74,7 @@ class _Row(NamedTuple):
     """A row of the sample that is not empty."""
 
     line: int
+    last_line: int
     cells: list[str]
     follows_empty_row: bool
 
@@ -165,6 +169,7 @@ def find_layout(
     separator: str | None,
     *,
     is_header_known: bool,
+    trims_spaces: bool | None,
 ) -> Layout | None:
     """Return the layout of a CSV file, or None if the file has no rows.
 
@@ -173,29 +178,50 @@ def find_layout(
         first_line: The number of the first line that may be the header.
         separator: The separator, or None to detect it.
         is_header_known: Whether the user has said that the header is at ``first_line``.
+        trims_spaces: Whether to drop the spaces around cells, or None to detect it.
 
     Raises:
         ConfigError: Several separators fit.
         BadLine: It is unclear which line is the header.
     """
-    layouts = [Layout(each, first_line) for each in (separator or SEPARATORS.values())]
+
+    def layouts(trims: bool) -> list[Layout]:
+        return [Layout(each, first_line, trims) for each in (separator or SEPARATORS.values())]
+
+    if trims_spaces is None:
+        # If the input is unclear without its spaces, it is read as standard CSV below, which either
+        # succeeds or raises an error of its own.
+        with contextlib.suppress(BadLine, ConfigError):
+            trimmed = _choose_reading(read_lines, layouts(True), is_header_known)
+            if trimmed is not None and _is_padded(trimmed, read_lines(), first_line):
+                return trimmed.layout
+    candidates = layouts(bool(trims_spaces))
+    if chosen := _choose_reading(read_lines, candidates, is_header_known):
+        return chosen.layout
+    # The input is empty, or its first row has invalid quotes. Reading it reports the second case.
+    return candidates[0] if any(line.strip() for line in read_lines()) else None
+
+
+def _choose_reading(
+    read_lines: Callable[[], Iterator[str]], layouts: Sequence[Layout], is_header_known: bool
+) -> _Reading | None:
+    """Choose the separator and the header. Return None if no layout gives a valid row."""
     plain = [found for each in layouts if (found := _read_sample(read_lines, each))]
     if not plain:
-        # The input is empty, or its first row has invalid quotes. Reading it reports the second case.
-        return layouts[0] if any(line.strip() for line in read_lines()) else None
+        return None
     tables = [each for each in plain if each.has_separator and not each.misfits]
     if len(tables) > 1:
         raise _ambiguous_separator(tables)
     # If no separator fits all rows, take the likeliest one, so that the error names the row that is wrong.
     chosen = tables[0] if tables else max(plain, key=lambda each: len(each.header.cells))
     if is_header_known:
-        return chosen.layout
+        return chosen
     # Only comments can be titles above a table that begins in the first line.
     if not tables or chosen.header.is_comment:
         chosen = _skip_titles([chosen] if tables else plain, chosen)
     if not chosen.titles:
         _check_first_row_is_header(chosen)
-    return chosen.layout
+    return chosen
 
 
 def _read_sample(read_lines: Callable[[], Iterator[str]], layout: Layout) -> _Reading | None:
@@ -206,7 +232,7 @@ def _read_sample(read_lines: Callable[[], Iterator[str]], layout: Layout) -> _Re
         for last_line, cells in layout.reader(read_lines()):
             is_empty = not any(map(str.strip, cells))
             if not is_empty:
-                rows.append(_Row(line, cells, follows_empty_row))
+                rows.append(_Row(line, last_line, cells, follows_empty_row))
             line, follows_empty_row = last_line + 1, is_empty
             if len(rows) == SAMPLE_ROWS:
                 break
@@ -214,17 +240,23 @@ def _read_sample(read_lines: Callable[[], Iterator[str]], layout: Layout) -> _Re
         has_invalid_quotes = True
     if not rows:
         return None
-    if not layout.skips_spaces and _has_spaces_before_quotes(rows):
-        return _read_sample(read_lines, layout._replace(skips_spaces=True))
     return _Reading(layout._replace(header_line=rows[0].line), [], rows[0], rows[1:], has_invalid_quotes)
 
 
-def _has_spaces_before_quotes(rows: Sequence[_Row]) -> bool:
-    """Return whether the file is written as ``a, "b"``, which is not valid CSV but has only one meaning."""
-    later_cells = [cell for row in rows for cell in row.cells[1:] if cell]
-    return all(cell.startswith(" ") for cell in later_cells) and any(
-        cell.lstrip(" ").startswith('"') for cell in later_cells
+def _is_padded(reading: _Reading, lines: Iterator[str], first_line: int) -> bool:
+    """Return whether a space follows each separator of the header, and at least half of those below it.
+
+    The header is the evidence that the spaces are not data. The rows count too, because a header that a
+    person has typed may stand above rows that a program has written.
+    """
+    header, last_row = reading.header, (reading.data or [reading.header])[-1]
+    sample = list(itertools.islice(lines, header.line - first_line, last_row.last_line - first_line + 1))
+    header_lines = header.last_line - header.line + 1
+    in_header, in_data = (
+        spaces_after_separators("".join(part), reading.layout.separator)
+        for part in (sample[:header_lines], sample[header_lines:])
     )
+    return bool(in_header) and all(in_header) and 2 * sum(in_data) >= len(in_data)
 
 
 def _skip_titles(plain: Sequence[_Reading], default: _Reading) -> _Reading:

@@ -1,10 +1,11 @@
 """Parses CSV input for ``raftlog produce --csv``. Each row becomes a JSON object whose keys are the column
 names.
 
-Cells are the strings that Python's ``csv`` module returns, so ``007``, ``1,5``, spaces, and line endings
-within quotes are kept exactly as written. Column names lose their surrounding spaces, and rows whose cells
-are all empty are skipped. A first line such as ``sep=;`` (an Excel convention) sets the separator.
-``csv_layout`` finds the separator and the header of other files.
+Cells are the strings that Python's ``csv`` module returns, so ``007``, ``1,5``, and spaces and line endings
+within quotes are kept exactly as written. Other spaces are kept too, unless the file is written as
+``a, b, c``. Column names lose their surrounding spaces, and rows whose cells are all empty are skipped. A
+first line such as ``sep=;`` (an Excel convention) sets the separator. ``csv_layout`` finds the separator and
+the header of other files.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ from typing import Final
 
 import msgspec
 
-from raftlog.cli.csv_layout import SAMPLE_ROWS, column_names, find_layout, fits
-from raftlog.cli.lines import LINE_MAX_BYTES, BadLine, Line, parse_timestamp_ms
+from raftlog.cli.csv_layout import SAMPLE_ROWS, Layout, column_names, find_layout, fits
+from raftlog.cli.csv_spaces import spaces_after_separators
+from raftlog.cli.lines import LINE_MAX_BYTES, BadLine, Line
+from raftlog.cli.time_column import TimeColumn, UntimedRow
 from raftlog.errors import ConfigError
 
 _NAMED_SEPARATOR: Final = re.compile(r'"?sep=([^"\r\n])"?\s*', re.IGNORECASE)
@@ -34,7 +37,9 @@ class Rows:
         key: The name of the column that holds the record keys.
         time: The name of the column that holds the record timestamps.
         header_line: The number of the header's line, counted from 1, or None to detect it.
-        warn: Is called with a message when lines that may contain data are skipped.
+        warn: Is called with a message when lines are skipped, or when spaces may or may not be data.
+        trims_spaces: Whether to drop the spaces around cells, or None to detect it.
+        times: Parses the timestamps.
 
     Attributes:
         number: The number of the last line of the row that was yielded most recently.
@@ -48,6 +53,9 @@ class Rows:
         time: str | None = None,
         header_line: int | None = None,
         warn: Callable[[str], None] = lambda message: None,
+        *,
+        trims_spaces: bool | None = None,
+        times: TimeColumn | None = None,
     ) -> None:
         self._lines = lines
         self._separator = separator
@@ -55,6 +63,8 @@ class Rows:
         self._time = time
         self._header_line = header_line
         self._warn = warn
+        self._trims_spaces = trims_spaces
+        self._times = times or TimeColumn(warn=warn)
         self.number = 0
 
     def __iter__(self) -> Iterator[Line]:
@@ -64,13 +74,17 @@ class Rows:
             BadLine: The header is unclear, a row does not match it, or a timestamp is invalid.
             ConfigError: The separator is unclear, or the header lacks the key column or the time column.
         """
-        csv.field_size_limit(LINE_MAX_BYTES)
-        records = self._records(self._rows_from_header())
+        records = self._times.add_timestamps(self.untimed())
         # A wrong layout shows in the first rows, so convert all of them before any is written.
         first_records = list(itertools.islice(records, SAMPLE_ROWS))
         for number, record in itertools.chain(first_records, records):
             self.number = number
             yield record
+
+    def untimed(self) -> Iterator[UntimedRow]:
+        """Yield the rows without parsing their times."""
+        csv.field_size_limit(LINE_MAX_BYTES)
+        yield from self._records(self._rows_from_header())
 
     def _rows_from_header(self) -> Iterator[tuple[int, list[str]]]:
         """Return the header and the rows below it, each with the number of its last line."""
@@ -87,7 +101,13 @@ class Rows:
         for _ in itertools.islice(lines, first_line - 1):
             pass
         separator = self._separator or (named[1] if named else None)
-        layout = find_layout(read_ahead, first_line, separator, is_header_known=self._header_line is not None)
+        layout = find_layout(
+            read_ahead,
+            first_line,
+            separator,
+            is_header_known=self._header_line is not None,
+            trims_spaces=self._trims_spaces,
+        )
         if self._header_line is not None and (layout is None or layout.header_line != first_line):
             raise BadLine(f"--header-line is {first_line}, but that line is empty or beyond the input's end")
         if layout is None:
@@ -98,9 +118,33 @@ class Rows:
                 f"skipped {len(skipped)} line{'' if len(skipped) == 1 else 's'} above the header, which is "
                 f"line {layout.header_line}; --header-line chooses another"
             )
+        if self._trims_spaces is None:
+            if not layout.trims_spaces:
+                return self._rows_with_warning_of_spaces(layout, lines)
+            self._warn(
+                "removing the spaces around cells, except within quotes, because the header has a space "
+                "after each separator; --spaces keep keeps them"
+            )
         return layout.reader(lines)
 
-    def _records(self, rows: Iterator[tuple[int, list[str]]]) -> Iterator[tuple[int, Line]]:
+    def _rows_with_warning_of_spaces(
+        self, layout: Layout, lines: Iterator[str]
+    ) -> Iterator[tuple[int, list[str]]]:
+        """Yield the rows unchanged, and warn of the first value that has a space after its separator."""
+        lines, copies = itertools.tee(lines)
+        previous, has_warned = layout.header_line - 1, False
+        for index, (number, cells) in enumerate(layout.reader(lines)):
+            text, previous = "".join(itertools.islice(copies, number - previous)), number
+            is_suspect = index > 0 and not has_warned and f"{layout.separator} " in text
+            if is_suspect and any(spaces_after_separators(text, layout.separator)):
+                has_warned = True
+                self._warn(
+                    f"warning: line {number} has a space after a separator, and such spaces stay in the "
+                    "values; --spaces trim removes them, and --spaces keep confirms them"
+                )
+            yield number, cells
+
+    def _records(self, rows: Iterator[tuple[int, list[str]]]) -> Iterator[UntimedRow]:
         header_number, header = next(rows, (0, []))
         names = column_names(header)
         if not names:
@@ -118,12 +162,8 @@ class Rows:
                     continue
                 raise _misfit_error(number, cells, header_number, header)
             key, time = (None if place is None else cells[place] for place in places)
-            record = Line(
-                None if key is None else key.encode(),
-                encode(dict(zip(names, cells, strict=False))),
-                timestamp_ms=None if time is None else _parse_timestamp(time, number),
-            )
-            yield number, record
+            value = encode(dict(zip(names, cells, strict=False)))
+            yield UntimedRow(number, Line(None if key is None else key.encode(), value), time)
         if empty_rows:
             self._warn(f"skipped {empty_rows} row{'' if empty_rows == 1 else 's'} with only empty cells")
 
@@ -172,10 +212,3 @@ def _column(names: Sequence[str], wanted: str) -> int:
     if len(alike) != 1:
         raise ConfigError(f"there is no column {wanted!r}; the columns are {', '.join(map(repr, names))}")
     return alike[0]
-
-
-def _parse_timestamp(text: str, number: int) -> int:
-    try:
-        return parse_timestamp_ms(text)
-    except ValueError as error:
-        raise BadLine(f"line {number}: {error}") from None

@@ -8,7 +8,8 @@ from typing import Final
 
 import msgspec
 
-from raftlog.cli.lines import BadLine, Line, parse_timestamp_ms
+from raftlog.cli.lines import BadLine, Line
+from raftlog.cli.time_column import TimeColumn, UntimedRow
 
 _JSON_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _SPLIT_LIST_HINT: Final = "jq -c '.[]' FILE puts each item of a list on its own line"
@@ -19,23 +20,54 @@ _ANY_DECODER: Final = msgspec.json.Decoder(msgspec.Raw)
 _FIELDS_DECODER: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
-def parse_json_lines(
-    lines: Iterable[bytes], key: str | None, time: str | None, warn: Callable[[str], None]
-) -> Iterator[Line]:
-    """Check that each line is valid JSON, and yield it unchanged as a record's value. Empty lines are
-    ignored.
+class JsonLines:
+    """Iterates over lines of JSON, each of which becomes a record's value unchanged. Empty lines are ignored.
 
     Args:
         lines: The lines of the input.
         key: The name of the field that holds the record's key. The field is a string, a number (used as
             written), or null for a record without a key.
-        time: The name of the field that holds the timestamp, in a format that :func:`parse_timestamp_ms`
-            accepts.
+        time: The name of the field that holds the timestamp.
         warn: Prints a warning.
+        times: Parses the timestamps.
 
-    Raises:
-        BadLine: A line is not valid JSON, or lacks the key field or the time field.
+    Attributes:
+        number: The number of the line that was yielded most recently.
     """
+
+    def __init__(
+        self,
+        lines: Iterable[bytes],
+        key: str | None,
+        time: str | None,
+        warn: Callable[[str], None],
+        times: TimeColumn,
+    ) -> None:
+        self._lines = lines
+        self._key = key
+        self._time = time
+        self._warn = warn
+        self._times = times
+        self.number = 0
+
+    def __iter__(self) -> Iterator[Line]:
+        """Yield one record per line.
+
+        Raises:
+            BadLine: A line is not valid JSON, lacks the key field or the time field, or has an invalid time.
+        """
+        for number, record in self._times.add_timestamps(self.untimed()):
+            self.number = number
+            yield record
+
+    def untimed(self) -> Iterator[UntimedRow]:
+        """Yield the lines without parsing their times."""
+        return _parse_lines(self._lines, self._key, self._time, self._warn)
+
+
+def _parse_lines(
+    lines: Iterable[bytes], key: str | None, time: str | None, warn: Callable[[str], None]
+) -> Iterator[UntimedRow]:
     for number, line in enumerate(lines, 1):
         value = line.strip()
         if not value:
@@ -47,15 +79,15 @@ def parse_json_lines(
         if key is None and time is None:
             if number == 1 and _LIST_OF_OBJECTS.match(value):
                 warn(_LIST_WARNING)
-            yield Line(None, value)
+            yield UntimedRow(number, Line(None, value), None)
             continue
         try:
             fields = _FIELDS_DECODER.decode(value)
             name, moment = (None if each is None else _string_field(fields, each) for each in (key, time))
-            timestamp_ms = None if time is None else parse_timestamp_ms(moment or "")
         except ValueError as error:  # msgspec's errors are ValueErrors too.
             raise BadLine(f"line {number}: {error}") from None
-        yield Line(None if name is None else name.encode(), value, timestamp_ms=timestamp_ms)
+        record = Line(None if name is None else name.encode(), value)
+        yield UntimedRow(number, record, None if time is None else moment or "")
 
 
 def _string_field(fields: dict[str, msgspec.Raw], name: str) -> str | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
@@ -18,7 +18,7 @@ from raftlog.cli.flags import flag_option
 from raftlog.cli.format import unescape
 from raftlog.cli.interrupts import warn_if_interrupted
 from raftlog.cli.json_records import json_records, partitions_needed
-from raftlog.cli.json_values import parse_json_lines, warn_if_json_input
+from raftlog.cli.json_values import JsonLines, warn_if_json_input
 from raftlog.cli.lines import (
     BadLine,
     Line,
@@ -28,6 +28,7 @@ from raftlog.cli.lines import (
 )
 from raftlog.cli.progress import Progress
 from raftlog.cli.session import ClusterOption, connected, explain, say
+from raftlog.cli.time_column import TimeColumn
 from raftlog.cli.topics import TopicArgument
 from raftlog.errors import (
     ConfigError,
@@ -105,7 +106,18 @@ def produce(
         typer.Option(
             "--time",
             metavar="COLUMN",
-            help="With --csv or --jsonl: the column or field that holds the timestamps.",
+            help="With --csv or --jsonl: the column or field that holds the timestamps, such as "
+            "2024-03-15T09:00+01:00, 15 Mar 2024, 15.03.2024 or a Unix time. The default zone is UTC. A date "
+            "such as 05/06/2024 needs --time-format, unless another date shows whether the day comes first.",
+        ),
+    ] = None,
+    time_format: Annotated[
+        str | None,
+        typer.Option(
+            "--time-format",
+            metavar="FORMAT",
+            help="With --time: the format of all times, in the codes of Python's strptime, such as "
+            "'%d/%m/%Y %H:%M'. Default: detected.",
         ),
     ] = None,
     separator_name: Annotated[
@@ -126,6 +138,14 @@ def produce(
             "skipped. Default: the first line, unless it is clearly a title or a comment.",
         ),
     ] = None,
+    spaces: Annotated[
+        Literal["keep", "trim"] | None,
+        typer.Option(
+            "--spaces",
+            help="With --csv: keep or trim the spaces around cells. Spaces within quotes always stay. "
+            "Default: trim if the header and the first rows have a space after their separators.",
+        ),
+    ] = None,
     by_key: Annotated[
         bool,
         flag_option("--by-key", help="With --json: ignore the records' partitions, and partition by key."),
@@ -142,7 +162,8 @@ def produce(
 
     Lines are treated as bytes, usually UTF-8. A leading byte-order mark is removed. An invalid line stops the
     command, with an error that gives the line number and the number of records written before it. If stdin is
-    a file, the partition numbers in --json records are checked before anything is written.
+    a file, the partition numbers in --json records and the order of day and month in dates are checked before
+    anything is written.
     """
     if key is not None and key_separator is not None:
         raise typer.BadParameter("--key and --key-separator are mutually exclusive")
@@ -161,6 +182,10 @@ def produce(
         raise typer.BadParameter("--separator requires --csv, and --time requires --csv or --jsonl")
     if header_line is not None and not csv:
         raise typer.BadParameter("--header-line requires --csv")
+    if spaces is not None and not csv:
+        raise typer.BadParameter("--spaces requires --csv")
+    if time_format is not None and time is None:
+        raise typer.BadParameter("--time-format requires --time")
     if separator_name is not None and separator_name not in SEPARATORS:
         raise typer.BadParameter(f"--separator must be one of {', '.join(SEPARATORS)}")
     if by_key and (not json or partition is not None):
@@ -170,7 +195,20 @@ def produce(
         None if key is None or csv or jsonl else os.fsencode(key)
     )  # ``fsencode`` recovers the exact bytes that the shell passed.
     separator = None if key_separator is None else unescape(key_separator)
-    source = TextLines(sys.stdin.buffer, universal_newlines=csv or json or jsonl, keep_endings=csv)
+    times = TimeColumn(time_format, say)
+
+    def read_lines() -> TextLines:
+        return TextLines(sys.stdin.buffer, universal_newlines=csv or json or jsonl, keep_endings=csv)
+
+    def read_rows(warn: Callable[[str], None]) -> Rows | JsonLines:
+        if jsonl:
+            return JsonLines(read_lines(), key, time, warn, times)
+        cell_separator = SEPARATORS.get(separator_name or "")
+        trims = None if spaces is None else spaces == "trim"
+        return Rows(
+            read_lines(), cell_separator, key, time, header_line, warn, trims_spaces=trims, times=times
+        )
+
     names_partitions = json and partition is None and not by_key
     count = empty = 0
     placed_keys: list[tuple[bytes, int]] = []
@@ -185,19 +223,22 @@ def produce(
         # input twice.
         if names_partitions and sys.stdin.buffer.seekable():
             _check_partitions(log, topic, partitions_needed(sys.stdin.buffer))
+        if time is not None and sys.stdin.buffer.seekable():
+            start = sys.stdin.buffer.tell()
+            times.scan(read_rows(lambda message: None).untimed())
+            sys.stdin.buffer.seek(start)
         if sys.stdin.isatty():
             log.describe_topic(topic)  # Fail on an unknown topic before the user types anything.
             if not quiet:
                 say("each line that you type becomes a record; press Ctrl-D to finish")
         lines: Iterable[Line]
-        if csv:
-            lines = Rows(source, SEPARATORS.get(separator_name or ""), key, time, header_line, say)
-        elif jsonl:
-            lines = parse_json_lines(source, key, time, say)
+        source: Rows | JsonLines | TextLines  # Its ``number`` is the line of the latest record.
+        if csv or jsonl:
+            lines = source = read_rows(say)
         elif json:
-            lines = json_records(source)
+            lines = json_records(source := read_lines())
         else:
-            lines = warn_if_json_input(split_lines(source, separator), key, say)
+            lines = warn_if_json_input(split_lines(source := read_lines(), separator), key, say)
         try:
             for line in lines:
                 to = line.partition if partition is None and not by_key else partition
@@ -233,8 +274,7 @@ def produce(
             progress.is_sending = False
             if names_partitions and isinstance(error, UnknownPartition):
                 error = UnknownPartition(error.message, hint=_too_few_partitions_hint(topic, "N"))
-            number = lines.number if isinstance(lines, Rows) else source.number  # ``Rows`` reads ahead.
-            raise _line_error(error, number, _flush_and_count_acknowledged(producer, count)) from error
+            raise _line_error(error, source.number, _flush_and_count_acknowledged(producer, count)) from error
         finally:
             progress.is_sending = False
     if not quiet:

@@ -1,0 +1,50 @@
+"""Finds and removes the spaces that people type around the cells of a CSV file, as in ``a, b, "c"``.
+
+Python's ``csv`` module does not say whether a cell was quoted, so these functions work on the file's text.
+Spaces inside quotes always belong to the value.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Iterable, Iterator
+
+
+@functools.cache
+def _cell_pattern(separator: str) -> re.Pattern[str]:
+    """Return a pattern that matches a cell. A quoted cell that is not closed extends to the text's end."""
+    ordinary = rf"[^{re.escape(separator)}\r\n]"
+    spaces = "" if separator == " " else " *"
+    quoted = r'"[^"]*(?:""[^"]*)*(?P<closing>"?)'
+    return re.compile(rf"(?<!{ordinary})(?P<spaces>{spaces})(?P<quoted>{quoted})?(?P<rest>{ordinary}*)")
+
+
+def spaces_after_separators(text: str, separator: str) -> list[bool]:
+    """Return, for each separator before a cell that is not empty, whether a space follows it.
+
+    Args:
+        text: One or more complete rows.
+        separator: The cell separator.
+    """
+    return [
+        bool(cell["spaces"])
+        for cell in _cell_pattern(separator).finditer(text)
+        if text.endswith(separator, 0, cell.start()) and (cell["quoted"] or cell["rest"])
+    ]
+
+
+def trim_cells(lines: Iterable[str], separator: str) -> Iterator[str]:
+    """Yield each line without the spaces that stand outside quotes at the start or the end of a cell."""
+    pattern = _cell_pattern(separator)
+    is_in_quotes = False
+
+    def trim(cell: re.Match[str]) -> str:
+        nonlocal is_in_quotes
+        if cell["quoted"]:
+            is_in_quotes = not cell["closing"]
+        return (cell["quoted"] or "") + cell["rest"].rstrip(" ")
+
+    for line in lines:
+        # A line that continues a quoted cell is parsed as if the cell began with that line.
+        yield pattern.sub(trim, f'"{line}')[1:] if is_in_quotes else pattern.sub(trim, line)

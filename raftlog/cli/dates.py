@@ -1,0 +1,179 @@
+"""Parses one date, with an optional time of day, as people and spreadsheets write it.
+
+Whether ``05/06/2024`` is in May or in June depends on the rest of the input, which ``time_column`` examines.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from datetime import UTC, datetime, timedelta
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from raftlog.errors import ConfigError
+
+Order: TypeAlias = Literal["day", "month"]
+"""Which of the two comes first in a date."""
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MONTHS: Final = (
+    *("january", "february", "march", "april", "may", "june"),
+    *("july", "august", "september", "october", "november", "december"),
+)
+_WEEKDAY: Final = r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? )?"
+_DAY: Final = r"(?P<day>\d\d?)(?:st|nd|rd|th|\.)?"
+_MONTH_NAME: Final = r"(?P<month>[a-z]{3,9})\.?"
+_YEAR: Final = r"(?P<year>\d{4})"
+_TIME: Final = (
+    r"(?:(?:,? | at |[T:])(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?"
+    r"(?: ?(?P<half>[ap]m))?(?: ?(?:UTC|GMT|(?P<offset>Z|[-+]\d\d(?::?[0-5]\d)?)))?)?"
+)
+_FLAGS: Final = re.IGNORECASE | re.ASCII
+_CLEAR_DATES: Final = [
+    re.compile(date + _TIME, _FLAGS)
+    for date in (
+        rf"{_YEAR}(?P<separator>[-/.])(?P<month>\d\d?)(?P=separator)(?P<day>\d\d?)",
+        rf"{_WEEKDAY}{_DAY}[-/ ]?{_MONTH_NAME},?[-/ ]?{_YEAR}",
+        rf"{_WEEKDAY}{_MONTH_NAME}[-/ ]{_DAY},?[-/ ]{_YEAR}",
+    )
+]
+_NUMERIC_DATE: Final = re.compile(
+    rf"(?P<left>\d\d?)(?P<separator>[-/]|\. ?)(?P<right>\d\d?)(?P=separator){_YEAR}{_TIME}", _FLAGS
+)
+
+
+class NumericDate(NamedTuple):
+    """A date that begins with two numbers, of which either may be the day."""
+
+    match: re.Match[str]
+    readings: dict[Order, int]
+    """The milliseconds since 1970 for each order that gives a valid date. There is at least one."""
+
+    @property
+    def separator(self) -> str:
+        return self.match["separator"]
+
+    @property
+    def only_order(self) -> Order | None:
+        """The order that the date proves, or None if both orders give a valid date."""
+        return next(iter(self.readings)) if len(self.readings) == 1 else None
+
+    @property
+    def is_ambiguous(self) -> bool:
+        return len(set(self.readings.values())) > 1
+
+    def time_format(self, order: Order) -> str:
+        """Return the value of ``--time-format`` that reads this date in the given order."""
+        left, right = ("%d", "%m") if order == "day" else ("%m", "%d")
+        codes = {"left": left, "right": right, "year": "%Y", "hour": "%I" if self.match["half"] else "%H"}
+        codes |= {"minute": "%M", "second": "%S", "fraction": "%f", "half": "%p", "offset": "%z"}
+        text = self.match.string
+        for group, code in reversed(codes.items()):  # From the right, so that the positions stay valid.
+            if self.match[group]:
+                text = text[: self.match.start(group)] + code + text[self.match.end(group) :]
+        return text
+
+
+def parse_clear_date(text: str) -> int | None:
+    """Parse a date that begins with its year or names its month in English.
+
+    Returns:
+        The milliseconds since 1970, or None if the text is not a valid date of that kind.
+    """
+    for pattern in _CLEAR_DATES:
+        if found := pattern.fullmatch(_with_plain_spaces(text)):
+            with contextlib.suppress(ValueError):
+                return _milliseconds(found, _month_number(found["month"]), int(found["day"]))
+    return None
+
+
+def parse_numeric_date(text: str) -> NumericDate | None:
+    """Parse a date such as ``15.03.2024`` or ``3/15/2024``. Return None if neither order makes it valid."""
+    found = _NUMERIC_DATE.fullmatch(_with_plain_spaces(text))
+    if found is None:
+        return None
+    left, right = int(found["left"]), int(found["right"])
+    readings: dict[Order, int] = {}
+    with contextlib.suppress(ValueError):
+        readings["day"] = _milliseconds(found, month=right, day=left)
+    with contextlib.suppress(ValueError):
+        readings["month"] = _milliseconds(found, month=left, day=right)
+    return NumericDate(found, readings) if readings else None
+
+
+def parse_with_format(text: str, time_format: str) -> int:
+    """Parse a time with ``strptime``, and return its milliseconds since 1970. The default zone is UTC.
+
+    Raises:
+        ValueError: The text does not have that format.
+    """
+    moment = datetime.strptime(text.strip(), time_format.strip())
+    return _since_epoch(moment if moment.tzinfo else moment.replace(tzinfo=UTC))
+
+
+def check_time_format(time_format: str) -> None:
+    """Reject a format that is invalid, or with which ``strptime`` would return wrong times without an error.
+
+    Raises:
+        ConfigError: The format cannot be used.
+    """
+    codes = set(re.findall("%.", time_format))
+    if "%Z" in codes:
+        problem = "a zone's name (%Z) does not give its offset: use %z, or write UTC in the format itself"
+    elif ("%I" in codes) != ("%p" in codes):
+        problem = "the 12-hour clock needs both %I and %p, and the 24-hour clock needs only %H"
+    elif not _keeps_leading_fields(time_format):
+        problem = "it must have the year, and each smaller unit down to the smallest one that it uses"
+    else:
+        return
+    raise ConfigError(
+        f"--time-format {time_format!r} cannot be used, because {problem}",
+        hint="use the codes of Python's strptime, as in '%d.%m.%Y %H:%M:%S', where %m is the month and %M "
+        "the minute",
+    )
+
+
+def _keeps_leading_fields(time_format: str) -> bool:
+    """Return whether a time that is written and read in this format loses only its smallest units.
+
+    Raises:
+        ConfigError: ``strptime`` does not accept the format.
+    """
+    fields, defaults = (2024, 11, 23, 15, 47, 38), (1900, 1, 1, 0, 0, 0)
+    try:
+        written = datetime(*fields, tzinfo=UTC).strftime(time_format)
+        found = datetime.strptime(written, time_format).timetuple()[:6]
+    except (ValueError, re.error) as error:  # A code that occurs twice causes re.error.
+        raise ConfigError(f"--time-format {time_format!r} is not a valid format: {error}") from None
+    return any(found == fields[:kept] + defaults[kept:] for kept in range(1, len(fields) + 1))
+
+
+def _with_plain_spaces(text: str) -> str:
+    """Replace each run of white space, such as the narrow space that some programs put before PM."""
+    return " ".join(text.split())
+
+
+def _month_number(text: str) -> int:
+    """Return the number of a month that is given as a number, a name, or the beginning of a name."""
+    names = (number for number, name in enumerate(_MONTHS, 1) if name.startswith(text.lower()))
+    return next(names, None) or int(text)
+
+
+def _milliseconds(found: re.Match[str], month: int, day: int) -> int:
+    """Combine a month and a day with the year and the time of day in a match.
+
+    Raises:
+        ValueError: There is no such date or time.
+    """
+    hour, minute, second = (int(found[name] or 0) for name in ("hour", "minute", "second"))
+    if found["half"]:
+        if not 1 <= hour <= 12:
+            raise ValueError(f"the 12-hour clock has no hour {hour}")
+        hour = hour % 12 + (12 if found["half"].lower() == "pm" else 0)
+    zone = datetime.fromisoformat(f"2000-01-01T00:00{(found['offset'] or 'Z').upper()}").tzinfo
+    moment = datetime(int(found["year"]), month, day, hour, minute, second, tzinfo=zone)
+    return _since_epoch(moment) + int((found["fraction"] or "").ljust(3, "0")[:3])
+
+
+def _since_epoch(moment: datetime) -> int:
+    return (moment - _EPOCH) // timedelta(milliseconds=1)

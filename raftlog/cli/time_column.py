@@ -1,0 +1,175 @@
+"""Converts the values that ``raftlog produce --time`` names into timestamps.
+
+All dates of one input have their day and month in the same order. A date that is valid in only one order,
+such as ``15/03/2024``, proves that order. A date that is valid in both, such as ``05/06/2024``, is accepted
+only if a date with the same separator has proved the order. The separator matters because a spreadsheet
+rewrites the dates that it understands in its own style, and leaves the others as they were.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import shlex
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from raftlog.cli.dates import (
+    NumericDate,
+    Order,
+    check_time_format,
+    parse_clear_date,
+    parse_numeric_date,
+    parse_with_format,
+)
+from raftlog.cli.lines import BadLine, Line, parse_timestamp_ms
+
+LOOK_AHEAD_ROWS: Final = 50
+"""How many further rows of a pipe are searched for the order. The number is small because records of a live
+source wait meanwhile.
+"""
+
+
+class UntimedRow(NamedTuple):
+    """A record whose timestamp has not been parsed yet."""
+
+    number: int
+    """The number of the row's last line."""
+    record: Line
+    time: str | None
+    """The text of the time, or None without ``--time``."""
+
+
+class _Proof(NamedTuple):
+    order: Order
+    row: UntimedRow
+
+
+class MixedOrders(BadLine):
+    """Some dates of the input begin with the day, and others with the month."""
+
+
+class TimeColumn:
+    """Parses the times of one input.
+
+    Args:
+        time_format: The ``strptime`` format of all times, or None to recognise the common formats.
+        warn: Is called once with a message if the order of day and month was inferred for some date.
+
+    Raises:
+        ConfigError: The format is invalid.
+    """
+
+    def __init__(
+        self, time_format: str | None = None, warn: Callable[[str], None] = lambda message: None
+    ) -> None:
+        if time_format is not None:
+            check_time_format(time_format)
+        self._format = time_format
+        self._warn = warn
+        self._proofs: dict[str, _Proof] = {}
+        """The first date that has proved the order, for each separator."""
+        self._has_inferred = False
+
+    def scan(self, rows: Iterable[UntimedRow]) -> None:
+        """Learn the order of day and month from a whole file, before any of its records is written.
+
+        The scan ends at once if the first time does not begin with a day and a month, so that other files
+        are read only once.
+
+        Raises:
+            MixedOrders: The file has dates in both orders.
+        """
+        if self._format is not None:
+            return
+        try:
+            for index, row in enumerate(rows):
+                if self._learn_from(row) is None and index == 0:
+                    return
+        except MixedOrders:
+            raise
+        except BadLine:
+            return  # The pass that writes the records stops at the same line, and reports it.
+
+    def add_timestamps(self, rows: Iterable[UntimedRow]) -> Iterator[tuple[int, Line]]:
+        """Yield each record with its timestamp, together with the number of its last line.
+
+        Raises:
+            BadLine: A time is invalid or ambiguous, or contradicts the order of another date.
+        """
+        unread, waiting = iter(rows), deque[UntimedRow]()
+
+        def look_ahead() -> Iterator[UntimedRow]:
+            for later in itertools.islice(unread, LOOK_AHEAD_ROWS - len(waiting)):
+                waiting.append(later)
+                yield later
+
+        while (row := waiting.popleft() if waiting else next(unread, None)) is not None:
+            if row.time is None:
+                yield row.number, row.record
+            else:
+                yield row.number, row.record._replace(timestamp_ms=self._parse(row, row.time, look_ahead))
+
+    def _parse(self, row: UntimedRow, text: str, look_ahead: Callable[[], Iterator[UntimedRow]]) -> int:
+        if self._format is not None:
+            try:
+                return parse_with_format(text, self._format)
+            except ValueError:
+                raise BadLine(
+                    f"line {row.number}: {text!r} is not a valid time in the format {self._format!r}"
+                ) from None
+        with contextlib.suppress(ValueError):
+            return parse_timestamp_ms(text)
+        if (date := self._learn_from(row)) is not None:
+            return self._choose_reading(row, date, look_ahead)
+        if (milliseconds := parse_clear_date(text)) is not None:
+            return milliseconds
+        raise BadLine(
+            f"line {row.number}: {text!r} is not a valid time: write it as 2024-05-31, 31 May 2024 or "
+            "2024-05-31 09:00+02:00, or as the seconds, milliseconds, microseconds or nanoseconds since "
+            "1970, in 10, 13, 16 or 19 digits",
+            hint="or give its format, as in --time-format '%d.%m.%y %H:%M'",
+        )
+
+    def _learn_from(self, row: UntimedRow) -> NumericDate | None:
+        """Note the order that a row's date proves. Return the date, or None if it is of another kind.
+
+        Raises:
+            MixedOrders: Another date has proved the opposite order.
+        """
+        date = parse_numeric_date(row.time or "")
+        if date is not None and (order := date.only_order) is not None:
+            for proof in self._proofs.values():
+                if proof.order != order:
+                    raise MixedOrders(
+                        f"line {row.number}: {row.time!r} begins with the {order}, but {proof.row.time!r} in "
+                        f"line {proof.row.number} begins with the {proof.order}",
+                        hint="write all dates in one order"
+                        + (", and check the times of any records written" if self._has_inferred else ""),
+                    )
+            self._proofs.setdefault(date.separator, _Proof(order, row))
+        return date
+
+    def _choose_reading(
+        self, row: UntimedRow, date: NumericDate, look_ahead: Callable[[], Iterator[UntimedRow]]
+    ) -> int:
+        if not date.is_ambiguous:
+            return next(iter(date.readings.values()))
+        later_rows = look_ahead()
+        while date.separator not in self._proofs:
+            if (later := next(later_rows, None)) is None:
+                raise BadLine(
+                    f"line {row.number}: {row.time!r} may begin with the day or with the month",
+                    hint=f"pass --time-format {shlex.quote(date.time_format('day'))} for the day, or "
+                    f"--time-format {shlex.quote(date.time_format('month'))} for the month",
+                )
+            self._learn_from(later)
+        proof = self._proofs[date.separator]
+        if not self._has_inferred:
+            self._has_inferred = True
+            self._warn(
+                f"reading dates such as {row.time!r} with the {proof.order} first, because line "
+                f"{proof.row.number} has {proof.row.time!r}"
+            )
+        return date.readings[proof.order]
