@@ -23,6 +23,7 @@ from raftlog.archive.folder_bucket import FolderBucket
 from raftlog.archive.object_store import _settings
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.store_check import check_bucket
+from raftlog.archive.store_errors import status_of
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError
 from tests.archive.azurite import CONTAINER, azurite
 from tests.archive.s3_servers import BUCKET, environment, minio, moto, seaweedfs
@@ -90,12 +91,23 @@ def test_an_object_is_created_once(bucket: Bucket) -> None:
 
 @pytest.mark.parametrize("bucket", ["folder", "minio", AZURITE], indirect=True)
 def test_one_of_many_concurrent_creations_of_an_object_succeeds(bucket: Bucket) -> None:
+    async def create(data: bytes) -> None:
+        # MinIO closes the connection after it has rejected a creation, and the client may already be sending
+        # another one over it. The bucket must not repeat that request itself, so every caller does.
+        for _ in range(16):
+            try:
+                return await bucket.create("cuts/7", data)
+            except ArchiveUnavailable as error:
+                if status_of(error.__cause__ or error) is not None:
+                    raise
+        return await bucket.create("cuts/7", data)
+
     async def main() -> None:
-        creates = [bucket.create("cuts/7", b"%d" % number) for number in range(16)]
+        creates = [create(b"%d" % number) for number in range(16)]
         outcomes = await asyncio.gather(*creates, return_exceptions=True)
         winners = [number for number, outcome in enumerate(outcomes) if outcome is None]
-        assert len(winners) == 1
-        assert sum(isinstance(outcome, FileExistsError) for outcome in outcomes) == 15
+        assert len(winners) == 1, outcomes
+        assert sum(isinstance(outcome, FileExistsError) for outcome in outcomes) == 15, outcomes
         assert await bucket.read("cuts/7") == b"%d" % winners[0]
 
     asyncio.run(main())
