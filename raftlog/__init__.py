@@ -898,7 +898,7 @@ def write_iceberg(
 
 def write_delta(
     ds: Dataset,
-    table: str,
+    table: str | os.PathLike[str],
     *,
     storage_options: Mapping[str, str] | None = None,
     create: bool | ArrowSchema = False,
@@ -936,12 +936,13 @@ def write_delta(
 
     creation, keyed = parse_creation_options(create, partition_by), parse_key_options(key, delete, changes)
     keep_s = parse_keep_history(keep_history)
-    return delta_files.write_delta(ds, table, storage_options, creation, keyed, keep_s, commit, log, options)
+    uri = os.fspath(table)
+    return delta_files.write_delta(ds, uri, storage_options, creation, keyed, keep_s, commit, log, options)
 
 
 def write_parquet(
     ds: Dataset,
-    folder: str,
+    folder: str | os.PathLike[str],
     *,
     create: ArrowSchema | None = None,
     commit: Commit | None = None,
@@ -971,10 +972,10 @@ def write_parquet(
     with importing("write_parquet", "data"):
         from raftlog.data.tables import parquet_files as files
 
-    return files.write_parquet(ds, folder, create=create, commit=commit, log=log, **options)
+    return files.write_parquet(ds, os.fspath(folder), create=create, commit=commit, log=log, **options)
 
 
-def parquet_files(folder: str) -> list[str]:
+def parquet_files(folder: str | os.PathLike[str]) -> list[str]:
     """Return the paths or URLs of the files that :func:`write_parquet` has committed to a folder.
 
     Together, the files contain each record exactly once. Pass them to ``ray.data.read_parquet``, for example.
@@ -985,7 +986,7 @@ def parquet_files(folder: str) -> list[str]:
     with importing("parquet_files", "data"):
         from raftlog.data.tables import parquet
 
-    return parquet.parquet_files(folder)
+    return parquet.parquet_files(os.fspath(folder))
 
 
 def __getattr__(name: str) -> Any:

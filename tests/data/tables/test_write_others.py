@@ -55,6 +55,14 @@ def test_stream_is_written_to_the_table(
     )
 
 
+def test_a_folder_may_be_a_path_object(tmp_path: Path) -> None:
+    rows = ray.data.from_items([{"number": 7}])
+    raftlog.write_parquet(rows, tmp_path / "files")
+    raftlog.write_delta(rows, tmp_path / "delta", create=True)
+    assert ray.data.read_parquet(raftlog.parquet_files(tmp_path / "files")).take_all() == [{"number": 7}]
+    assert numbers(str(tmp_path / "delta"), raftlog.write_delta) == [7]
+
+
 def test_rows_that_do_not_match_a_delta_table_are_rejected(log: raftlog.Log, tmp_path: Path) -> None:
     where = str(tmp_path / "lake")
     DeltaTable.create(where, pa.schema([("number", pa.int32())]))
