@@ -3,6 +3,7 @@
 All tests share one Ray cluster of three nodes, which cannot reach a package index.
 """
 
+import itertools
 import os
 import re
 import signal
@@ -272,9 +273,10 @@ def test_the_pipeline_of_the_tutorial_deploys(pipeline, tmp_path_factory):
     table = tmp_path_factory.mktemp("lake") / "flight-delays"
     pipeline.log.create_topic("takeoffs", partitions=3)
     with pipeline.log.producer(value_serializer=raftlog.serde.json) as producer:
-        for hour in range(3):
-            flight = {"dep_delay": 100, "distance": 200, "left_ms": 1_362_736_800_000 + hour * 3_600_000}
-            producer.send("takeoffs", flight, key=b"JFK")
+        for hour, partition in itertools.product(range(3), range(3)):
+            left_ms = 1_362_736_800_000 + hour * 3_600_000
+            flight = {"origin": "JFK", "dep_delay": 100 + partition, "distance": 200, "left_ms": left_ms}
+            producer.send("takeoffs", flight, key=b"N%d" % partition, partition=partition)
     done = pipeline.deploy(command=["python", "main.py", str(table)])
     assert done.returncode == 0, (done.stdout, done.stderr)
 
@@ -283,7 +285,28 @@ def test_the_pipeline_of_the_tutorial_deploys(pipeline, tmp_path_factory):
         return deltalake.DeltaTable(table).to_pyarrow_table().to_pylist() if is_table else []
 
     until("the table has a row", rows)
-    assert {"airport": "JFK", "start": 1_362_736_800_000, "flights": 1, "minutes": 98} in rows()
+    assert {"airport": "JFK", "start": 1_362_736_800_000, "flights": 3, "delay": 99.0} in rows()
+
+
+def test_the_opening_example_of_the_readme_deploys(pipeline):
+    (pipeline.folder / "main.py").write_text(manual.example("opening"))
+    (pipeline.folder / "model.py").write_text(
+        "class Embed:\n"
+        "    def __call__(self, records):\n"
+        "        return [record.value.upper() for record in records]\n"
+    )
+    log = pipeline.log
+    for topic in ("clicks", "page-totals", "texts", "vectors"):
+        log.create_topic(topic)
+    with log.producer() as producer:
+        producer.send("texts", b"tea")
+        for second, user in ((1, 7), (2, 8), (3, 7), (90, 7)):
+            producer.send("clicks", b'{"page": "/", "user": %d}' % user, timestamp_ms=second * 1000)
+    done = pipeline.deploy()
+    assert done.returncode == 0, (done.stdout, done.stderr)
+    until("both loops have results", lambda: values_of(log, "page-totals") and values_of(log, "vectors"))
+    assert values_of(log, "page-totals")[0] == b'{"start":0,"end":60000,"value":{"clicks":3,"users":2}}'
+    assert values_of(log, "vectors") == [b"TEA"]
 
 
 # -- tampering with the stored code --------------------------------------------------------------------------
