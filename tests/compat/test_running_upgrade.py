@@ -20,12 +20,14 @@ from raftlog.client.cluster.io_thread import io_thread
 from raftlog.data.archive_spans import find_archived
 from raftlog.errors import RaftlogError
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
+from raftlog.storage.config import StorageConfig
 from tests.archive.s3_servers import free_port
 from tests.data.archive_kit import read_archive
 from tools.release.earlier import LAST_RELEASE, RELEASES
 
 BEFORE = {"the last release": LAST_RELEASE, "an earlier build": "f9fe226"}
 BROKERS = 3
+VOLUME_BYTES = 64 << 10
 FOUND = """
 import asyncio, msgspec, sys
 from pathlib import Path
@@ -67,8 +69,9 @@ def program(code: Path, *command: str) -> Iterator[subprocess.Popen[str]]:
 class Upgraded:
     """Brokers of any release, each in a process of its own."""
 
-    def __init__(self, data: Path, before: Path) -> None:
+    def __init__(self, data: Path, before: Path, broker: str = "tests/netns/netns_broker.py") -> None:
         self.data = data
+        self._broker = ROOT / broker
         self.ports = [free_port() for _ in range(BROKERS)]
         with program(before, "-c", FOUND, str(data), *map(str, self.ports)) as founder:
             cluster_id, secret = founder.communicate()[0].split()
@@ -80,7 +83,7 @@ class Upgraded:
     def start(self, broker_id: int, code: Path, archive: str = "") -> None:
         """Start or restart a broker with the release in the folder ``code``."""
         self.stop(broker_id)
-        command = [str(ROOT / "tests/netns/netns_broker.py"), str(self.data / f"broker-{broker_id}")]
+        command = [str(self._broker), str(self.data / f"broker-{broker_id}")]
         running = program(
             code, *command, "127.0.0.1", str(self.ports[broker_id]), *([archive] if archive else [])
         )
@@ -180,6 +183,71 @@ def test_data_and_archive_of_each_release_can_be_reopened(before: Path, tmp_path
                     cluster.stop(broker_id)
     finally:
         cluster.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("before", [RELEASES["1.2.0"]], indirect=True)
+def test_an_archive_with_many_volumes_survives_each_way_of_upgrading(before: Path, tmp_path: Path) -> None:
+    """The partition has enough volumes to need bundles, which the old release cannot read."""
+    cluster = Upgraded(tmp_path / "data", before, "tests/compat/programs/small_volumes_broker.py")
+    archive, sent = tmp_path / "archive", 0
+
+    def count_files(beginning: bytes = b"") -> int:
+        count = 0
+        for path in archive.glob("**/*.vol"):
+            with suppress(FileNotFoundError), path.open("rb") as file:
+                count += file.read(len(beginning)) == beginning
+        return count
+
+    def add_volumes(count: int) -> None:
+        nonlocal sent
+        with log.producer(compression="none", linger_ms=0) as producer:
+            for number in range(sent, sent + count):
+                producer.send("t", bytes(VOLUME_BYTES), key=b"%d" % number).result()
+        sent += count
+
+    def check_records() -> None:
+        with log.consumer("t") as consumer:
+            assert [int(record.key) for record in consumer.records(until="end")] == list(range(sent))
+
+    try:
+        with Log(cluster.bootstrap) as log:
+            for broker_id in range(BROKERS):
+                cluster.start(broker_id, before, archive.as_uri())
+            until("all brokers run", lambda: len(log.describe_cluster().brokers) == BROKERS)
+            log.upgrade()
+            settings = {"segment_bytes": VOLUME_BYTES, "local_retention_bytes": 0}
+            log.create_topic("t", partitions=1, replication_factor=BROKERS, config=settings)
+            add_volumes(StorageConfig().volume_list_length + 100)
+            until("the records are in volumes", lambda: count_files() >= sent - 50, every_s=1)
+            for code, is_stopped in (
+                (ROOT, True),
+                (before, True),
+                (ROOT, False),
+                (before, False),
+                (ROOT, False),
+            ):
+                for broker_id in range(BROKERS if is_stopped else 0):
+                    cluster.stop(broker_id)
+                for broker_id in range(BROKERS):
+                    cluster.start(broker_id, code, archive.as_uri())
+                    if not is_stopped:
+                        add_volumes(2)
+                        until("all replicas have caught up", lambda: is_level(log))
+                add_volumes(2)
+                until("all replicas have caught up", lambda: is_level(log))
+                check_records()
+            assert count_files(b"RLOGBNDL") == 0
+            assert log.upgrade() == FEATURE_LEVEL_MAX
+            until("old volumes are bundled", lambda: count_files(b"RLOGBNDL"), every_s=1)
+            add_volumes(2)
+            ended = time.monotonic()
+            until("all records are archived", lambda: is_saved(log, time.monotonic() - ended))
+            check_records()
+    finally:
+        cluster.kill()
+    spans = io_thread().call(find_archived(archive.as_uri(), "upgraded", ["t"], "earliest", "latest"))
+    assert list(map(int, read_archive(spans)["key"].to_pylist())) == list(range(sent))
 
 
 @pytest.mark.slow

@@ -1,61 +1,82 @@
 """Upgrades a cluster of the last release on a real Ray, both node by node and while it is stopped, and rolls
-it back, as docs/UPGRADE.md describes.
+it back. The commands come from the changelog.
 """
 
 from __future__ import annotations
 
 import json
+import os
+import re
+import shutil
 import tempfile
+import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 from earlier_code import ROOT, code_of
-from ray_nodes import RayNodes
+from ray_nodes import BIN, RayNodes
 from waiting import until
 
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
+from tools.release.checkout import changes
 from tools.release.earlier import LAST_RELEASE
 
 pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore")]
 
 WORKERS = (1, 2, 3)
 DATA = ("--data-dir", "$RAFTLOG_DISK/data")
-COUNT_CLICKS = """
-import json, sys
-import raftlog
+COUNT_CLICKS = ROOT / "tests/compat/programs/count_clicks.py"
 
-log = raftlog.connect()
-for topic in ("clicks", "minutes"):
-    log.create_topic(topic, partitions=3, exist_ok=True)
-with log.producer() as producer:
-    for user, second in json.load(sys.stdin):
-        producer.send("clicks", b"", key=user.encode(), timestamp_ms=second * 1000)
-count = raftlog.windows.tumbling("1m", lambda clicks, record: clicks + 1, initial=0)
-event_time = raftlog.EventTime("20s")
-log.process("clicks", "minutes", "count", count, event_time=event_time, until=sys.argv[1]).wait()
-"""
+
+def commands_under(heading: str) -> list[list[str]]:
+    """Return the words of each command that the changelog shows below a heading."""
+    (block,) = re.findall(rf"(?ms)^#+ {heading}$.*?^```console\n(.*?)^```", changes())
+    return [line.split() for line in re.findall(r"(?m)^\$ ([^#\n]*)", block)]
+
+
+def poll(what: str, condition: Callable[[], object]) -> None:
+    """Wait until a condition holds. The checks are a second apart, because each starts a process."""
+    until(what, condition, every_s=1)
+    print(time.strftime("%X"), what)
 
 
 class Upgrade:
-    """A Ray cluster with a fault-tolerant head, on which nodes and commands can run either release."""
+    """A Ray cluster with a fault-tolerant head, on which nodes and commands can run either release.
+
+    Each node imports raftlog through a link of its own. Replacing that link stands for ``pip install``.
+    """
 
     def __init__(self, folder: Path, sessions: str) -> None:
         self.old = str(code_of(LAST_RELEASE, folder / "old"))
         self.new = str(ROOT)
+        self.archive = (folder / "archive").as_uri()
         self.written: list[int] = []
-        self._clicks: list[tuple[str, int]] = []
+        self._options = (*DATA, "--archive", self.archive, "--replace-after", "600")
+        self._clicks: list[tuple[str, str, int]] = []
+        self._folder = folder
         self._sessions = sessions
-        storage = {
+        for node in (0, *WORKERS):
+            self._install(node, self.old)
+        environment = {
+            "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": str(self._link(0)),
             "RAY_gcs_storage": "rocksdb",
             "RAY_gcs_storage_path": str(folder / "gcs"),
             "RAY_gcs_rpc_server_reconnect_timeout_s": "600",
         }
-        self.nodes = RayNodes(folder, sessions, 1, cpus=0, PYTHONPATH=self.old, **storage)
+        self.nodes = RayNodes(folder, sessions, 1, cpus=0, dashboard=True, **environment)
 
-    def start(self, node: int, release: str) -> None:
-        self.nodes.settings["PYTHONPATH"] = release
+    def _link(self, node: int) -> Path:
+        return self._folder / f"installed-{node}"
+
+    def _install(self, node: int, release: str) -> None:
+        self._link(node).unlink(missing_ok=True)
+        self._link(node).symlink_to(release)
+
+    def _start_ray(self, node: int) -> None:
+        self.nodes.settings["PYTHONPATH"] = str(self._link(node))
         if node == 0:  # This file would make Ray think that a head is running.
             Path(self._sessions, "ray_current_cluster").unlink()
         self.nodes.start(node, f"--num-cpus={min(node, 1)}")
@@ -65,127 +86,170 @@ class Upgrade:
         self.nodes.environment["PYTHONPATH"] = release
         return self.nodes
 
+    def start_old_cluster(self) -> None:
+        old = self.of(self.old)
+        assert old.run("python", "-c", "import raftlog; print(raftlog.__file__)").stdout.startswith(self.old)
+        for node in WORKERS:
+            self._start_ray(node)
+        assert old.raftlog("start", *self._options).count("alive") == len(WORKERS)
+        old.raftlog("topics", "create", "orders", "-p", "3", "-r", "3")
+        self.write(self.old)
+
+    # -- the changelog's commands ----------------------------------------------------------------------------
+
+    def change_stopped_cluster(self, release: str, *, is_final: bool = False) -> None:
+        """Change the release of all nodes at once. Unless the change is final, leave the feature level."""
+        *commands, last = commands_under("With a full stop")
+        assert last == ["raftlog", "upgrade"]
+        for command in [*commands, last] if is_final else commands:
+            self._follow(command, (0, *WORKERS), release)
+
+    def change_node(self, node: int, release: str) -> None:
+        for command in commands_under("Node by node"):
+            self._follow(command, (node,), release)
+
+    def _follow(self, command: list[str], nodes: tuple[int, ...], release: str) -> None:
+        """Run a command of the changelog on the first of these nodes, and check what its comment says."""
+        here = self.of(str(self._link(nodes[0])))
+        print(time.strftime("%X"), nodes, *command)
+        match command:
+            case ["raftlog", "status"]:
+                poll("all is in sync", lambda: "none under-replicated" in here.run(*command).stdout)
+            case ["raftlog", "health", "--ready"]:
+                poll("the node is ready", lambda: here.run(*command).returncode == 0)
+            case ["raftlog", "start", *options]:
+                assert here.raftlog("start", *options, *self._options).count("alive") == len(WORKERS)
+            case ["raftlog", "upgrade"]:
+                assert f"feature level {FEATURE_LEVEL_MAX}" in here.raftlog("upgrade")
+            case ["raftlog", "shutdown"]:
+                here.raftlog("shutdown")
+            case ["pip", "install", "--upgrade", "."]:
+                for node in nodes:
+                    self._install(node, release)
+            case ["ray", "stop"]:  # The real command would stop all nodes on this machine.
+                here.kill(*nodes)
+                if nodes != (0,):
+                    self.write(self.old)
+            case ["ray", "start", "…"]:
+                self._start_ray(*nodes)
+            case _:
+                pytest.fail(f"this test cannot follow the changelog's command {command}")
+
+    # -- the programs ----------------------------------------------------------------------------------------
+
     def write(self, release: str) -> None:
         numbers = range(len(self.written), len(self.written) + 50)
         self.of(release).raftlog("produce", "orders", input="".join(f"{each}\n" for each in numbers))
         self.written += numbers
 
-    def count_clicks(self, release: str, until: str = "end") -> None:
-        """Send 47 seconds of clicks and count them by the minute. Unless drained, windows stay open."""
-        clicks = [
-            (f"user-{second % 7}", second) for second in range(len(self._clicks), len(self._clicks) + 47)
-        ]
-        done = self.of(release).run("python", "-c", COUNT_CLICKS, until, input=json.dumps(clicks))
-        assert done.returncode == 0, done.stderr
+    def count_clicks(self, release: str) -> None:
+        """Send 47 seconds of clicks, and count them by the minute. The last windows stay open."""
+        seconds = range(len(self._clicks), len(self._clicks) + 47)
+        clicks = [(f"user-{second % 7}", f"page-{second % 5}", second) for second in seconds]
+        self._run_pipeline(release, "batch", "end", clicks)
         self._clicks += clicks
 
+    def _run_pipeline(self, release: str, name: str, until: str, clicks: list[tuple[str, str, int]]) -> None:
+        done = self.of(release).run("python", str(COUNT_CLICKS), name, until, input=json.dumps(clicks))
+        assert done.returncode == 0, done.stderr
+
+    def deploy(self) -> None:
+        """Deploy a second pipeline over the same clicks, with the old release."""
+        (code := self._folder / "code").mkdir()
+        shutil.copy(COUNT_CLICKS, code)
+        command = ("python", COUNT_CLICKS.name, "live")
+        self.of(self.old).raftlog("deploy", "live", "--working-dir", str(code), "--", *command)
+
+    def check_deployment(self, release: str) -> None:
+        """Wait until the deployed program runs with this release, and has processed all clicks."""
+        raftlog = self.of(release).raftlog
+
+        def is_running() -> bool:
+            done = self.nodes.run("raftlog", "deployments", "list", "--json")
+            return done.returncode == 0 and [each["state"] for each in json.loads(done.stdout)] == ["running"]
+
+        def has_caught_up() -> bool:
+            return raftlog("consume", "live-by-page", "--format", "%k").count("page-") == len(self._clicks)
+
+        poll("the program has that release", lambda: raftlog("consume", "runs").splitlines()[-1] == release)
+        poll("the program has processed all clicks", has_caught_up)
+        poll("the deployment is running", is_running)
+
     def drain_and_check_counts(self, release: str) -> None:
-        """Close all windows, and assert that each was written once, with all of its clicks."""
-        self.count_clicks(release, "drain")
-        lines = self.of(release).raftlog("consume", "minutes", "--format", "%k %v").splitlines()
-        windows = [(user, json.loads(window)) for user, window in (line.split(" ", 1) for line in lines)]
-        written = sorted(((user, window["start"]), window["value"]) for user, window in windows)
-        expected = Counter((user, second // 60 * 60_000) for user, second in self._clicks)
-        assert written == sorted(expected.items())
-
-    def replace_head(self, release: str) -> None:
-        self.nodes.kill(0)
-        self.start(0, release)
-        until(
-            "the metadata actor is back",
-            lambda: self.of(self.old).run("raftlog", "rebalance").returncode == 0,
-        )
-
-    def replace_worker(self, node: int, release: str) -> None:
-        """Restart a node with this release, and write records while it is down."""
-        self.nodes.kill(node)
-        self.write(self.old)
-        self.start(node, release)
-        until("the cluster is healthy", lambda: self.of(release).run("raftlog", "health").returncode == 0)
+        """Close the windows of both pipelines, and assert that each was written once, with all its clicks."""
+        raftlog = self.of(release).raftlog
+        raftlog("deployments", "delete", "live", "--yes")
+        for name in ("batch", "live"):
+            self._run_pipeline(release, name, "drain", [])
+            for column, topic in enumerate((f"{name}-users", f"{name}-pages")):
+                lines = raftlog("consume", topic, "--format", "%k %v").splitlines()
+                windows = [
+                    (key, json.loads(window)) for key, window in (line.split(" ", 1) for line in lines)
+                ]
+                written = sorted(((key, window["start"]), window["value"]) for key, window in windows)
+                expected = Counter((click[column], click[2] // 60 * 60_000) for click in self._clicks)
+                assert written == sorted(expected.items()), topic
 
 
 @pytest.fixture
 def upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Upgrade]:
+    """A running cluster of the last release, with an archive, open windows and a deployment."""
     monkeypatch.chdir(tmp_path)  # Ray's processes would otherwise import raftlog from the checkout.
     # raftlog would otherwise remember the cluster of the previous test, and refuse to start with other data.
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
     with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as sessions:
         upgrade = Upgrade(tmp_path, sessions)
         try:
+            upgrade.start_old_cluster()
+            upgrade.count_clicks(upgrade.old)
+            upgrade.deploy()
             yield upgrade
         finally:
             upgrade.nodes.kill()
+            for file in Path(sessions).glob("session_2*/logs/raftlog-default-deployments.log"):
+                print(file.read_text())  # pytest shows this if the test fails.
 
 
-def test_programs_of_both_releases_work_during_the_upgrade(upgrade, tmp_path):
-    archive = (tmp_path / "archive").as_uri()
-    _start_old_cluster(upgrade, archive)
-    _upgrade(upgrade)
-    _start_from_a_cut(upgrade, archive)
-
-
-def test_an_upgrade_can_be_rolled_back_until_the_feature_level_is_raised(upgrade, tmp_path):
-    _start_old_cluster(upgrade, (tmp_path / "archive").as_uri())
-    upgrade.count_clicks(upgrade.old)
-    for release in (upgrade.new, upgrade.old):
-        upgrade.replace_head(release)
-        for node in WORKERS:
-            upgrade.replace_worker(node, release)
-            upgrade.count_clicks(upgrade.old if node == WORKERS[0] else release)
-        upgrade.write(release)
-        assert upgrade.of(release).values("orders") == upgrade.written
-    upgrade.drain_and_check_counts(upgrade.old)
-
-
-def test_a_stopped_cluster_can_be_upgraded_and_rolled_back_while_ray_keeps_running(upgrade, tmp_path):
-    """Follow the changelog's commands. Replacing a link to the code stands for ``pip install``."""
-    link = tmp_path / "installed"
-    link.symlink_to(upgrade.old)
-    installed = str(link)
-    upgrade.nodes.kill(0)
-    for node in (0, *WORKERS):
-        upgrade.start(node, installed)
-    raftlog = upgrade.of(installed).raftlog
-    raftlog("start", *DATA)
-    upgrade.count_clicks(installed)
-    for release in (upgrade.new, upgrade.old, upgrade.new):
-        until("all replicas are in sync", lambda: "none under-replicated" in raftlog("status"))
-        raftlog("shutdown")
-        link.unlink()
-        link.symlink_to(release)
-        assert raftlog("start", *DATA).count("alive") == len(WORKERS)
-        upgrade.count_clicks(installed)
-    assert f"feature level {FEATURE_LEVEL_MAX}" in raftlog("upgrade")
-    upgrade.count_clicks(installed)
-    upgrade.drain_and_check_counts(installed)
-
-
-def _start_old_cluster(upgrade: Upgrade, archive: str) -> None:
-    old, of = upgrade.old, upgrade.of
-    assert of(old).run("python", "-c", "import raftlog; print(raftlog.__file__)").stdout.startswith(old)
-    for node in WORKERS:
-        upgrade.start(node, old)
-    started = of(old).raftlog("start", *DATA, "--archive", archive, "--replace-after", "600")
-    assert started.count("alive") == len(WORKERS)
-    of(old).raftlog("topics", "create", "orders", "-p", "3", "-r", "3")
-    upgrade.write(old)
-
-
-def _upgrade(upgrade: Upgrade) -> None:
+def test_programs_of_both_releases_work_during_the_upgrade(upgrade):
     old, new, of = upgrade.old, upgrade.new, upgrade.of
-    upgrade.replace_head(new)
+    upgrade.change_node(0, new)
     for release in (old, new):
         assert "already running" in of(release).raftlog("start", *DATA)
         upgrade.write(release)
     for node in WORKERS:
         assert of(new).run("raftlog", "upgrade").stdout.count(f"level {FEATURE_LEVEL_MAX}") == 0
-        upgrade.replace_worker(node, new)
+        upgrade.change_node(node, new)
     assert f"feature level {FEATURE_LEVEL_MAX}" in of(new).raftlog("upgrade")
     upgrade.write(old)
+    upgrade.count_clicks(old)
+    upgrade.check_deployment(new)
+    upgrade.drain_and_check_counts(new)
     assert of(old).values("orders") == of(new).values("orders") == upgrade.written
     of(old).raftlog("shutdown")
     assert of(old).raftlog("start", *DATA).count("alive") == len(WORKERS)
     assert of(old).values("orders") == upgrade.written
+    _start_from_a_cut(upgrade, upgrade.archive)
+
+
+def test_an_upgrade_can_be_rolled_back_until_the_feature_level_is_raised(upgrade):
+    for release in (upgrade.new, upgrade.old):
+        upgrade.change_node(0, release)
+        for node in WORKERS:
+            upgrade.change_node(node, release)
+            upgrade.count_clicks(upgrade.old if node == WORKERS[0] else release)
+        upgrade.check_deployment(release)
+        upgrade.write(release)
+        assert upgrade.of(release).values("orders") == upgrade.written
+    upgrade.drain_and_check_counts(upgrade.old)
+
+
+def test_a_stopped_cluster_can_be_upgraded_and_rolled_back_while_ray_keeps_running(upgrade):
+    for release, is_final in ((upgrade.new, False), (upgrade.old, False), (upgrade.new, True)):
+        upgrade.change_stopped_cluster(release, is_final=is_final)
+        upgrade.count_clicks(release)
+        upgrade.check_deployment(release)
+    upgrade.drain_and_check_counts(upgrade.new)
+    assert upgrade.of(upgrade.new).values("orders") == upgrade.written
 
 
 def _start_from_a_cut(upgrade: Upgrade, archive: str) -> None:

@@ -1,0 +1,41 @@
+"""Counts clicks by the minute: for each user in one stage, and for each page in two hand-built stages.
+
+This program is written for release 1.2.0. ``count_clicks.py NAME UNTIL`` sends the clicks that stdin lists,
+and processes all clicks. Without UNTIL, the program keeps running as a deployment, and notes in the topic
+``runs`` which code it has imported.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+import raftlog
+
+name, until = sys.argv[1], sys.argv[2] if len(sys.argv) > 2 else None
+log = raftlog.connect()
+log.create_topic("runs", exist_ok=True)
+for topic in ("clicks", f"{name}-users", f"{name}-by-page", f"{name}-pages"):
+    log.create_topic(topic, partitions=3, exist_ok=True)
+
+with log.producer() as producer:
+    if until is None:
+        producer.send("runs", bytes(Path(raftlog.__file__).resolve().parents[1]))
+    else:
+        for user, page, second in json.load(sys.stdin):
+            producer.send("clicks", page.encode(), key=user.encode(), timestamp_ms=second * 1000)
+
+
+def key_by_page(click):
+    return raftlog.Output(b"click", key=click.value)
+
+
+count = raftlog.windows.tumbling("1m", lambda clicks, record: clicks + 1, initial=0)
+for source, sink, fn, event_time in (
+    ("clicks", f"{name}-users", count, raftlog.EventTime("20s")),
+    ("clicks", f"{name}-by-page", key_by_page, raftlog.EventTime("20s", forward=True)),
+    (f"{name}-by-page", f"{name}-pages", count, raftlog.EventTime("upstream")),
+):
+    stage = log.process(source, sink, sink, fn, event_time=event_time, until=until)
+    if until is not None:
+        stage.wait()
+stage.wait()
