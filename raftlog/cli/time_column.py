@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import re
 import shlex
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -129,7 +130,7 @@ class TimeColumn:
             f"line {row.number}: {text!r} is not a valid time: write it as 2024-05-31, 31 May 2024 or "
             "2024-05-31 09:00+02:00, or as the seconds, milliseconds, microseconds or nanoseconds since "
             "1970, in 10, 13, 16 or 19 digits",
-            hint="or give its format, as in --time-format '%d.%m.%y %H:%M'",
+            hint=_hint_for_invalid(text.strip()),
         )
 
     def _learn_from(self, row: UntimedRow) -> NumericDate | None:
@@ -173,3 +174,11 @@ class TimeColumn:
                 f"{proof.row.number} has {proof.row.time!r}"
             )
         return date.readings[proof.order]
+
+
+def _hint_for_invalid(text: str) -> str:
+    if not text:
+        return "every row needs a time, so remove any rows with totals or units"
+    if re.fullmatch(r"\d{5}([.,]\d+)?", text):
+        return "if this is a spreadsheet's number of days, format the column as a date and export it again"
+    return "or give its format, as in --time-format '%d.%m.%y %H:%M'"

@@ -78,6 +78,12 @@ def test_other_times_are_rejected_with_the_option_that_helps(text):
         from_pipe(text)
 
 
+@pytest.mark.parametrize(("text", "advice"), [(" ", "totals or units"), ("45356.39", "format the column")])
+def test_a_time_that_no_format_can_read_gets_other_advice(text, advice):
+    with pytest.raises(BadLine, match=advice):
+        from_pipe(text)
+
+
 @pytest.mark.parametrize("read", [from_pipe, from_file])
 def test_one_date_decides_the_order_of_earlier_and_later_ones(read):
     assert read("05/06/2024", "13/06/2024", "01/07/2024") == ["2024-06-05", "2024-06-13", "2024-07-01"]
