@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import re
-import shlex
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
@@ -25,6 +24,7 @@ from raftlog.cli.dates import (
     parse_with_format,
 )
 from raftlog.cli.lines import BadLine, Line, parse_timestamp_ms
+from raftlog.telemetry.visible import shell_word
 
 LOOK_AHEAD_ROWS: Final = 50
 """How many further rows of a pipe are searched for the order. The number is small because records of a live
@@ -162,8 +162,8 @@ class TimeColumn:
             if (later := next(later_rows, None)) is None:
                 raise BadLine(
                     f"line {row.number}: {row.time!r} may begin with the day or with the month",
-                    hint=f"pass --time-format {shlex.quote(date.time_format('day'))} for the day, or "
-                    f"--time-format {shlex.quote(date.time_format('month'))} for the month",
+                    hint=f"pass --time-format {shell_word(date.time_format('day'))} for the day, or "
+                    f"--time-format {shell_word(date.time_format('month'))} for the month",
                 )
             self._learn_from(later)
         proof = self._proofs[date.separator]
