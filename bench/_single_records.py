@@ -1,8 +1,9 @@
 """Sends single records over many connections, as the tasks of a Ray cluster do.
 
 A hundred real clients would use up a small machine by themselves. One thread therefore writes prepared
-requests to plain connections, and does little more with a response than check it. The requests carry no
-producer id, because a prepared request cannot have a new sequence number each time.
+requests to plain connections, and does little more with a response than check it. Each connection is an
+idempotent producer, as Kafka's Java client and raftlog's client are by default, so the thread puts a new
+sequence number and checksum into every request.
 
 ``regress.py`` also runs this file with the code of the last release.
 """
@@ -10,6 +11,7 @@ producer id, because a prepared request cannot have a new sequence number each t
 from __future__ import annotations
 
 import asyncio
+import io
 import random
 import struct
 import time
@@ -18,8 +20,17 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
+
+from crc32c import crc32c
+from kio.schema.errors import ErrorCode
+from kio.schema.init_producer_id.v5 import InitProducerIdRequest, InitProducerIdResponse
+from kio.schema.metadata.v12.request import MetadataRequest, MetadataRequestTopic
+from kio.schema.metadata.v12.response import MetadataResponse
+from kio.schema.produce.v13.request import PartitionProduceData, ProduceRequest, TopicProduceData
+from kio.serial import entity_reader, entity_writer
 
 from raftlog import Log
 from raftlog.net import rpc
@@ -32,7 +43,13 @@ CONNECTIONS: Final = 96
 PARTITIONS: Final = 12
 VALUE: Final = random.Random(0).randbytes(200)
 TIMEOUT_S: Final = 60.0
+PRODUCE_VERSION: Final = int(ProduceRequest.__version__)
+"""The version that the Java client uses since Kafka 4.1, with both Kafka and raftlog."""
 _TICK_S: Final = 0.001
+_BACKOFF_S: Final = 0.1
+_INT32: Final = struct.Struct(">I")
+_CRC_AT, _CHECKED_FROM, _SEQUENCE_AT = 17, 21, 53
+"""Positions in the header of a record batch."""
 
 
 class Sender(ABC):
@@ -72,51 +89,116 @@ Connect: TypeAlias = Callable[[int], Awaitable[Sender]]
 """Opens a connection to the leader of the partition with this number."""
 
 
-def _batch() -> bytes:
-    return encode_batch([VALUE], [b"key"], time.time_ns() // 1_000_000)
+class _Batches:
+    """Produces the batches of one idempotent producer, which differ only in their sequence numbers."""
+
+    def __init__(self, values: Sequence[bytes], producer_id: int, epoch: int) -> None:
+        self._count, self._sequence = len(values), 0
+        keys, now_ms = [b"key"] * len(values), time.time_ns() // 1_000_000
+        self.batch = bytearray(
+            encode_batch(values, keys, now_ms, producer_id=producer_id, producer_epoch=epoch, base_sequence=0)
+        )
+        self._checked = memoryview(self.batch)[_CHECKED_FROM:]
+
+    def advance(self) -> bytearray:
+        """Return the next batch, which is valid until the next call."""
+        _INT32.pack_into(self.batch, _SEQUENCE_AT, self._sequence)
+        _INT32.pack_into(self.batch, _CRC_AT, crc32c(self._checked))
+        self._sequence += self._count
+        return self.batch
+
+
+def _encode(request: Any) -> bytes:
+    """Return a Kafka request with its length and its header. The correlation id is 0."""
+    header = request.__header_schema__(
+        request_api_key=request.__api_key__,
+        request_api_version=request.__version__,
+        correlation_id=0,
+        client_id="producer-1",
+    )
+    body = io.BytesIO()
+    for each in (header, request):
+        entity_writer(type(each))(body, each)
+    return _INT32.pack(body.tell()) + body.getvalue()
+
+
+async def _call(host: str, port: int, request: Any, response_type: Any) -> Any:
+    """Send one Kafka request on a new connection, and return the response."""
+    reader, writer = await asyncio.open_connection(host, port)
+    try:
+        writer.write(_encode(request))
+        data = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
+    finally:
+        writer.close()
+    _, header_bytes = entity_reader(response_type.__header_schema__)(data, 0)
+    return entity_reader(response_type)(data, header_bytes)[0]
 
 
 class _KafkaSender(Sender, asyncio.Protocol):
-    """Sends version 7 of Kafka's Produce request, with ``acks=all``."""
+    """Sends Kafka's Produce request, with ``acks=all``."""
 
-    def __init__(self, topic: str, partition: int) -> None:
+    # The length, the correlation id, the header's tags, one topic's id, and one partition's number.
+    _CODE_AT: Final = struct.calcsize(">iibb16sbi")
+
+    def __init__(self, topic_id: uuid.UUID, partition: int, batches: _Batches) -> None:
         super().__init__()
-        name, batch = topic.encode(), _batch()
-        # The API key, its version, the correlation id, and null for the client id.
-        body = struct.pack(">hhih", 0, 7, 0, -1)
-        # Null for the transactional id, the acks, the timeout, and an array of one topic.
-        body += struct.pack(">hhiih", -1, -1, int(TIMEOUT_S * 1000), 1, len(name)) + name
-        body += struct.pack(">iii", 1, partition, len(batch)) + batch
-        self._request = len(body).to_bytes(4) + body
-        # The length, the correlation id, the topic and the partition precede the error code.
-        self._code_at = struct.calcsize(f">iiih{len(name)}sii")
+        batch = bytes(batches.batch)
+        partitions = (PartitionProduceData(index=partition, records=batch),)
+        topics = (TopicProduceData(topic_id=topic_id, partition_data=partitions),)
+        request = _encode(ProduceRequest(acks=-1, timeout=timedelta(seconds=TIMEOUT_S), topic_data=topics))
+        before, _, self._after_batch = request.rpartition(batch)
+        self._before_id, self._after_id = before[:8], before[12:]
+        self._batches, self._correlation_id = batches, 0
         self._received = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
 
     def write_request(self) -> None:
-        self.transport.write(self._request)
+        self._correlation_id += 1
+        number, batch = _INT32.pack(self._correlation_id), self._batches.advance()
+        self.transport.write(b"".join((self._before_id, number, self._after_id, batch, self._after_batch)))
 
     def data_received(self, data: bytes) -> None:
         data = self._received + data
         while len(data) >= (end := 4 + int.from_bytes(data[:4])):
-            code = int.from_bytes(data[self._code_at : self._code_at + 2], signed=True)
+            code = int.from_bytes(data[self._CODE_AT : self._CODE_AT + 2], signed=True)
             data = data[end:]
             self.on_response(f"Kafka's error code {code}" if code else "")
         self._received = data
 
 
-def kafka_port(servers: str, topic: str) -> Connect:
-    """Return the function that connects to a topic's leaders with Kafka's protocol."""
-    from confluent_kafka.admin import AdminClient
+async def _new_producer(host: str, port: int) -> InitProducerIdResponse:
+    """Request a producer id. Kafka rejects the request until it has allocated a block of ids."""
+    request = InitProducerIdRequest(transactional_id=None, transaction_timeout=timedelta(seconds=TIMEOUT_S))
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:
+            response: InitProducerIdResponse = await _call(host, port, request, InitProducerIdResponse)
+            if response.error_code == ErrorCode.none:
+                return response
+            if not response.error_code.retriable:
+                raise RuntimeError(f"cannot get a producer id: {response.error_code.name}")
+            await asyncio.sleep(_BACKOFF_S)
 
-    cluster = AdminClient({"bootstrap.servers": servers, "log_level": 0}).list_topics(topic, TIMEOUT_S)
+
+def kafka_port(servers: str, topic: str, values: Sequence[bytes] = (VALUE,)) -> Connect:
+    """Return the function that connects to a topic's leaders with Kafka's protocol.
+
+    Every request carries one batch with the given ``values``.
+    """
+    host, _, port = servers.partition(",")[0].rpartition(":")
+    topics = (MetadataRequestTopic(topic_id=None, name=topic),)
+    lookup = MetadataRequest(topics=topics, include_topic_authorized_operations=False)
 
     async def connect(partition: int) -> Sender:
-        leader = cluster.brokers[cluster.topics[topic].partitions[partition].leader]
+        cluster = await _call(host, int(port), lookup, MetadataResponse)
+        (found,) = cluster.topics
+        (leader_id,) = (each.leader_id for each in found.partitions if each.partition_index == partition)
+        (leader,) = (each for each in cluster.brokers if each.node_id == leader_id)
+        producer = await _new_producer(leader.host, leader.port)
+        batches = _Batches(values, producer.producer_id, producer.producer_epoch)
         _, sender = await asyncio.get_running_loop().create_connection(
-            lambda: _KafkaSender(topic, partition), leader.host, leader.port
+            lambda: _KafkaSender(found.topic_id, partition, batches), leader.host, leader.port
         )
         return sender
 
@@ -126,14 +208,14 @@ def kafka_port(servers: str, topic: str) -> Connect:
 class _NativeSender(Sender):
     """Sends raftlog's own produce request."""
 
-    def __init__(self, connection: RpcConnection, topic_id: bytes, partition: int) -> None:
+    def __init__(self, connection: RpcConnection, topic_id: bytes, partition: int, batches: _Batches) -> None:
         super().__init__()
         self.transport = connection
         self._request = rpc.ProduceRequest([rpc.ProducePartition(topic_id, partition)], counted=True)
-        self._payload = (_batch(),)
+        self._batches = batches
 
     def write_request(self) -> None:
-        self.transport.ask(self._request, self._payload, self._answered)
+        self.transport.ask(self._request, (bytes(self._batches.advance()),), self._answered)
 
     def _answered(self, _response: Any, _payload: Any, error: Exception | None) -> None:
         self.on_response("" if error is None else repr(error))
@@ -148,7 +230,9 @@ def native_port(log: Log, topic: str) -> Connect:
     async def connect(partition: int) -> Sender:
         host, _, port = addresses[found.partitions[partition].leader].rpartition(":")
         connection = await RpcConnection.open(real_runtime(), host, int(port), identity, bootstrap.secret)
-        return _NativeSender(connection, bytes.fromhex(found.topic_id), partition)
+        producer, _ = await connection.call(rpc.InitProducerRequest(), timeout=TIMEOUT_S)
+        batches = _Batches([VALUE], producer.producer_id, producer.epoch)
+        return _NativeSender(connection, bytes.fromhex(found.topic_id), partition, batches)
 
     return connect
 
@@ -194,14 +278,14 @@ def nats_streams(leader_urls: Mapping[str, str]) -> Connect:
 
 
 @asynccontextmanager
-async def connected(connect: Connect) -> AsyncIterator[list[Sender]]:
-    """Open all connections, and send one record on each so that nothing is left to set up."""
+async def connected(connect: Connect, count: int = CONNECTIONS) -> AsyncIterator[list[Sender]]:
+    """Open ``count`` connections, and send one record on each so that nothing is left to set up."""
     senders: list[Sender] = []
     try:
-        for number in range(CONNECTIONS):
+        for number in range(count):
             senders.append(await connect(number % PARTITIONS))
             senders[-1].send()
-        await _wait_for_responses(senders)
+        await wait_for_responses(senders)
         yield senders
     finally:
         for sender in senders:
@@ -232,11 +316,11 @@ async def send_for(senders: Sequence[Sender], seconds: float, per_s: float | Non
             await asyncio.sleep(_TICK_S)
     for sender in senders:
         sender.repeats = False
-    await _wait_for_responses(senders)
+    await wait_for_responses(senders)
     return times
 
 
-async def _wait_for_responses(senders: Sequence[Sender]) -> None:
+async def wait_for_responses(senders: Sequence[Sender]) -> None:
     """Wait until no request is in flight. Raise RuntimeError if one has failed."""
     async with asyncio.timeout(TIMEOUT_S):
         while any(sender.in_flight for sender in senders):  # noqa: ASYNC110 - responses must stay cheap
