@@ -300,7 +300,7 @@ $(BENCH): $(READY)
 bench: $(BENCH)  ## Measure every published figure, and rewrite the pages that show them (ARGS= parts, or --quick)
 	@$(BIN)/python bench/run.py $(ARGS)
 
-bench-check: $(BENCH)  ## Fail if the working tree is slower than the last release, measured in the same run (Linux)
+bench-check: $(READY)  ## Fail if the working tree does more work or waits longer than the last release, by counts (Linux)
 	$(SAY) "bench: the working tree against the last release"
 	@$(BIN)/python bench/regress.py $(ARGS)
 

@@ -1,19 +1,13 @@
-"""Fails if the working tree is slower than the last release.
+"""Fails if the working tree does more work, or waits longer, than the last release.
 
-Both versions run at the same time, each on its own Ray with three brokers. A workload runs in short pairs,
-once on each version, and the order alternates from pair to pair. Whatever else the machine is doing therefore
-affects both versions alike. Each pair gives three ratios of the working tree's cost to the release's: the
-elapsed time, the client's processor time and the brokers' processor time. Processor time varies much less
-than elapsed time on a busy machine, but only elapsed time shows a new wait.
+The check counts costs instead of timing them, so its result does not depend on the machine's load. Each
+version runs the workloads in a process of its own, with three brokers and in virtual time. A cost has
+regressed if its median over the seeds exceeds the release's by more than the tolerance. README.md in this
+folder lists the costs, and what they cannot show.
 
-A cost has regressed if the median of its ratios exceeds the tolerance, and the median's confidence interval
-lies above 1. A workload gets more pairs for as long as one of its intervals includes the tolerance.
-
-    python bench/regress.py [--baseline COMMIT] [--tolerance 0.1] [--pairs 40] [--only 'send*']
+    python bench/regress.py [--baseline COMMIT] [--tolerance 0.1] [--seeds 1] [--only 'send*'] [--verbose]
 
 The exit status is 0 if nothing has regressed, 1 if something has, and 2 if the comparison could not be made.
-The status is also 2 if a processor time exceeds the tolerance, but is too noisy to judge. If that is true
-only of an elapsed time, as it often is on a busy machine, the check prints a warning and passes.
 """
 
 from __future__ import annotations
@@ -23,28 +17,32 @@ import json
 import math
 import os
 import runpy
-import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatch
 from pathlib import Path
+from statistics import median
 from typing import Any, Final, TypeAlias
 
-from regress_worker import WORKLOADS
+from _regress_workloads import WORKLOADS
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 TOLERANCE: Final = 0.1
-CONFIDENCE: Final = 0.99
-PAIRS_PER_STEP: Final = 10
-"""The number of pairs between two looks at the results. Fewer than eight cannot reach ``CONFIDENCE``."""
-PAIRS_MAX: Final = 40
+SEEDS: Final = 1
+SLACK: Final = {"sends": 10, "syncs": 6, "wake-ups": 30, "bytes sent": 4096, "bytes written": 4096}
+"""The increase in a whole run that never counts as a regression. Some runs have so few of these events that a
+single round of heartbeats would exceed the tolerance.
+"""
+PROFILE_LINES: Final = 8
+_COLUMNS: Final = ("brokers instructions", "client instructions", "elapsed µs")
 
-Version: TypeAlias = Callable[[str], dict[str, float]]
-"""Runs the named workload once on one version of raftlog, and returns its costs in seconds per record."""
+Runs: TypeAlias = Sequence[dict[str, Any]]
+"""The runs of one workload, one for each seed. See ``regress_worker.run_once``."""
 
 
 class CannotCompare(Exception):
@@ -53,70 +51,52 @@ class CannotCompare(Exception):
 
 @dataclass(frozen=True)
 class Comparison:
-    """One cost of one workload, measured in pairs.
+    """One cost of one workload, per record.
 
     Attributes:
-        name: The name of the cost, such as "elapsed".
-        baseline: The baseline's cost in each pair.
-        current: The working tree's cost in each pair.
+        baseline: The baseline's cost with each seed.
+        current: The working tree's cost with each seed.
+        slack: The increase that is too small to count.
     """
 
-    name: str
     baseline: Sequence[float]
     current: Sequence[float]
+    slack: float
 
     @property
-    def ratios(self) -> list[float]:
-        """The working tree's cost divided by the baseline's, for each pair, in ascending order."""
-        return sorted(new / old for old, new in zip(self.baseline, self.current, strict=True))
+    def ratio(self) -> float:
+        """The working tree's median divided by the baseline's."""
+        old, new = median(self.baseline), median(self.current)
+        return new / old if old else math.inf if new else 1.0
 
-    @property
-    def median(self) -> float:
-        """The median of the ratios."""
-        return statistics.median(self.ratios)
+    def has_regressed(self, tolerance: float) -> bool:
+        """Return whether the cost has grown by more than both the tolerance and the slack."""
+        return self.ratio > 1 + tolerance and median(self.current) - median(self.baseline) > self.slack
 
-    @property
-    def interval(self) -> tuple[float, float]:
-        """The confidence interval of the median.
-
-        Each ratio is above the true median with a probability of one half, so the interval follows from the
-        binomial distribution, as in a sign test. It assumes nothing about the distribution of the noise.
-        """
-        ratios, count = self.ratios, len(self.ratios)
-        rank, tail = -1, 0.0
-        while (tail := tail + math.comb(count, rank + 1) / 2**count) <= (1 - CONFIDENCE) / 2:
-            rank += 1
-        return (0.0, math.inf) if rank < 0 else (ratios[rank], ratios[-1 - rank])
-
-    def is_settled(self, tolerance: float) -> bool:
-        """Return whether the whole interval is on one side of the tolerance."""
-        low, high = self.interval
-        return not low <= 1 + tolerance <= high
-
-    def verdict(self, tolerance: float) -> str:
-        """Return "ok", "SLOWER", or "unclear" if the median is too high but noise could explain that."""
-        if self.median <= 1 + tolerance:
-            return "ok"
-        return "SLOWER" if self.interval[0] > 1 else "unclear"
+    def __str__(self) -> str:
+        old, new = (
+            f"{median(costs):,.5g} ({min(costs):,.5g} to {max(costs):,.5g})"
+            for costs in (self.baseline, self.current)
+        )
+        return f"{self.ratio:.2f} times, from {old} to {new}"
 
 
-def compare(
-    workload: str, baseline: Version, current: Version, tolerance: float, pairs_max: int
-) -> list[Comparison]:
-    """Run a workload in pairs until every cost is settled, or until there are ``pairs_max`` pairs."""
-    old: list[dict[str, float]] = []
-    new: list[dict[str, float]] = []
-    sides = [(baseline, old), (current, new)]
-    for version, _ in sides:
-        version(workload)  # the first run pays for imports and for growing the heap
-    while True:
-        for _ in range(min(PAIRS_PER_STEP, pairs_max - len(old))):
-            for version, runs in sides:
-                runs.append(version(workload))
-            sides.reverse()
-        found = [Comparison(name, [run[name] for run in old], [run[name] for run in new]) for name in old[0]]
-        if len(old) >= pairs_max or all(each.is_settled(tolerance) for each in found):
-            return found
+def compare(baseline: Runs, current: Runs) -> dict[str, Comparison]:
+    """Compare every cost that occurs in either version."""
+    names = sorted({name for run in (*baseline, *current) for name in run["costs"]})
+    return {
+        name: Comparison(
+            [run["costs"].get(name, 0) for run in baseline],
+            [run["costs"].get(name, 0) for run in current],
+            SLACK.get(name.partition(" ")[2], 0) / baseline[0]["records"],
+        )
+        for name in names
+    }
+
+
+def grown_functions(baseline: Runs, current: Runs) -> list[tuple[str, float]]:
+    """Return the functions whose instructions per record have grown most, and by how many."""
+    return (Counter(current[0]["profile"]) - Counter(baseline[0]["profile"])).most_common(PROFILE_LINES)
 
 
 def unpack(commit: str, folder: Path) -> Path:
@@ -135,66 +115,51 @@ def unpack(commit: str, folder: Path) -> Path:
 
 
 @contextmanager
-def running(code: Path, folder: Path) -> Iterator[Version]:
-    """Run a cluster with the package ``raftlog`` in ``code``, and keep its files in a new folder."""
-    folder.mkdir()
-    command = [sys.executable, str(Path(__file__).with_name("regress_worker.py")), str(folder)]
-    environment = {**os.environ, "PYTHONPATH": str(code)}
-    worker = subprocess.Popen(
-        command, cwd=folder, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
-    )
-    requests, responses = worker.stdin, worker.stdout
-    assert requests is not None
-    assert responses is not None
+def counting(code: Path, workloads: Sequence[str], seeds: int) -> Iterator[Iterator[Runs]]:
+    """Start the workloads with the package ``raftlog`` in ``code``, and yield an iterator over their runs."""
+    command = [sys.executable, str(Path(__file__).with_name("regress_worker.py")), str(seeds), *workloads]
+    with tempfile.TemporaryDirectory(prefix="raftlog-regress-") as folder:
+        environment = os.environ | {"PYTHONPATH": str(code), "PYTHONHASHSEED": "0", "TMPDIR": folder}
+        with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as worker:
 
-    def receive() -> Any:
-        line = responses.readline()
-        if not line:
-            raise CannotCompare(f"the benchmark of {code} failed, and its error is printed above")
-        return json.loads(line)
+            def receive() -> Any:
+                assert worker.stdout is not None, "the output is a pipe"
+                if not (line := worker.stdout.readline()):
+                    raise CannotCompare(f"the workloads failed with {code}, and the error is printed above")
+                return json.loads(line)
 
-    def run(workload: str) -> dict[str, float]:
-        with suppress(BrokenPipeError):  # receive() reports that the worker has ended
-            requests.write(f"{workload}\n".encode())
-        costs: dict[str, float] = receive()
-        return costs
+            def results() -> Iterator[Runs]:
+                if (package := Path(receive())) != code / "raftlog":
+                    raise CannotCompare(f"expected raftlog to be imported from {code}, got {package}")
+                for _ in workloads:
+                    yield receive()
 
-    with worker:  # leaving the block closes the worker's input, and waits until it has stopped its Ray
-        package = Path(receive()["package"])
-        if package != code / "raftlog":
-            raise CannotCompare(f"expected raftlog to be imported from {code}, but it came from {package}")
-        yield run
-
-
-def format_row(workload: str, comparison: Comparison, tolerance: float) -> str:
-    """Return one line of the table of results."""
-    old, new = (statistics.median(costs) * 1e6 for costs in (comparison.baseline, comparison.current))
-    low, high = comparison.interval
-    return (
-        f"{workload:21}{comparison.name:8}{old:11.3f}{new:11.3f}{comparison.median:7.2f}"
-        f"{low:7.2f} to {high:4.2f}{len(comparison.ratios):7}  {comparison.verdict(tolerance)}"
-    )
+            try:
+                yield results()
+            finally:
+                worker.kill()
 
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Parse the command line. The names of the chosen workloads are in the attribute ``workloads``."""
     last_release = runpy.run_path(str(ROOT / "tools" / "release" / "earlier.py"))["LAST_RELEASE"]
-    parser = argparse.ArgumentParser(description="Fail if the working tree is slower than the last release.")
+    parser = argparse.ArgumentParser(description="Fail if the working tree costs more than the last release.")
     parser.add_argument(
         "--baseline", default=last_release, metavar="COMMIT", help="compare with this commit (%(default)s)"
     )
     parser.add_argument(
         "--tolerance", type=float, default=TOLERANCE, help="the allowed increase of a cost (%(default)s)"
     )
-    parser.add_argument(
-        "--pairs", type=int, default=PAIRS_MAX, help="the maximum number of pairs per workload (%(default)s)"
-    )
+    parser.add_argument("--seeds", type=int, default=SEEDS, help="the runs of each workload (%(default)s)")
     parser.add_argument(
         "--only", nargs="+", default=["*"], metavar="PATTERN", help=f"choose among {', '.join(WORKLOADS)}"
     )
+    parser.add_argument(
+        "--verbose", action="store_true", help="print every cost, and its range over the seeds"
+    )
     options = parser.parse_args(arguments)
-    if options.pairs < PAIRS_PER_STEP:
-        parser.error(f"--pairs must be at least {PAIRS_PER_STEP}, got {options.pairs}")
+    if options.seeds < 1:
+        parser.error(f"--seeds must be at least 1, got {options.seeds}")
     if not 0 <= options.tolerance < math.inf:
         parser.error(f"--tolerance must be a fraction such as 0.1, got {options.tolerance}")
     for pattern in options.only:
@@ -204,38 +169,40 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     return options
 
 
-def report(options: argparse.Namespace, baseline: Version, current: Version) -> int:
-    """Compare the chosen workloads, print the results, and return the exit status."""
-    print(f"Microseconds per record, and the ratio of the working tree to {options.baseline}:")
-    print(f"{'workload':21}{'cost':8}{'baseline':>11}{'current':>11}{'ratio':>7}{'interval':>15}{'pairs':>7}")
-    verdicts: dict[str, list[str]] = {"ok": [], "unclear": [], "SLOWER": []}
-    is_processor_time_unclear = False
-    for workload in options.workloads:
-        for each in compare(workload, baseline, current, options.tolerance, options.pairs):
-            print(format_row(workload, each, options.tolerance), flush=True)
-            verdict = each.verdict(options.tolerance)
-            verdicts[verdict].append(f"{workload} ({each.name})")
-            is_processor_time_unclear |= verdict == "unclear" and each.name != "elapsed"
-    if verdicts["unclear"]:
-        print(f"Too noisy to judge, so try more --pairs: {', '.join(verdicts['unclear'])}")
-    if verdicts["SLOWER"]:
-        print(f"Slower by more than {options.tolerance:.0%}: {', '.join(verdicts['SLOWER'])}")
-        return 1
-    return 2 if is_processor_time_unclear else 0
+def report(options: argparse.Namespace, baseline: Iterable[Runs], current: Iterable[Runs]) -> int:
+    """Compare the runs of the chosen workloads, print the results, and return the exit status."""
+    print(f"Costs per record in the working tree, and their ratios to {options.baseline}:")
+    print(f"{'workload':20}", *(f"{name:>22}" for name in _COLUMNS))
+    failed = []
+    for workload, old, new in zip(options.workloads, baseline, current, strict=True):
+        costs = compare(old, new)
+        shown = [costs.get(name) for name in _COLUMNS]
+        cells = [f"{median(each.current):,.1f} {each.ratio:5.2f}" if each else "" for each in shown]
+        print(f"{workload:20}", *(f"{cell:>22}" for cell in cells))
+        regressed = [name for name, each in costs.items() if each.has_regressed(options.tolerance)]
+        for name in costs if options.verbose else regressed:
+            print(f"    {'REGRESSED ' if name in regressed else ''}{name}: {costs[name]}")
+        if regressed:
+            failed.append(workload)
+            for function, more in grown_functions(old, new):
+                print(f"    {more:+12,.1f} instructions in {function}")
+        sys.stdout.flush()
+    verdict = f"regressed by more than {options.tolerance:.0%}"
+    print(f"These workloads {verdict}: {', '.join(failed)}" if failed else f"No workload {verdict}.")
+    return 1 if failed else 0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Start both versions, compare them, and return the exit status."""
+    """Run both versions, compare them, and return the exit status."""
     options = parse_arguments(arguments)
     try:
         if sys.platform != "linux":
-            raise CannotCompare("measuring the brokers' processor time requires Linux")
-        with tempfile.TemporaryDirectory(prefix="raftlog-regress-", ignore_cleanup_errors=True) as name:
-            folder = Path(name).resolve()
-            release = unpack(options.baseline, folder / "release")
+            raise CannotCompare("the workloads use abstract Unix sockets, which require Linux")
+        with tempfile.TemporaryDirectory(prefix="raftlog-regress-") as folder:
+            release = unpack(options.baseline, Path(folder).resolve() / "release")
             with (
-                running(release, folder / "baseline") as baseline,
-                running(ROOT, folder / "current") as current,
+                counting(release, options.workloads, options.seeds) as baseline,
+                counting(ROOT, options.workloads, options.seeds) as current,
             ):
                 return report(options, baseline, current)
     except CannotCompare as error:
