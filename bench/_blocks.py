@@ -97,18 +97,24 @@ def section(part: str, content: Callable[[Figures], str]) -> Block:
 def headline(results: Results) -> str:
     """Return the main figures, with their version and conditions."""
     parts = [results[name] for name in BLOCKS["headline"].parts]
-    latency, throughput, failover = (each["figures"] for each in parts)
+    latency, throughput, failover, windows = (each["figures"] for each in parts)
     rates, found = throughput["rates"]["tcp"], parts[0]["conditions"]
     versions = " and ".join(sorted({each["conditions"]["versions"]["raftlog"] for each in parts}))
     ack_ms = mid(latency["latency"]["raftlog"]["ack_p50_ms"], 2)
     sync_ms = mid([each["conditions"]["sync_ms"] for each in results.values()], 2)
-    stall_ms = mid(failover["faults"]["killed"]["stall_ms"], 2)
+    killed_ms = mid(failover["faults"]["killed"]["stall_ms"], 2)
+    silent_s = number(median(failover["faults"]["silent"]["stall_ms"]) / 1e3, 2)
+    to_flink = ", and ".join(
+        f"{ratio(rounds['raftlog']['per_s'], rounds['flink']['per_s']):.2f} times with {int(keys):,} keys"
+        for keys, rounds in windows["flink"].items()
+    ).replace(" times ", " times as many records a second as Apache Flink ", 1)
     return paragraph(
         f"With default settings and JSON records of about {number(throughput['value_bytes'], 1)} bytes, one "
         f"Python process sends {mid(rates['send'], 2)} records a second, or reads {mid(rates['poll'], 2)}. A "
-        f"single record is replicated, synced to disk and acknowledged in {ack_ms} ms. When the leader's "
-        f"broker is killed, writes resume after {stall_ms} ms. These are medians for raftlog {versions} on "
-        f"one machine, where the client and three brokers share {found['cores']} cores and a sync takes "
+        f"single record is replicated, synced to disk and acknowledged in {ack_ms} ms. Writes resume "
+        f"{killed_ms} ms after the leader's process is killed, and {silent_s} s after its node falls silent. "
+        f"One worker's windowed sum handles {to_flink}. These are medians for raftlog {versions} on one "
+        f"machine, where the client and the brokers share {found['cores']} cores and a sync takes "
         f"{sync_ms} ms."
     )
 
@@ -267,7 +273,26 @@ def producers(figures: Figures) -> str:
         f"Ray runs {mid(sending)} tasks a second that each open a producer, send one record and close the "
         f"producer. That is {ratio(sending, empty):.2f} times Ray's rate for empty tasks."
     )
-    return f"{table(columns, rows)}\n\n{tasks}"
+    return "\n\n".join([table(columns, rows), producers_evidence(figures), tasks])
+
+
+def producers_evidence(figures: Figures) -> str:
+    """Give the ratio to Kafka's default with its range, and show that the comparison was fair."""
+    most, steps = figures["loads"]["most"], figures["kafka_warm_up"]
+    rates = zip(most["raftlog-kafka"]["per_s"], most["kafka-unsynced"]["per_s"], strict=True)
+    ratios = [ours / theirs for ours, theirs in rates]
+    generator = max(median(each["generator_cores"]) for each in most.values())
+    warm_up = "Kafka was not warmed up."
+    if steps:
+        warm_up = (
+            f"Kafka first ran this workload for {number(steps[-1]['at_s'], 2)} s, until its rate and "
+            "its cost had levelled off."
+        )
+    return paragraph(
+        f"On its Kafka port, raftlog takes {median(ratios):.2f} times as many requests as a Kafka that does "
+        f"not sync. That is the median of {len(ratios)} rounds, which range from {min(ratios):.2f} to "
+        f"{max(ratios):.2f}. {warm_up} The load generator used at most {generator:.0%} of a core."
+    )
 
 
 def network(figures: Figures) -> str:
@@ -362,17 +387,13 @@ def state(figures: Figures) -> str:
     ]
     speed = table(["", "records/s", "records per second of the worker's processor time"], rows)
     workloads = {
-        "tumbling": f"a tumbling window over {figures['release_keys']:,} keys",
         "hopping": "one key in a 24-hour window that hops each minute",
         "few open": f"one key that opens {figures['open_windows']:,} tumbling windows",
         "many open": f"one key that opens {4 * figures['open_windows']:,} tumbling windows",
     }
-    releases = table(
-        ["records per second of processor time", "this release", "release 1.1"],
-        [
-            [title, *(mid(figures["release"][f"{name}, {each}"]["per_cpu_s"]) for each in ("now", "1.1"))]
-            for name, title in workloads.items()
-        ],
+    shapes = table(
+        ["other windows", "records per second of processor time"],
+        [[title, mid(figures["shapes"][name]["per_cpu_s"])] for name, title in workloads.items()],
     )
     sizes = {"tenth": figures["load_keys"] // 10, "all": figures["load_keys"]}
     loading = table(
@@ -391,7 +412,7 @@ def state(figures: Figures) -> str:
         ],
     )
     note = paragraph("A worker loads a partition's state when it is assigned that partition:")
-    return "\n\n".join([speed, releases, note, loading])
+    return "\n\n".join([speed, shapes, note, loading])
 
 
 def queues(figures: Figures) -> str:
@@ -410,14 +431,19 @@ def queues(figures: Figures) -> str:
 
     done = f"done by {figures['workers']} workers"
     rates = table(
-        ["tasks/s, higher is better", "enqueued", done, "done, and the return value stored"],
-        rows(3, "put_per_s", "done_per_s", "results_per_s"),
+        ["tasks/s, higher is better", "enqueued one at a time", done, "done, and the return value stored"],
+        rows(3, "put_one_per_s", "done_per_s", "results_per_s"),
     )
     times = table(
         ["from `put` until the task starts, lower is better", "median ms", "p99 ms"],
         rows(2, "start_p50_ms", "start_p99_ms"),
     )
-    return f"{rates}\n\n{times}"
+    ours, theirs = (number(figures["queues"][name]["put_per_s"]) for name in ("raftlog", "nats, synced"))
+    bulk = paragraph(
+        f"A caller that has many tasks need not wait for each. raftlog's `put_many` enqueues {ours} tasks a "
+        f"second, and NATS {theirs} with up to 1,000 in flight."
+    )
+    return "\n\n".join([rates, bulk, times])
 
 
 def ray_data(figures: Figures) -> str:
@@ -509,7 +535,7 @@ def partitions(figures: Figures) -> str:
 
 
 BLOCKS: Final = {
-    "headline": Block(("latency", "throughput", "failover"), headline),
+    "headline": Block(("latency", "throughput", "failover", "windows"), headline),
     "kafka-ratios": Block(("kafka",), kafka_ratios),
     "machine": Block((), machine),
     "latency": section("latency", latency),

@@ -17,7 +17,7 @@ from _report import arguments, write
 from _warm_up import add_warm_up_option, warm_up
 from _workloads import LOADS, compare_throughput, throughput
 from contenders.base import running
-from contenders.on_kafka import SYNCED, Kafka, KafkaBrokers
+from contenders.on_kafka import SYNCED, Kafka, local_brokers
 from contenders.on_raftlog import KafkaOnRaftlog
 
 TLS_LOAD: Final = "batch-1000"
@@ -38,7 +38,7 @@ def main() -> None:
         parser.error(f"--only must match one of {', '.join(LOADS)}, got {' '.join(options.only)}")
     with (
         own_cluster(kafka_port=0) as log,
-        running(KafkaBrokers()) as kafka,
+        running(local_brokers()) as kafka,
         tempfile.TemporaryDirectory() as folder,
     ):
         clients = {

@@ -13,7 +13,7 @@ from _report import arguments, write
 from _warm_up import add_warm_up_option, warm_up
 from _workloads import VALUE, compare_latency, latency
 from contenders.base import Contender, running
-from contenders.on_kafka import SYNCED, Kafka, KafkaBrokers
+from contenders.on_kafka import SYNCED, Kafka, local_brokers
 from contenders.on_nats import Nats, NatsServers
 from contenders.on_raftlog import KafkaOnRaftlog, Raftlog
 
@@ -29,7 +29,7 @@ def main() -> None:
     options = parser.parse_args()
     with ExitStack() as stack:
         log = stack.enter_context(own_cluster(kafka_port=0))
-        kafka = stack.enter_context(running(KafkaBrokers()))
+        kafka = stack.enter_context(running(local_brokers()))
         contenders: dict[str, Contender] = {
             "raftlog": Raftlog(log),
             "raftlog-kafka": KafkaOnRaftlog(log),

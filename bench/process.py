@@ -26,7 +26,7 @@ from _report import arguments, show, write
 from _rounds import Metrics, alternate
 from _warm_up import add_warm_up_option, warm_up
 from contenders.base import running
-from contenders.on_kafka import TIMEOUT_S, Kafka, KafkaBrokers, drain, produce, receive
+from contenders.on_kafka import TIMEOUT_S, Kafka, drain, local_brokers, produce, receive
 
 from raftlog import Log, Record
 from raftlog.config import ProcessConfig
@@ -189,7 +189,7 @@ def main() -> None:
             log = stack.enter_context(own_cluster())
         contenders = raftlog_contenders(log, source)
         if not (options.local or options.no_kafka):
-            kafka = stack.enter_context(running(KafkaBrokers()))
+            kafka = stack.enter_context(running(local_brokers()))
             in_kafka = kafka_contenders(Kafka(kafka), source)
             warm_up(kafka, lambda: [copy() for copy in in_kafka.values()], options.warm_up)
             contenders |= in_kafka

@@ -61,6 +61,8 @@ COUNT_S: Final = 0.02
 
 SLOWER: Final = 10
 """Celery gets fewer tasks by this factor, because enqueuing them all would take minutes."""
+SINGLE_PUTS_PER_WAIT: Final = 5
+"""Scales the number of tasks that are enqueued one at a time to ``--waits``."""
 DELAYED: Final = 10_000
 FINISHED: Final = 1_000_000
 KILLS: Final = 3
@@ -391,6 +393,14 @@ def time_work(put: Put, start: Starts, path: Path, tasks: int, workers: int) -> 
     return _shown({"put_per_s": tasks / put_s, "done_per_s": rate})
 
 
+def time_single_puts(put: Put, tasks: int) -> dict[str, float]:
+    """Measure how many tasks one caller enqueues each second, if it waits for the confirmation of each."""
+    began = time.monotonic()
+    for _ in range(tasks):
+        put([task()])
+    return _shown({"put_one_per_s": tasks / (time.monotonic() - began)})
+
+
 def time_results(queue: Queue, path: Path, tasks: int, workers: int) -> dict[str, float]:
     """Measure how many results are stored each second when there is a backlog."""
     queue.put([task(has_result=True)])
@@ -413,7 +423,8 @@ def measure(running: AbstractContextManager[Queue], tasks: int, workers: int, wa
         put, start, _ = queue = stack.enter_context(running)
         found = time_starts(put, start, directory / "single", waits)
         found |= time_work(put, start, directory / "many", tasks, workers)
-        return found | time_results(queue, directory / "results", tasks, workers)
+        found |= time_results(queue, directory / "results", tasks, workers)
+        return found | time_single_puts(put, SINGLE_PUTS_PER_WAIT * waits)
 
 
 # -- raftlog alone -------------------------------------------------------------------------------------------
@@ -478,6 +489,7 @@ def measure_full(tasks: int, workers: int, waits: int) -> Any:
                 "late_done_per_s": rates[-1]["done_per_s"],
                 "after_kill_s": time_kills(log, directory / "kills"),
             }
+            | time_single_puts(put, SINGLE_PUTS_PER_WAIT * waits)
         )
 
 
@@ -523,6 +535,7 @@ def main() -> int:
             name,
             f"{one['start_p50_ms']:.2f}",
             f"{one['start_p99_ms']:.2f}",
+            f"{one['put_one_per_s']:,.0f}",
             f"{one['put_per_s']:,.0f}",
             f"{one['done_per_s']:,.0f}",
             f"{one['results_per_s']:,.0f}" if "results_per_s" in one else "",
@@ -530,7 +543,15 @@ def main() -> int:
         for name, one in sorted(found.items(), key=lambda each: list(QUEUES).index(each[0]))
     ]
     done = f"done/s by {options.workers} workers"
-    columns = ("queue", "put to start, p50 ms", "p99 ms", "put/s", done, "with results")
+    columns = (
+        "queue",
+        "put to start, p50 ms",
+        "p99 ms",
+        "single puts/s",
+        "backlog put/s",
+        done,
+        "with results",
+    )
     show("Queues of tasks", columns, rows)
     return 0
 

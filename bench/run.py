@@ -22,19 +22,21 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import page
 from _conditions import ROOT, conditions
 from _report import console, write
+from contenders.base import running
+from contenders.on_kafka import SHARED, KafkaBrokers, SharedBrokers
 
 STOP_TIMEOUT_S: Final = 10.0
 QUIX: Final = str(Path(sys.prefix) / "quix")
 """Where `make bench` installs Quix Streams, which needs an older confluent-kafka than the other parts."""
 _KAFKA: Final = ("Kafka", "Java", "confluent-kafka")
-_WARM_LIMIT_S: Final = 1200
+_WARM_LIMIT_S: Final = 1500
 """The time limit of a part that warms up Kafka."""
 
 
@@ -47,6 +49,7 @@ class Part(NamedTuple):
         uses: The packages and servers whose versions are stored with its result.
         limit_s: The time after which it counts as failed.
         libraries: Folders that precede the environment's own packages.
+        shares_kafka: Whether it uses the same Kafka brokers as the part before, which are warm already.
     """
 
     command: str
@@ -54,25 +57,42 @@ class Part(NamedTuple):
     uses: tuple[str, ...] = ()
     limit_s: float = 300
     libraries: tuple[str, ...] = ()
+    shares_kafka: bool = False
 
 
-# The README's figures come first, so that they are renewed even if the run is interrupted.
+# Of the parts that share Kafka, `producers` is first and `process` is last. Consumers and transactions leave
+# internal topics with 50 partitions each, which could add to Kafka's cost of replicating a small write.
 PARTS: Final = {
-    "latency": Part(
-        "latency.py", "--rounds 1 --calls 20 --warm-up 0", ("ray", "NATS", "nats-py", *_KAFKA), _WARM_LIMIT_S
-    ),
-    "throughput": Part("throughput.py", "--rounds 1 --seconds 0.1", ("ray",)),
-    "failover": Part("failover.py", "--rounds 1", ("ray",)),
-    "kafka": Part(
-        "kafka_clients.py", "--rounds 1 --seconds 0.02 --warm-up 0", ("ray", *_KAFKA), _WARM_LIMIT_S
-    ),
     "producers": Part(
         "producers.py",
         "--rounds 1 --seconds 0.2 --warm-up 0",
         ("ray", "NATS", "nats-py", *_KAFKA),
         _WARM_LIMIT_S,
+        shares_kafka=True,
     ),
-    "process": Part("process.py", "--rounds 1 --records 10000 --warm-up 0", ("ray", *_KAFKA), _WARM_LIMIT_S),
+    "latency": Part(
+        "latency.py",
+        "--rounds 1 --calls 20 --warm-up 0",
+        ("ray", "NATS", "nats-py", *_KAFKA),
+        _WARM_LIMIT_S,
+        shares_kafka=True,
+    ),
+    "kafka": Part(
+        "kafka_clients.py",
+        "--rounds 1 --seconds 0.02 --warm-up 0",
+        ("ray", *_KAFKA),
+        _WARM_LIMIT_S,
+        shares_kafka=True,
+    ),
+    "process": Part(
+        "process.py",
+        "--rounds 1 --records 10000 --warm-up 0",
+        ("ray", *_KAFKA),
+        _WARM_LIMIT_S,
+        shares_kafka=True,
+    ),
+    "throughput": Part("throughput.py", "--rounds 1 --seconds 0.1", ("ray",)),
+    "failover": Part("failover.py", "--rounds 1", ("ray",)),
     "network": Part("network.py", "--rounds 1 --calls 20 --seconds 0.02 --warm-up 0", _KAFKA, _WARM_LIMIT_S),
     "models": Part("models.py", "--scale 0.125", ("ray", "onnxruntime")),
     # With fewer records, Flink would finish before its first checkpoint.
@@ -101,8 +121,8 @@ PARTS: Final = {
 }
 
 
-def run_part(part: Part, *, is_quick: bool) -> dict[str, Any]:
-    """Run a part's script, and return its result. Raise an exception if it fails."""
+def run_part(part: Part, *, is_quick: bool, variables: Mapping[str, str]) -> dict[str, Any]:
+    """Run a part's script with further environment variables, and return its result. Raise if it fails."""
     found = conditions(part.uses, part.libraries)
     command = f"{part.command} {part.quick}" if is_quick else part.command
     script, *options = shlex.split(command)
@@ -111,6 +131,7 @@ def run_part(part: Part, *, is_quick: bool) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="bench", ignore_cleanup_errors=True) as folder:
         output = Path(folder) / "figures.json"
         environment = os.environ | {
+            **variables,
             "TMPDIR": folder,
             "PYTHONPATH": os.pathsep.join([str(ROOT), *part.libraries]),
         }
@@ -140,19 +161,26 @@ def stop(process: subprocess.Popen[bytes]) -> None:
 
 def run_parts(parts: Mapping[str, Part], root: Path, *, is_quick: bool) -> list[str]:
     """Run the parts, publish each result in the tree at ``root``, and return those that failed."""
-    failed = []
-    for name, part in parts.items():
-        console.rule(name)
-        try:
-            result = run_part(part, is_quick=is_quick)
-            page.render(page.read_results(root) | {name: result})  # rejects a result that lacks a figure
-            write(root / page.RESULTS / f"{name}.json", result)
-            page.publish(root)
-        except Exception as error:  # noqa: BLE001 (it is reported, and the other parts still run)
-            console.print(f"{name} failed: {type(error).__name__}: {error}", markup=False)
-            failed.append(name)
-        else:
-            console.print(f"{name} took {result['seconds']:.0f} s")
+    failed: list[str] = []
+    variables: dict[str, str] = {}
+    with ExitStack() as kafka:
+        for name, part in parts.items():
+            console.rule(name)
+            if not part.shares_kafka:
+                kafka.close()
+                variables.clear()
+            try:
+                if part.shares_kafka and not variables:
+                    variables[SHARED] = SharedBrokers.describe(kafka.enter_context(running(KafkaBrokers())))
+                result = run_part(part, is_quick=is_quick, variables=variables)
+                page.render(page.read_results(root) | {name: result})  # rejects a result that lacks a figure
+                write(root / page.RESULTS / f"{name}.json", result)
+                page.publish(root)
+            except Exception as error:  # noqa: BLE001 (it is reported, and the other parts still run)
+                console.print(f"{name} failed: {type(error).__name__}: {error}", markup=False)
+                failed.append(name)
+            else:
+                console.print(f"{name} took {result['seconds']:.0f} s")
     return failed
 
 
@@ -176,7 +204,8 @@ def main() -> int:
     root = ROOT
     if options.quick or options.draft:
         root = ROOT / "build" / "bench" / ("quick" if options.quick else "draft")
-    failed = run_parts({name: PARTS[name] for name in options.parts or PARTS}, root, is_quick=options.quick)
+    chosen = {name: part for name, part in PARTS.items() if name in (options.parts or PARTS)}
+    failed = run_parts(chosen, root, is_quick=options.quick)
     console.rule()
     console.print(f"Failed parts: {' '.join(failed)}" if failed else f"Wrote {root / page.MANUAL}")
     return 1 if failed else 0

@@ -1,7 +1,7 @@
-"""Measures keyed state in ``log.process``: ``python bench/state.py windows|release|load [KEYS]``.
+"""Measures keyed state in ``log.process``: ``python bench/state.py windows|shapes|load [KEYS]``.
 
 ``windows`` runs the same tumbling window in raftlog and in Quix Streams (``pip install quixstreams``), both
-exactly once and on the same broker. ``release`` compares the cost of windows with that in release 1.1.
+exactly once and on the same broker. ``shapes`` measures hopping windows, and keys with many open windows.
 ``load`` measures how fast a worker loads keys with timers, and its memory, for a tenth of the keys and for
 all of them. Each contender runs in a process of its own, whose processor time is reported.
 Without an argument, all three are measured.
@@ -11,16 +11,11 @@ from __future__ import annotations
 
 import json
 import os
-import pickle
 import random
 import re
-import subprocess
-import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -40,16 +35,8 @@ PARTITIONS = 4
 WINDOW_MS = 60_000
 COMMIT_S = 0.2
 """How often Quix Streams commits. This is the longest time for which raftlog defers a commit."""
-ROOT = Path(__file__).parents[1]
-RELEASE_1_1 = "96d80f66"
 RECORDS_PER_OPEN_WINDOW = 100
 """Scales the workloads with open windows to ``--records``."""
-IN_RELEASE = """
-import json, pickle, pkgutil, sys
-sys.path.append(sys.argv[1])
-contender, log, arguments = pickle.load(sys.stdin.buffer)
-print(json.dumps(pkgutil.resolve_name(contender)(log, *arguments)))
-"""
 
 
 class Stopwatch:
@@ -188,34 +175,10 @@ def compare_windows(log: Log, keys: int, records: int, rounds: int) -> Rounds:
     return alternate("windows", runs, rounds)
 
 
-@contextmanager
-def unpacked(commit: str) -> Iterator[Path]:
-    """Yield a temporary folder with the package as of this commit."""
-    with tempfile.TemporaryDirectory() as folder:
-        packed = subprocess.check_output(["git", "-C", ROOT, "archive", commit, "raftlog"])
-        subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
-        yield Path(folder)
-
-
-def in_release(code: Path, contender: str, log: Log, *given: Any) -> Metrics:
-    """Run a contender in a new process that imports raftlog from the folder ``code``."""
-    done = subprocess.run(
-        [sys.executable, "-P", "-c", IN_RELEASE, str(ROOT / "bench")],
-        input=pickle.dumps((contender, log, given)),
-        env=os.environ | {"PYTHONPATH": str(code)},
-        stdout=subprocess.PIPE,
-        check=True,
-    )
-    measured: Metrics = json.loads(done.stdout)
-    return measured
-
-
-def compare_with_release(log: Log, keys: int, records: int, rounds: int) -> Rounds:
-    """Run tumbling windows, hopping windows and many open windows with this code and with release 1.1."""
-    fill(log, keys, records)
+def compare_shapes(log: Log, _keys: int, records: int, rounds: int) -> Rounds:
+    """Run hopping windows, and a key with few and with many open windows."""
     sources = {  # the number of records in each topic, and the milliseconds between them
         "day": (records // 20, 100),
-        "short-day": (records // 1000, 100),
         "few": (2 * records // RECORDS_PER_OPEN_WINDOW, 30_000),
         "many": (8 * records // RECORDS_PER_OPEN_WINDOW, 30_000),
     }
@@ -224,18 +187,13 @@ def compare_with_release(log: Log, keys: int, records: int, rounds: int) -> Roun
             log.create_topic(topic)
             for number in range(count + 1):
                 producer.send(topic, b"", key=b"k", timestamp_ms=10**12 + number * apart_ms)
-    with unpacked(RELEASE_1_1) as folder:
-        runs = {}
-        # Release 1.1 would need minutes for as many hopping records as this code gets.
-        for release, code, day in (("now", ROOT, "day"), ("1.1", folder, "short-day")):
-            count_in = partial(in_release, code, "state.count_in_window", log)
-            runs |= {
-                f"tumbling, {release}": partial(in_release, code, "state.raftlog_window", log, records),
-                f"hopping, {release}": partial(count_in, day, sources[day][0], "24h", "0s"),
-                f"few open, {release}": partial(count_in, "few", sources["few"][0], "1m", "30d"),
-                f"many open, {release}": partial(count_in, "many", sources["many"][0], "1m", "30d"),
-            }
-        return alternate("release", dict(sorted(runs.items())), rounds)
+    count_in = partial(in_new_process, count_in_window, log)
+    runs = {
+        "hopping": partial(count_in, "day", sources["day"][0], "24h", "0s"),
+        "few open": partial(count_in, "few", sources["few"][0], "1m", "30d"),
+        "many open": partial(count_in, "many", sources["many"][0], "1m", "30d"),
+    }
+    return alternate("shapes", runs, rounds)
 
 
 def time_loading(log: Log, keys: int) -> Rounds:
@@ -259,7 +217,7 @@ def time_loading(log: Log, keys: int) -> Rounds:
 def main() -> None:
     """Measure and report."""
     parser = arguments(__doc__)
-    parser.add_argument("name", nargs="?", choices=["windows", "release", "load"])
+    parser.add_argument("name", nargs="?", choices=["windows", "shapes", "load"])
     parser.add_argument("keys", nargs="?", type=int, help="default: 1,000, but ten million for load")
     parser.add_argument("--records", type=int, default=200_000, help="for all but load")
     parser.add_argument("--rounds", type=int, default=1, help="for all but load")
@@ -267,7 +225,7 @@ def main() -> None:
     options = parser.parse_args()
     measurements = {
         "windows": (partial(compare_windows, records=options.records, rounds=options.rounds), 1000),
-        "release": (partial(compare_with_release, records=options.records, rounds=options.rounds), 1000),
+        "shapes": (partial(compare_shapes, records=options.records, rounds=options.rounds), 1),
         "load": (time_loading, options.load_keys),
     }
     results: dict[str, Any] = {"open_windows": options.records // RECORDS_PER_OPEN_WINDOW}

@@ -7,10 +7,17 @@ Each contender runs in a process of its own, whose processor time is reported.
 
 from __future__ import annotations
 
+import json
+import os
+import pickle
 import queue
+import subprocess
+import sys
+import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -20,17 +27,24 @@ from uuid import uuid4
 from _report import arguments, console, write
 from _rounds import Metrics, Rounds, alternate, in_new_process
 from contenders import on_flink
-from state import PARTITIONS, ROOT, fill, in_release, rates, unpacked
+from state import PARTITIONS, fill, rates
 
 import raftlog
 from raftlog import Log
 from raftlog.testing import LocalCluster
 
+ROOT: Final = Path(__file__).parents[1]
 RELEASE_1_2: Final = "f24dd41e"
 KEY_COUNTS: Final = (1000, 100_000)
 CHECKPOINT_S: Final = 1.0
 """How often Flink commits. Flink has no default, and is not usually run with shorter intervals."""
 LIVE_RECORDS: Final = 10
+IN_RELEASE: Final = """
+import json, pickle, pkgutil, sys
+sys.path.append(sys.argv[1])
+contender, log, arguments = pickle.load(sys.stdin.buffer)
+print(json.dumps(pkgutil.resolve_name(contender)(log, *arguments)))
+"""
 
 
 class Workload(NamedTuple):
@@ -159,6 +173,28 @@ def compare_with_flink(log: Log, records: int, rounds: int, warm_ups: int) -> di
                 alternate("warm-up", {"flink": runs["flink"]}, 1)
             results[str(keys)] = alternate(f"{keys:,} keys", runs, rounds)
     return results
+
+
+@contextmanager
+def unpacked(commit: str) -> Iterator[Path]:
+    """Yield a temporary folder with the package as of this commit."""
+    with tempfile.TemporaryDirectory() as folder:
+        packed = subprocess.check_output(["git", "-C", ROOT, "archive", commit, "raftlog"])
+        subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
+        yield Path(folder)
+
+
+def in_release(code: Path, contender: str, log: Log, *given: Any) -> Metrics:
+    """Run a contender in a new process that imports raftlog from the folder ``code``."""
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", IN_RELEASE, str(ROOT / "bench")],
+        input=pickle.dumps((contender, log, given)),
+        env=os.environ | {"PYTHONPATH": str(code)},
+        stdout=subprocess.PIPE,
+        check=True,
+    )
+    measured: Metrics = json.loads(done.stdout)
+    return measured
 
 
 def compare_with_release(log: Log, names: list[str], records: int, rounds: int) -> dict[str, Rounds]:

@@ -7,6 +7,7 @@ The jars come from ``KAFKA_HOME`` (an unpacked release). Without it, Maven resol
 from __future__ import annotations
 
 import base64
+import json
 import os
 import shutil
 import subprocess
@@ -33,6 +34,8 @@ from contenders.base import (
 )
 
 POM: Final = Path(__file__).parents[1] / "kafka.pom.xml"
+SHARED: Final = "BENCH_KAFKA"
+"""The environment variable in which ``run.py`` describes the brokers that several parts share."""
 RESOLVE_TIMEOUT_S: Final = 300.0
 TIMEOUT_S: Final = 30.0
 HEAP: Final = (
@@ -192,6 +195,37 @@ class KafkaBrokers(System):
         if self._admin is None:
             self._admin = AdminClient({"bootstrap.servers": self.servers, "log_level": 0})
         return self._admin
+
+
+class SharedBrokers(KafkaBrokers):
+    """Brokers that another process has started, so that they stay warm from one benchmark to the next.
+
+    Args:
+        description: The result of :meth:`describe`.
+    """
+
+    def __init__(self, description: str) -> None:
+        super().__init__()
+        self.servers, self._pids = json.loads(description)
+
+    @staticmethod
+    def describe(brokers: KafkaBrokers) -> str:
+        """Return what another process needs to use running brokers."""
+        return json.dumps([brokers.servers, brokers.pids()])
+
+    def pids(self) -> list[int]:
+        return list(self._pids)
+
+    def start(self, directory: Path) -> None:
+        """Delete the topics that the previous benchmark has left."""
+        if left := [name for name in self.admin.list_topics(timeout=TIMEOUT_S).topics if name[:2] != "__"]:
+            for deletion in self.admin.delete_topics(left).values():
+                deletion.result(TIMEOUT_S)
+
+
+def local_brokers() -> KafkaBrokers:
+    """Return the brokers that ``run.py`` shares with this process, or else new ones on loopback."""
+    return SharedBrokers(os.environ[SHARED]) if SHARED in os.environ else KafkaBrokers()
 
 
 class KafkaClient:
