@@ -93,7 +93,8 @@ class Meter:
                 tracer = tracers[frame.f_code]
             except KeyError:
                 tracer = tracers[frame.f_code] = self._new_tracer(frame)
-            self._memory = None
+            if self._sees_copies:  # C code may have copied data before it calls this function.
+                self._count_allocation(is_leaving=True)
             if tracer is not None:
                 frame.f_trace_lines, frame.f_trace_opcodes = False, True
             return tracer
@@ -109,7 +110,7 @@ class Meter:
         def trace(_frame: FrameType, event: str, _argument: object) -> None:
             nonlocal instructions, calls
             if self._sees_copies:
-                self._count_allocation(is_returning=event == "return")
+                self._count_allocation(is_leaving=event == "return")
             if event == "opcode":
                 instructions += 1
             elif event == "return":
@@ -122,11 +123,11 @@ class Meter:
         self._totals.append(add_total)
         return trace
 
-    def _count_allocation(self, *, is_returning: bool) -> None:
+    def _count_allocation(self, *, is_leaving: bool) -> None:
         allocated, peak = tracemalloc.get_traced_memory()
         if self._memory is not None and peak - self._memory >= LARGE_BYTES:
             self.add("bytes allocated", peak - self._memory)
-        self._memory = None if is_returning else allocated
+        self._memory = None if is_leaving else allocated
         tracemalloc.reset_peak()
 
 
