@@ -24,7 +24,7 @@ from raftlog.cli.dates import (
     parse_with_format,
 )
 from raftlog.cli.lines import BadLine, Line, parse_timestamp_ms
-from raftlog.telemetry.visible import shell_word
+from raftlog.util.visible import shell_word
 
 LOOK_AHEAD_ROWS: Final = 50
 """How many further rows of a pipe are searched for the order. The number is small because records of a live

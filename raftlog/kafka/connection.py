@@ -245,7 +245,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self.close(error)
             return
         self._start_ready()
-        if self._closed:  # A request was invalid, and has closed the connection.
+        if self._session.gone.done():  # A request was invalid, and has closed the connection.
             return
         if self._held_bytes > self._limits.connection_bytes:
             self._pauses.pause(OVER_CONNECTION_BUDGET)
