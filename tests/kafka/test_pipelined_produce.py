@@ -147,7 +147,7 @@ def test_requests_behind_a_slow_validation_are_appended_after_the_client_has_lef
     validated = world.loop.create_future()
 
     async def compute(check):
-        await asyncio.shield(validated)
+        await validated
         return check()
 
     producer = Producer(world)
