@@ -27,8 +27,9 @@ def require_leader(node: Node) -> None:
 
 def propose(node: Node, kind: int, payload: Buffer, leader_time_ms: int, head: bytes = b"") -> Entry:
     """Append one entry as leader (see RawNode.propose)."""
-    require_leader(node)
-    assert kind != CONF, "configuration changes must use propose_conf"
+    if node.role is not LEADER or kind == CONF:
+        require_leader(node)
+        raise AssertionError("configuration changes must use propose_conf")
     if node.transfer_to:
         raise Busy(f"leadership is being transferred to replica {node.transfer_to}")
     size = FRAME_HEADER_BYTES + len(head) + len(payload)

@@ -548,3 +548,12 @@ def test_an_up_to_date_amnesiac_gets_the_commit_index_on_request() -> None:
 def test_the_end_of_a_term_in_the_log_is_found(cluster: Cluster) -> None:
     node = cluster.restart_with(2, chain([1, 1, 3, 3, 5]), term=5)
     assert [node.last_index_of(term) for term in range(7)] == [0, 2, 2, 4, 4, 5, 5]
+
+
+def test_a_configuration_cannot_be_proposed_as_an_ordinary_entry():
+    cluster = Cluster(3)
+    leader = cluster.elect(1)
+    last_index = leader.last_index
+    with pytest.raises(AssertionError, match="propose_conf"):
+        leader.propose(FrameKind.CONF, b"", cluster.now)
+    assert leader.last_index == last_index
