@@ -23,6 +23,8 @@ from raftlog.actors.deployment_supervisor import SupervisorActor
 from raftlog.actors.metadata import MetadataActor
 from tools.release.earlier import LAST_RELEASE, RELEASES
 
+DELETED = {"raftlog.kafka.produce_pipeline"}
+"""Modules whose code was deleted rather than moved. No program could use them outside a broker."""
 BEFORE_1_2 = ("0.1.0", "1.0.0", "1.1.0")
 """Some internal modules of these releases were renamed without an alias before release 1.2."""
 
@@ -70,7 +72,7 @@ def test_module_paths_of_each_release_still_import(version: str, tmp_path: Path)
     if version in BEFORE_1_2:
         released &= modules_in(code_of(RELEASES["1.2.0"], tmp_path / "1.2"))
     assert len(released) > 100
-    for path in sorted(released - modules_in(ROOT)):
+    for path in sorted(released - modules_in(ROOT) - DELETED):
         importlib.import_module(path)
 
 
