@@ -52,8 +52,8 @@ def parse(arguments: list[str]) -> dict[str, Any]:
 def test_every_documented_raftlog_command_is_valid(path: Path) -> None:
     text = path.read_text()
     for arguments in commands(text):
-        if arguments == ["--install-completion"]:
-            continue  # parsing this option would install the completion
+        if arguments in (["--install-completion"], ["--version"]):
+            continue  # these options take effect and exit while they are parsed
         try:
             parse(arguments)
         except Exception as error:  # report any parser error together with the file's name
