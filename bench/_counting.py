@@ -107,10 +107,11 @@ class Meter:
             return None
         instructions = calls = 0
 
-        def trace(_frame: FrameType, event: str, _argument: object) -> None:
+        def trace(frame: FrameType, event: str, _argument: object) -> None:
             nonlocal instructions, calls
             if self._sees_copies:
-                self._count_allocation(is_leaving=event == "return")
+                caller = frame.f_back
+                self._count_allocation(is_leaving=event == "return" and not (caller and caller.f_trace))
             if event == "opcode":
                 instructions += 1
             elif event == "return":
