@@ -17,7 +17,7 @@ from weakref import ReferenceType, ref
 
 from raftlog.errors import RaftlogError, StorageFailed, StorageFull
 from raftlog.raft.types import ENTRY_BYTES, Entry
-from raftlog.record.frame import Buffer, FrameHeader
+from raftlog.record.frame import Buffer
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import PART_BYTES, Disk, Write
 from raftlog.storage.journal.journal import Journal
@@ -280,14 +280,15 @@ class Flusher:
         """Flush one size-limited batch of entries, all of which belong to the same segment."""
         first = log.flushed_index + 1
         segment = log.segment_of(first)
-        entries = self._next_batch(log, segment, first, target)
+        entries = self._next_batch(log, first, min(target, log.last_index_in_segment_of(first)))
         await segment.open(self._disk)
         await self._write(_segment_writes(log, segment, entries))
         segment.header_written = True
         size = 0
         for entry in entries:
-            segment.advance(FrameHeader(entry.frame), entry.frame)
-            size += len(entry.frame)
+            length = len(entry.frame)
+            segment.advance(entry, length, entry.frame)
+            size += length
         log.on_flushed(segment)
         self.unflushed_bytes -= size
         self._unflushed_entries -= len(entries)
@@ -315,15 +316,13 @@ class Flusher:
         if part:
             await self._disk.write(part)  # This sync covers all chunks, because they go to the same file.
 
-    def _next_batch(self, log: ReplicaLog, segment: Segment, first: int, target: int) -> list[Entry]:
-        memory = log.tail
+    def _next_batch(self, log: ReplicaLog, first: int, last: int) -> list[Entry]:
+        memory, bytes_max = log.tail, self._config.flush_write_bytes
         chosen: list[Entry] = []
         size = 0
         start = first - memory.first_index
-        for entry in memory.entries[start : target + 1 - memory.first_index]:
-            if chosen and (
-                size >= self._config.flush_write_bytes or log.segment_of(entry.index) is not segment
-            ):
+        for entry in memory.entries[start : last + 1 - memory.first_index]:
+            if chosen and size >= bytes_max:
                 break
             chosen.append(entry)
             size += len(entry.frame)
@@ -385,9 +384,9 @@ def _segment_writes(log: ReplicaLog, segment: Segment, entries: list[Entry]) -> 
         writes.append(Write(segment.file, 0, (segment.header.encode(),)))
     run: list[Buffer] = []
     run_position = 0
-    for entry in entries:
-        position = log.tail.position_of(entry.index)
-        is_written = log.direct_location(entry.index) is not None
+    start, written = entries[0].index - log.tail.first_index, log.directly_written
+    for entry, position in zip(entries, log.tail.positions[start : start + len(entries)], strict=True):
+        is_written = entry.index in written
         if run and (is_written or position + len(entry.frame) - run_position > PART_BYTES):
             writes.append(Write(segment.file, run_position, run))
             run = []

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from operator import attrgetter
@@ -312,6 +312,11 @@ class ReplicaLog:
         """
         return self._direct_write_locations.get(index)
 
+    @property
+    def directly_written(self) -> Container[int]:
+        """The indexes of the entries that have a :meth:`direct_location`."""
+        return self._direct_write_locations
+
     def set_direct_location(self, index: int, place: FrameLocation) -> None:
         """Record that recovery found this large entry already written to its segment."""
         self._direct_write_locations[index] = place
@@ -424,6 +429,11 @@ class ReplicaLog:
     def segment_of(self, index: int) -> Segment:
         """Return the segment to which the entry at ``index`` belongs."""
         return self.segments[bisect_right(self.segments, index, key=_base_index) - 1]
+
+    def last_index_in_segment_of(self, index: int) -> int:
+        """Return the index of the last entry, flushed or not, in the segment to which ``index`` belongs."""
+        following = bisect_right(self.segments, index, key=_base_index)
+        return self.segments[following].base_index - 1 if following < len(self.segments) else self.last_index
 
     def on_flushed(self, segment: Segment) -> None:
         """Advance the flushed index, after the background flush has synced everything that ``segment``

@@ -285,7 +285,7 @@ class _Verifier:
                 what = f"{fresh.path}: the frame at byte {position + at} does not follow the one before"
                 self._add(fresh.path, position + at, what, Outcome.REPAIR)
                 return 0
-            fresh.advance(header, data, at)
+            fresh.advance(header, header.length, data, at)
             frame = view[at : at + header.length]
             digest.add(header.index, frame)
             if header.kind == FrameKind.BATCH:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftlog.raft.types import Entry
-from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, FrameHeader
+from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer
 from raftlog.storage.disk import Disk, Write
 from raftlog.storage.journal.replay import ReferencedFrames, UnrecoveredReplica
 from raftlog.storage.segments.index import write_index
@@ -49,7 +49,7 @@ async def skip_lost_in_journal(
         if (entry.index, entry.prev_crc) != (segment.last_index + 1, segment.last_crc):
             missing.append(_skip_lost_range(segment, held[number:]))
             buffers.append(bytes(FRAME_HEADER_BYTES))
-        segment.advance(FrameHeader(entry.frame), entry.frame)
+        segment.advance(entry, len(entry.frame), entry.frame)
         buffers.append(entry.frame)
     await _save_segment(disk, segment, start, buffers)
     return tuple(missing)

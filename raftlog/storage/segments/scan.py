@@ -56,6 +56,6 @@ def _take_frames(segment: Segment, data: bytes, position: int, upto_index: int, 
                 segment,
                 "the frame does not follow the one before: its index or previous checksum does not match",
             )
-        segment.advance(header, data, at)
+        segment.advance(header, header.length, data, at)
         at += header.length
     return at

@@ -23,12 +23,11 @@ from crc32c import crc32c
 from raftlog.errors import DamagedData
 from raftlog.raft.types import ConfState, Entry, HardState
 from raftlog.record.batch import ATTRIBUTES_AT, CONTROL
-from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameHeader, FrameKind
+from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, FrameHeader, FrameKind
 from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.disk import Disk, DiskFile
 from raftlog.storage.segments.index import NO_TIMESTAMP, SegmentSummary, SparseIndex
 from raftlog.storage.segments.missing import MissingRecords
-from raftlog.util.ensure import ensure
 
 _HEADER = struct.Struct(">8sHxxQ16sQQQI")
 _U32 = struct.Struct(">I")
@@ -276,28 +275,30 @@ class Segment:
             self.file = file
         return file
 
-    def advance(self, header: FrameHeader, frame: Buffer, at: int = 0) -> None:
-        """Update the segment's state with the next entry in its file. The entry's bytes start at position
-        ``at`` in ``frame``.
+    def advance(self, header: FrameHeader | Entry, length: int, frame: Buffer, at: int = 0) -> None:
+        """Update the segment's state with the next entry in its file. The entry's ``length`` bytes start at
+        position ``at`` in ``frame``.
         """
-        ensure(header.index == self.last_index + 1, header, self.last_index)
-        ensure(header.prev_crc == self.last_crc, header, self.last_crc)
+        if header.index != self.last_index + 1 or header.prev_crc != self.last_crc:
+            raise AssertionError(header.index, header.prev_crc, self.last_index, self.last_crc)
         position = self.end_position
         index = self.index
         assert index is not None
         if not index.positions or position - index.positions[-1] >= self.index_interval:
             index.add(position, header.index, self.end_offset, self.max_timestamp, header.prev_crc)
-        if header.kind == FrameKind.BATCH:
-            self.end_offset, timestamp = batch_fields(frame, at)
-            self.max_timestamp = max(self.max_timestamp, timestamp)
+        if header.kind == BATCH:
+            base_offset, attributes, last_delta, timestamp = unpack_batch_entry(frame, at)
+            self.end_offset = base_offset + last_delta + 1
+            if timestamp > self.max_timestamp:
+                self.max_timestamp = timestamp
             self.last_batch_ms = header.leader_time_ms
             self.first_batch_ms = self.first_batch_ms or header.leader_time_ms
-            if is_marker(frame, at):
+            if attributes & CONTROL:
                 self.markers += 1
         elif header.kind == FrameKind.SEGMENT_END:
-            self.limit = position + header.length
+            self.limit = position + length
         elif header.kind == FrameKind.CONF:
-            payload = memoryview(frame)[at + FRAME_HEADER_BYTES : at + header.length]
+            payload = memoryview(frame)[at + FRAME_HEADER_BYTES : at + length]
             self.confs.append((header.index, decode_conf(payload)))
         if not self.terms or header.term != self.last_term:
             self.terms.append((header.index, header.term))
@@ -305,7 +306,7 @@ class Segment:
         self.last_term = header.term
         self.last_crc = header.crc
         self.last_leader_time_ms = header.leader_time_ms
-        self.end_position = position + header.length
+        self.end_position = position + length
 
     def summary(self) -> SegmentSummary:
         """Return the summary that is stored in the segment's index file."""
