@@ -200,6 +200,9 @@ def _process(run: Run, count: int, function: Callable[..., Any], **settings: Any
     """Process a backlog of records with 1,000 keys, exactly once."""
     sink = f"{run.topic}-out"
     run.log.create_topic(sink, partitions=1, replication_factor=BROKERS)
+    # A cluster's first processor creates the coordinators' topics, which would dominate so short a run.
+    first = run.create_topic("first", 1)
+    run.log.process(first, sink, first, lambda record: record.value, until="end").wait(TIMEOUT_S)
     with run.log.producer() as producer:
         producer.send_batch(run.topic, [SMALL] * count, [b"%d" % (n % 1000) for n in range(count)])
     with run.measure(count):
