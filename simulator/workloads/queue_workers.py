@@ -55,6 +55,7 @@ _CHANGED_SETTINGS: Final[tuple[dict[str, Any], ...]] = (
 )
 """Each new worker draws one of these, if the settings change during the run."""
 _CUSTOM_IDS: Final = 6
+_LONG_DELAY_S: Final = 3_600
 SLEEPER_S: Final = 45.0
 """The delay of the tasks that stay pending for a long time, in seconds. Meanwhile, later tasks finish and are
 removed from the log.
@@ -172,6 +173,8 @@ class QueueClients:
         """Tasks whose ``put`` returned."""
         self._forbidden: set[bytes] = set()
         """The tasks that no worker may start, because they were aborted or cancelled."""
+        self._may_have_uncancelled_task = False
+        """True if a put with a long delay failed. Its task may exist, but has no known id to cancel it by."""
         self._begun: Counter[bytes] = Counter()
         self._places: dict[tuple[int, int], bytes] = {}
         """The value of the task at each (partition, offset)."""
@@ -232,6 +235,8 @@ class QueueClients:
         """
         for task in self._putters:
             task.result()
+        if self._may_have_uncancelled_task:
+            self._cluster.loop.leap(_LONG_DELAY_S)
         wait_until(self._is_finished)
         if self._keeper.done():
             self._keeper.result()
@@ -383,7 +388,11 @@ class QueueClients:
         """Put a task with a delay of one hour, so that no worker starts it, and then cancel it in every
         group.
         """
-        task_id = await queues[0].put(value, key, 3_600)
+        try:
+            task_id = await queues[0].put(value, key, _LONG_DELAY_S)
+        except RaftlogError:
+            self._may_have_uncancelled_task = True
+            raise
         for queue in queues:
             is_in_doubt = False
             while True:
