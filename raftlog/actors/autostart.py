@@ -48,10 +48,11 @@ def start_when_ready(options: StartOptions) -> bool:
     spec, _ = launch.cluster_spec(msgspec.structs.replace(options, recover_only=True), wait_for_ray)
     # A program may have begun a start of its own just before. That start must not restore the cluster either.
     awaited_clusters.add(spec, overwrite=True)
-    actor = launch.create_metadata_actor(msgspec.structs.replace(spec, is_automatic=True))
+    automatic = msgspec.structs.replace(spec, is_automatic=True)
     with waiting_for("Ray to start the metadata actor"):
         # The actor must exist before this process exits, or Ray would give up on creating it.
-        return launch.spec_of(actor).asked_by == spec.asked_by
+        found = launch.retry_if_actor_dies(lambda: launch.spec_of(launch.create_metadata_actor(automatic)))
+    return found.asked_by == spec.asked_by
 
 
 def create_or_recover(options: StartOptions, nodes: int) -> bool:

@@ -10,7 +10,7 @@ import logging
 import time
 import uuid
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 import ray
@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftlog.actors")
 
+T = TypeVar("T")
+
 START_TIMEOUT_S: Final = 120.0
 _STOP_TIMEOUT_S: Final = 3600.0
 """The timeout for stopping a cluster. It is long because all data that is not yet archived is uploaded
@@ -95,7 +97,7 @@ def start(options: StartOptions) -> Bootstrap:
     """
     spec, default_dir = cluster_spec(options)
     name, archive = spec.name, spec.config.get("archive")
-    bootstrap, running, origin = _run_despite_other_starts(spec, default_dir)
+    bootstrap, running, origin = retry_if_actor_dies(lambda: _run(spec, default_dir))
     if running.asked_by != spec.asked_by:
         origin = Origin("adopted", running.data_dir, warnings=origin.warnings * (origin.how == "restored"))
         is_moved = not spec.moves_archive or (
@@ -208,13 +210,13 @@ def _status_of(actor: Actor, timeout: float) -> StartStatus:
     return StartStatus.decode(call_actor(actor, "spec", timeout=timeout))
 
 
-def _run_despite_other_starts(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, Origin]:
-    """Start the cluster, and try again if another program replaces the metadata actor meanwhile."""
+def retry_if_actor_dies(attempt: Callable[[], T]) -> T:
+    """Call ``attempt``, and try again if the metadata actor dies, as when another start replaces it."""
     for _ in range(_REPLACED_RETRIES):
         with contextlib.suppress(ActorDiedError):
-            return _run(spec, default_dir)
+            return attempt()
         time.sleep(1.0)
-    return _run(spec, default_dir)
+    return attempt()
 
 
 def _run(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, Origin]:

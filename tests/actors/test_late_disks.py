@@ -10,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from ray.exceptions import ActorDiedError
 
 from raftlog.actors import autostart, awaited_clusters, broker, broker_processes, cluster_host, late_disks
 from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
@@ -179,3 +180,20 @@ def test_autostart_rejects_invalid_options_before_it_waits_for_ray(options, monk
         autostart.start_when_ready(StartOptions(**options))
     with pytest.raises(ConfigError):
         autostart.create_or_recover(StartOptions(**options), 3)
+
+
+def test_autostart_creates_another_metadata_actor_if_the_first_one_dies(monkeypatch):
+    actors, launch = [], autostart.launch
+
+    def spec_of(actor):
+        if len(actors) == 1:
+            raise ActorDiedError
+        return actors[-1]
+
+    monkeypatch.setattr(launch, "cluster_spec", lambda *_: (ClusterSpec("sim", None, "/data"), "/data"))
+    monkeypatch.setattr(launch, "create_metadata_actor", actors.append)
+    monkeypatch.setattr(launch, "spec_of", spec_of)
+    monkeypatch.setattr(launch, "time", SimpleNamespace(sleep=lambda _: None))
+    monkeypatch.setattr(awaited_clusters, "add", lambda spec, overwrite: None)
+    assert autostart.start_when_ready(StartOptions())
+    assert [each.is_automatic for each in actors] == [True, True]
