@@ -424,13 +424,18 @@ def _brokers_to_join(
 def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, policy: Policy) -> dict[str, str]:
     """Explain why some live nodes run no broker. The result maps the id of each such node to the reason."""
     occupied = {broker.node_id for broker in image.brokers.values()}
-    occupied.update(_returned_brokers(image, observed).values())
+    returned = _returned_brokers(image, observed)
+    occupied.update(returned.values())
     staying = [node for node in observed.nodes.values() if not node.draining]
     eligible = {node.id for node in eligible_nodes(staying, occupied)}
     enough = policy.brokers
     if enough is None:
         hosts = [node for node in staying if node.id in eligible]
         enough = baseline_broker_count(hosts, policy.brokers_per_node, len(image.brokers))
+    has_missing_node = any(
+        each.node_id not in observed.nodes and each.broker_id not in returned and not each.draining
+        for each in image.brokers.values()
+    )
     reasons = {}
     for node in observed.nodes.values():
         if node.id in occupied:
@@ -444,6 +449,8 @@ def nodes_without_brokers(image: MetadataState, observed: ObservedCluster, polic
             )
         elif len(image.brokers) < enough:
             reason = "a broker is about to join"
+        elif has_missing_node:
+            reason = "a broker's node is missing, and a new broker joins only once replace_after has passed"
         elif policy.brokers is not None:
             reason = f"the cluster was started with a fixed number of brokers ({policy.brokers})"
         else:

@@ -131,6 +131,16 @@ def test_only_the_minimum_of_an_autoscaled_group_gets_brokers():
     assert reasons["by hand"] == "a broker is about to join"
 
 
+@pytest.mark.parametrize("brokers", [None, 3])
+def test_a_node_with_an_empty_disk_is_said_to_wait_for_the_missing_broker(brokers):
+    state, policy = image(3, *BALANCED), replace(POLICY, brokers=brokers)
+    observed = seen(state, running=[0, 1])
+    observed = replace(observed, nodes={**observed.nodes, "empty": Node("empty")})
+    assert "replace_after" in nodes_without_brokers(state, observed, policy)["empty"]
+    assert not joins(decide(state, observed, 0, policy))
+    assert joins(decide(state, observed, policy.replace_after_ms, policy)) == ["empty"]
+
+
 def test_an_existing_broker_on_an_autoscaled_node_stays():
     state = image(3, *BALANCED)
     observed = seen(state, nodes=nodes(Node("n2", disks=frozenset({2}), group=GPUS), Node("new", group=GPUS)))
