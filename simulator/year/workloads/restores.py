@@ -56,6 +56,8 @@ class Restores(Workload):
         async def process(function: Any) -> None:
             await log.process(_LEDGER, OUTPUTS, _GROUP, function, state=raftlog.State(), until="end").wait()
 
+        # Retention counts from the latest restore, so it never reaches a topic that is restored every month.
+        await log.delete_records(_LEDGER, "latest")
         await self._write(log)
         await process(_count)
         point = await log.mark_point(f"before-day-{self.site.day}", keep="1d")
