@@ -572,6 +572,8 @@ class ReplicaRow(Struct, frozen=True):
     """True if this replica leads a partition that has to forget the ids of finished tasks early."""
     listed_volumes: int = 0
     """The number of entries in the partition's list of volumes. A bundle of volumes is one entry."""
+    has_overdue_transaction: bool = False
+    """True if this replica leads a partition in which a transaction has outlasted every timeout."""
 
 
 class FormerDataRow(Struct, frozen=True):

@@ -46,6 +46,7 @@ PROBLEM_KINDS: Final = {
     "former_data": ProblemKind("The disks of an earlier cluster have records that this cluster lacks."),
     "restore": ProblemKind("A topic is incomplete, because its restore is running or was interrupted."),
     "volumes": ProblemKind("A partition is approaching the limit on its archived volumes."),
+    "transaction": ProblemKind("A transaction is still open long after its timeout, and blocks consumers."),
     # Results that may be wrong.
     "skipped": ProblemKind("Records were deleted before a processor or a queue had processed them."),
     "table": ProblemKind("A write to a table may have stored wrong values."),

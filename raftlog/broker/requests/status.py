@@ -10,7 +10,7 @@ metadata group replaces them.
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, Final
 
 from raftlog.broker.broker import Broker
 from raftlog.broker.partitions.partition_replica import PartitionReplica
@@ -24,6 +24,9 @@ from raftlog.raft.types import Role
 from raftlog.state.image import Broker as RegisteredBroker
 from raftlog.storage.config import ReplicaSpec
 from raftlog.util.visible import redact_address
+
+_ABORT_GRACE_MS: Final = 5 * 60_000
+"""How long a coordinator may take to abort a transaction that has timed out, before that is reported."""
 
 
 def broker_row(broker: Broker) -> BrokerRow:
@@ -141,7 +144,16 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         followers=followers,
         forgets_task_ids=forgets_task_ids(broker, replica),
         listed_volumes=len(log.volumes.listed),
+        has_overdue_transaction=_has_overdue_transaction(broker, replica),
     )
+
+
+def _has_overdue_transaction(broker: Broker, replica: Replica[Any]) -> bool:
+    if not isinstance(replica, PartitionReplica) or replica.staged is None or not replica.staged.open:
+        return False
+    oldest = next(iter(replica.staged.open.values()))
+    limit_ms = broker.config.transaction_timeout_ms_max + _ABORT_GRACE_MS
+    return oldest.start_ms < replica.leader_time_ago(limit_ms)
 
 
 def forgets_task_ids(broker: Broker, replica: Replica[Any]) -> bool:

@@ -74,6 +74,8 @@ class PartitionDescription(Description, frozen=True):
     """The length of the partition's list of volumes (files of older records), which has a limit. A bundle of
     archived volumes counts as one.
     """
+    has_overdue_transaction: bool = False
+    """True if a transaction is still open long after its timeout. ``log.open_transactions`` lists it."""
 
     _first_fields = 14
 
@@ -523,6 +525,7 @@ def _describe_partition(
         missing=[] if best is None else best.missing,
         forgets_task_ids=best is not None and best.forgets_task_ids,
         listed_volumes=0 if best is None else best.listed_volumes,
+        has_overdue_transaction=best is not None and best.has_overdue_transaction,
         replica_states=describe_replicas(replicas, leader, rows, answers),
     )
 

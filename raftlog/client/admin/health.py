@@ -32,6 +32,7 @@ from raftlog.client.admin.former_data import former_data_problems
 from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.incomplete_topics import incomplete_topics
+from raftlog.client.admin.overdue_transactions import overdue_transactions
 from raftlog.client.admin.queues import WORKERS, QueueAdmin, QueueDescription
 from raftlog.client.admin.stages import backlogs, scattered_keys
 from raftlog.client.admin.topics import Admin
@@ -180,6 +181,10 @@ def judge(
         *archive_problems(cluster),
         *(Problem("restore", "attention", *each) for each in incomplete_topics(topics)),
         *(Problem("volumes", "attention", *each) for each in long_volume_lists(topics)),
+        *(
+            Problem("transaction", "attention", *each)
+            for each in overdue_transactions(topics, _cluster_option(cluster.name))
+        ),
         *(
             Problem(kind, "attention", what, do)
             for kind, what, do in find_wrong_results(cluster, topics, groups, queues)

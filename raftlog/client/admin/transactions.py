@@ -63,7 +63,7 @@ class OpenTransaction(Description, frozen=True):
     start_ms: int
     """The time of the transaction's first write to the partition, in milliseconds since the epoch."""
     transactional_id: str | None
-    """The transactional id, or None for a hanging transaction, which no coordinator knows."""
+    """The transactional id, or None if no coordinator knows the producer. The transaction is then hanging."""
 
 
 class TransactionMethods(ClusterMethods):

@@ -1,0 +1,67 @@
+"""Tests that the health check reports a hanging transaction, and no transaction that will still end."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftlog.client.admin.health import judge
+from raftlog.client.admin.readiness import why_not_ready
+from tests.client.idle_world import HOUR, IdleWorld
+
+
+@pytest.fixture
+def world():
+    with IdleWorld() as made:
+        made.topics("out", "other")
+        yield made
+
+
+def problems(world):
+    described = world.run(world.log.describe_cluster()), [world.run(world.log.describe_topic("out"))]
+    assert why_not_ready(*described) == ""
+    return judge(*described).problems
+
+
+async def open_transaction(log, topic, **settings):
+    """Return a transaction that has written to the topic, and has enlisted "out" like the one before it."""
+    producer = await log.producer(transactional_id="writer", **settings).__aenter__()
+    async with producer.transaction() as txn:
+        await txn.send("out", b"first")
+    txn = await producer.transaction().begin()
+    await (await txn.send(topic, b"open"))
+    return txn
+
+
+def test_a_hanging_transaction_is_reported_until_it_is_aborted(world):
+    txn = world.run(open_transaction(world.log_of("app"), "other", delivery_timeout_ms=2**31 - 1), "app")
+    network = world.cluster.network
+    network.partition(["app"], [each for each in world.loop.running() if each != "app"])
+    world.run(txn.send("out", b"late"), "app")
+    world.wait(1)
+    world.pass_days(3)
+    network.heal("app")
+    world.wait(30)
+    world.send("out", b"plain")
+    world.cluster.stop_broker(0)
+    world.cluster.start_broker(0)
+    assert world.values("out") == [b"first"]
+    world.loop.leap(HOUR)
+
+    (problem,) = problems(world)
+    assert problem.kind == "transaction"
+    assert "raftlog transactions list --topic out" in problem.do
+    (hanging,) = world.run(world.log.open_transactions("out"))
+    world.run(world.log.abort_hanging_transaction("out", 0, hanging.producer_id, hanging.epoch))
+    assert problems(world) == []
+    assert world.values("out") == [b"first", b"plain"]
+
+
+def test_neither_the_longest_timeout_nor_a_stopped_cluster_makes_a_transaction_overdue(world):
+    world.run(open_transaction(world.log_of("app"), "out", transaction_timeout_ms=15 * 60_000), "app")
+    world.loop.leap(14 * 60)
+    assert problems(world) == []
+    world.cluster.stop_broker(0)
+    world.loop.leap(5 * HOUR)
+    world.cluster.start_broker(0)
+    assert len(world.run(world.log.open_transactions("out"))) == 1
+    assert problems(world) == []
