@@ -115,7 +115,8 @@ async def store_package(log: Log, package: Package) -> PackageRef:
     """
     check_package(package)
     await _create_topic(log)
-    package_id, key, files = os.urandom(16).hex(), AESGCM.generate_key(256), package.files or b""
+    # Unlike AESGCM.generate_key, os.urandom follows the seed in the simulator, whose runs must repeat.
+    package_id, key, files = os.urandom(16).hex(), os.urandom(32), package.files or b""
     data = AESGCM(key).encrypt(_NONCE, _encode(package.runtime_env, files), package_id.encode())
     size = len(package.runtime_env) + len(files)
     keys = _part_keys(package_id, _part_count(size))
