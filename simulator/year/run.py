@@ -110,6 +110,10 @@ class Year:
         for workload in self._workloads:
             workload.visit()
         site.wait(self._unfinished, "missing result")
+        if site.is_disturbed:
+            # Idle time counts from when a record is read. If a restarted processor read today's input only
+            # after the leap, its windows would stay open for hours, but the next visit lasts for seconds.
+            site.wait(lambda: (text for each in self._workloads for text in each.unread_input()), "lag")
         site.run_for(max(0.0, began_s + AWAKE_S_MIN - site.loop.time()))
         site.wait(self._wrong_findings, "health", _HEALTH_INTERVAL_S)
         site.counts["seconds awake"] += round(site.loop.time() - began_s)

@@ -42,6 +42,14 @@ def test_a_seed_repeats_its_year() -> None:
     assert (first.steps, first.trace) == (second.steps, second.trace)
 
 
+@pytest.mark.slow
+def test_the_clock_leaps_only_when_restarted_processors_have_read_their_input() -> None:
+    year = YearProfile(months=1, workloads=("aggregates", "regrouping"), incidents=("programs crash",))
+    result = run_once(Profile(1, year=year))
+    assert result.faults["programs crash"]
+    assert (result.verdict, result.text) == (Verdict.GOOD, "")
+
+
 class Broken(Workload):
     name = "broken"
 

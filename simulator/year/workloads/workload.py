@@ -12,10 +12,11 @@ from typing import Any, ClassVar, Final
 from raftlog import aio
 from raftlog.client.admin.health import Problem
 from raftlog.config import Semantics
+from raftlog.record.state_records import pipeline_of, pipeline_of_stage
 from raftlog.regrouping import Source
 from simulator.year.incidents import Incident
 from simulator.year.results import Results
-from simulator.year.site import Site
+from simulator.year.site import OPERATOR, Site
 
 OUTPUTS: Final = "outputs"
 _CONSUMER: Final = {"fetch_wait_ms": 5_000}
@@ -36,6 +37,8 @@ class Workload(ABC):
         self.site = site
         self.writer = f"writer of {self.name}"
         self._numbers = itertools.count()
+        self._with_idle_time: set[str] = set()
+        """The processors whose watermarks follow the clock while their inputs are idle."""
 
     @abstractmethod
     def set_up(self, stack: ExitStack) -> None:
@@ -51,6 +54,18 @@ class Workload(ABC):
     def unfinished(self) -> Iterable[str]:
         """Describe what the visit must still wait for, apart from results."""
         return ()
+
+    def unread_input(self) -> Iterable[str]:
+        """Describe the input that running processors with ``idle=`` have not committed yet."""
+        site, running = self.site, self._with_idle_time - self.site.away
+        if not running:
+            return
+        log = site.connect(OPERATOR)
+        for group in site.run(OPERATOR, log.groups()):
+            if (pipeline_of_stage(group) or group) in running:
+                for each in site.run(OPERATOR, log.describe_group(group)).offsets:
+                    if each.lag and pipeline_of(each.topic) is None:
+                        yield f"{group} has not read {each.lag} records of {each.topic}"
 
     def incidents(self) -> Iterable[Incident]:
         """Return the incidents that concern only this workload."""
@@ -112,6 +127,8 @@ class Workload(ABC):
         """Add a program that runs ``log.process``. Its group has the same name."""
         if "order" not in settings:  # With an order, the processor reads a queue and has no consumer.
             settings["consumer"] = _CONSUMER
+        if "event_time" in settings and settings["event_time"].idle_ms is not None:
+            self._with_idle_time.add(name)
 
         async def main(log: aio.Log) -> None:
             await log.process(source, sink, name, function, **settings).wait()
