@@ -11,7 +11,7 @@ from raftlog.archive.point_settings import POLICY
 from raftlog.archive.points import last_point_with
 from raftlog.broker.archiving.cuts import cut_maker
 from raftlog.broker.requests import point_requests
-from raftlog.errors import Busy, ConfigError, DamagedData, DataNotFound, NeedsUpgrade
+from raftlog.errors import Busy, ConfigError, DamagedData, DataNotFound, NeedsUpgrade, RaftlogError
 from simulator.environment.short_intervals import KEPT_S, UPKEEP, hurried
 from tests.broker.archiving.archive_kit import Site, close_clusters
 
@@ -152,3 +152,39 @@ def test_the_point_of_an_unfinished_restore_is_not_given_up(site: Site) -> None:
     site.ask(lambda log: log.restore_topic("orders"))
     site.ask(lambda log: log.expire_points("now"))
     assert site.read("orders") == (list(range(5)), [])
+
+
+def end_an_outage_just_after_a_failed_cut(site: Site, monkeypatch) -> None:
+    """Keep the store away until the pause between attempts at a cut is at its longest, and has just begun."""
+    failures, make_cut = [], cut_maker.CutMaker._make_cut
+
+    async def count_failures(maker) -> None:
+        try:
+            await make_cut(maker)
+        except RaftlogError as error:
+            failures.append(error)
+            raise
+
+    monkeypatch.setattr(cut_maker.CutMaker, "_make_cut", count_failures)
+    site.store.is_away = True
+    site.write("orders", [5])
+    for _ in range(1000):
+        site.cluster.loop.run_for(0.5)
+        if len(failures) == 5:
+            break
+    assert len(failures) == 5
+    site.store.is_away = False
+
+
+def test_a_point_can_be_marked_right_after_an_outage(site: Site, monkeypatch) -> None:
+    end_an_outage_just_after_a_failed_cut(site, monkeypatch)
+    site.ask(lambda log: log.mark_point("v8", timeout=10))
+    (marked,) = (each for each in site.ask(lambda log: log.points("orders")) if each.names)
+    assert marked.end_offsets == (6,)
+
+
+def test_a_topic_that_is_deleted_right_after_an_outage_keeps_its_records(site: Site, monkeypatch) -> None:
+    end_an_outage_just_after_a_failed_cut(site, monkeypatch)
+    site.ask(lambda log: log.delete_topic("orders"))
+    point, _ = site.run(last_point_with(site.bucket, "orders"))
+    assert point.end_offsets == (6,)

@@ -107,6 +107,7 @@ pause, the next snapshot waits at least this many times as long as the pause too
 """
 _RETRY_S: Final = 1.0
 _RETRY_S_MAX: Final = 30.0
+_CALLER_CHECK_S: Final = 0.25
 _RESPONSE_TIMEOUT_S: Final = 5.0
 _TRY_S: Final = 600.0
 _DEAD_AFTER_TIMEOUTS: Final = 3
@@ -180,6 +181,8 @@ class CutMaker:
         self._last_success: tuple[int, Cut | None] = 0, None
         """The last attempt that has created a cut, and that cut."""
         self._has_new_cut = asyncio.Event()
+        self._waiting_callers = 0
+        """The number of calls of :meth:`take_cut` that are in progress."""
         self._lost_tails: set[Tail] = set()
         """The damaged or missing files among the newest cut's tails, which are its archived log files."""
         self._tails_to_rewrite: set[Tail] = set()
@@ -192,11 +195,12 @@ class CutMaker:
         """Create archive cuts (cluster snapshots) periodically, until cancelled."""
         config = self._host.config
         interval_s, linger_s = config.archive_interval_ms / 1000, config.archive_linger_ms / 1000
-        pause_s = min_pause_s = _RETRY_S
+        pause_s = min_pause_s = retry_s = _RETRY_S
         while True:
             await self._sleep_between_cuts(pause_s, min_pause_s)
             if not self._is_responsible:
-                self._term, pause_s, min_pause_s = 0, _RETRY_S, _RETRY_S
+                self._term = 0
+                pause_s = min_pause_s = retry_s = _RETRY_S
                 self._silent_since, self._leaderless_since, self._unreadable_since = {}, {}, {}
                 await self._announce_takeover()
                 continue
@@ -204,7 +208,7 @@ class CutMaker:
             try:
                 async with asyncio.timeout(self._attempt_timeout_s):
                     await self._make_cut()
-                self._attempt_timeout_s, self.last_failure = _TRY_S, ""
+                self._attempt_timeout_s, self.last_failure, retry_s = _TRY_S, "", _RETRY_S
                 took_s = self._loop.time() - began_s
                 pause_s, min_pause_s = max(interval_s - took_s, 0.0), max(linger_s - took_s, 0.0)
             except (RaftlogError, TimeoutError) as error:
@@ -216,8 +220,9 @@ class CutMaker:
                     # Double the timeout, or a large upload might time out on every attempt.
                     self._attempt_timeout_s *= 2
                 is_costly = self._is_writing or isinstance(error, ArchiveUnavailable)
-                pause_s = min(2 * max(min_pause_s, _RETRY_S), _RETRY_S_MAX) if is_costly else _RETRY_S
-                min_pause_s = pause_s
+                retry_s = min(2 * retry_s, _RETRY_S_MAX) if is_costly else _RETRY_S
+                pause_s = min_pause_s = _RETRY_S
+                await self._back_off(retry_s - _RETRY_S)
             min_pause_s = max(min_pause_s, _RUN_TO_PAUSE_RATIO * self._held_s)
 
     @property
@@ -242,7 +247,8 @@ class CutMaker:
         Args:
             after: A value of :attr:`attempt`. The cut has everything that was acknowledged when it was read.
         """
-        with contextlib.suppress(TimeoutError):
+        self._waiting_callers += 1
+        try:
             async with asyncio.timeout(wait_s):
                 while self._last_success[0] <= after:
                     self._wanted_after = max(self._wanted_after, after)
@@ -250,7 +256,19 @@ class CutMaker:
                     self._has_new_cut.clear()
                     await self._has_new_cut.wait()
                 return self._last_success[1]
-        return None
+        except TimeoutError:
+            return None
+        finally:
+            self._waiting_callers -= 1
+
+    async def _back_off(self, seconds: float) -> None:
+        """Sleep after a failed attempt, but not while a caller of :meth:`take_cut` is waiting.
+
+        The caller would otherwise give up before the next attempt, although the archive may work again.
+        """
+        until_s = self._loop.time() + seconds
+        while not self._waiting_callers and self._loop.time() < until_s:  # noqa: ASYNC110
+            await asyncio.sleep(_CALLER_CHECK_S)
 
     async def _sleep_between_cuts(self, pause_s: float, min_pause_s: float) -> None:
         """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
