@@ -45,7 +45,9 @@ MAY_GROW: Final = (
         "ChunkCache._chunks", "A cache with a limit in bytes, which the year's small volumes do not fill."
     ),
     MayGrow(".idx bytes", "The number of retained segments varies, and each has 150 bytes.", limit=1000),
+    MayGrow(".snap bytes", "Four to six segments are retained, with up to 500 bytes each.", "requests", 3000),
     MayGrow("PartitionQueues._markers", "The newest 256 to 512 transaction markers.", limit=512),
+    MayGrow("PartitionQueues._markers", "This topic has two partitions, which add up.", "orders", 2 * 512),
     MayGrow(".seg bytes", "This topic has no retention, and each election adds an entry.", "*.late", 10_000),
     MayGrow(
         ".seg bytes",
