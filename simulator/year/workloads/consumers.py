@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from simulator.year.workloads.workload import Workload
 
 _TOPIC: Final = "events"
 _FOLLOWER: Final = "follower"
+_OUTAGE_PATIENCE_S: Final = 10.0
 
 
 @dataclass
@@ -62,8 +64,11 @@ class Consumers(Workload):
     def visit(self) -> None:
         for group in self._periodic:
             if group.last_day is None or self.site.day >= group.last_day + group.period_days:
-                values = self.site.run(group.name, self._read(group.name))
+                values = self.site.run(group.name, self._try_to_read(group.name))
                 self.site.kill(group.name)
+                if values is None:
+                    self.site.counts["runs postponed by the archive"] += 1
+                    continue
                 if sorted(values) != group.unread:
                     raise Violation(
                         f"wrong result: the {group.name} group read {len(values)} records, but "
@@ -71,6 +76,15 @@ class Consumers(Workload):
                     )
                 group.last_day, group.unread = self.site.day, []
                 self.site.counts[f"{group.name} runs"] += 1
+
+    async def _try_to_read(self, group: str) -> list[bytes] | None:
+        """Return None if the archive is down and the read waits, as it does for records on no disk."""
+        if not self.site.cluster.store.is_away:
+            return await self._read(group)
+        try:
+            return await asyncio.wait_for(self._read(group), _OUTAGE_PATIENCE_S)
+        except TimeoutError:
+            return None
 
     async def _read(self, group: str) -> list[bytes]:
         async with self.site.connect(group) as log, log.consumer(_TOPIC, group=group) as consumer:
