@@ -78,7 +78,7 @@ class Consumers(Workload):
                 self.site.counts[f"{group.name} runs"] += 1
 
     async def _try_to_read(self, group: str) -> list[bytes] | None:
-        """Return None if the archive is down and the read waits, as it does for records on no disk."""
+        """Read the new records, or return None if the read times out while the archive is down."""
         if not self.site.cluster.store.is_away:
             return await self._read(group)
         try:
