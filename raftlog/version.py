@@ -13,7 +13,9 @@ NOT_INSTALLED: Final = "0+source"
 @cache
 def software_version() -> str:
     """Return the version of the installed distribution, e.g. "1.0.0"."""
-    try:
-        return importlib.metadata.version("raftlog")
-    except importlib.metadata.PackageNotFoundError:
-        return NOT_INSTALLED
+    for distribution in importlib.metadata.distributions(name="raftlog"):
+        # Building release 1.3 or earlier leaves a folder raftlog.egg-info in the clone, which later builds do
+        # not update. A program that runs in the clone finds that folder first. It has no file METADATA.
+        if distribution.read_text("METADATA") is not None:
+            return distribution.version
+    return NOT_INSTALLED

@@ -133,4 +133,6 @@ class _FormerPaths(MetaPathFinder, Loader):
 
 def install_moved_module_finder() -> None:
     """Install the import hook that makes moved modules importable under their original paths."""
-    sys.meta_path.append(_FormerPaths())
+    # An installation may still have an earlier release's file at a former path, for example if one checkout
+    # was copied over another. The hook comes first, because Python would otherwise import that stale file.
+    sys.meta_path.insert(0, _FormerPaths())

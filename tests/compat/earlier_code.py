@@ -10,11 +10,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-_HIDE_WORKING_TREE = """
-import sys
-sys.meta_path[:] = [each for each in sys.meta_path if "__editable___raftlog" not in repr(each)]
-"""
-"""An editable install would supply the modules that an earlier release lacks, from the working tree."""
 
 
 def code_of(commit: str, folder: Path, *more: str) -> Path:
@@ -26,7 +21,6 @@ def code_of(commit: str, folder: Path, *more: str) -> Path:
         pytest.skip(f"this clone does not have commit {commit}")
     folder.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x", "-C", folder], input=packed.stdout, check=True)
-    (folder / "sitecustomize.py").write_text(_HIDE_WORKING_TREE)
     return folder
 
 

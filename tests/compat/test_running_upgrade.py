@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from earlier_code import ROOT, code_of
+from earlier_code import ROOT
+from installations import CURRENT, python_of
 from waiting import PATIENCE_S, until
 
 from raftlog import Log
@@ -50,11 +49,10 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @contextmanager
-def program(code: Path, *command: str) -> Iterator[subprocess.Popen[str]]:
-    """Run a program with the release in the folder ``code``, and kill it at the end of the block."""
+def program(release: str, *command: str) -> Iterator[subprocess.Popen[str]]:
+    """Run a program with an installed release, and kill it at the end of the block."""
     process = subprocess.Popen(
-        [sys.executable, *command],
-        env={**os.environ, "PYTHONPATH": str(code)},
+        [python_of(release), "-P", *command],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -69,7 +67,7 @@ def program(code: Path, *command: str) -> Iterator[subprocess.Popen[str]]:
 class Upgraded:
     """Brokers of any release, each in a process of its own."""
 
-    def __init__(self, data: Path, before: Path, broker: str = "tests/netns/netns_broker.py") -> None:
+    def __init__(self, data: Path, before: str, broker: str = "tests/netns/netns_broker.py") -> None:
         self.data = data
         self._broker = ROOT / broker
         self.ports = [free_port() for _ in range(BROKERS)]
@@ -80,12 +78,12 @@ class Upgraded:
         self.bootstrap = Bootstrap("upgraded", cluster_id, bytes.fromhex(secret), places)
         self._running: dict[int, tuple[subprocess.Popen[str], object]] = {}
 
-    def start(self, broker_id: int, code: Path, archive: str = "") -> None:
-        """Start or restart a broker with the release in the folder ``code``."""
+    def start(self, broker_id: int, release: str, archive: str = "") -> None:
+        """Start or restart a broker with an installed release."""
         self.stop(broker_id)
         command = [str(self._broker), str(self.data / f"broker-{broker_id}")]
         running = program(
-            code, *command, "127.0.0.1", str(self.ports[broker_id]), *([archive] if archive else [])
+            release, *command, "127.0.0.1", str(self.ports[broker_id]), *([archive] if archive else [])
         )
         self._running[broker_id] = running.__enter__(), running
 
@@ -113,13 +111,14 @@ def is_level(log: Log) -> bool:
 
 
 @pytest.fixture(scope="module", params=BEFORE.values(), ids=BEFORE)
-def before(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder with the code of the release to upgrade from."""
-    return code_of(request.param, tmp_path_factory.mktemp("before"))
+def before(request: pytest.FixtureRequest) -> str:
+    """The commit of the release to upgrade from."""
+    python_of(CURRENT)  # Otherwise pip would run in the middle of a test, while a broker is stopped.
+    return request.param
 
 
 @pytest.mark.slow
-def test_upgrade_loses_no_records_and_archives_them(before: Path, tmp_path: Path) -> None:
+def test_upgrade_loses_no_records_and_archives_them(before: str, tmp_path: Path) -> None:
     cluster, archive = Upgraded(tmp_path / "data", before), (tmp_path / "archive").as_uri()
     addresses = [f"127.0.0.1:{port}" for port in cluster.ports]
     try:
@@ -133,7 +132,7 @@ def test_upgrade_loses_no_records_and_archives_them(before: Path, tmp_path: Path
                 for url in ("", archive):
                     for broker_id in range(BROKERS):
                         until("all replicas have caught up", lambda: is_level(log))
-                        cluster.start(broker_id, ROOT, url)
+                        cluster.start(broker_id, CURRENT, url)
                     until("all replicas have caught up", lambda: is_level(log))
                     assert log.upgrade() == FEATURE_LEVEL_MAX
                 written, _ = writer.communicate(timeout=PATIENCE_S)
@@ -151,7 +150,7 @@ def test_upgrade_loses_no_records_and_archives_them(before: Path, tmp_path: Path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", RELEASES.values(), ids=RELEASES, indirect=True)
-def test_data_and_archive_of_each_release_can_be_reopened(before: Path, tmp_path: Path) -> None:
+def test_data_and_archive_of_each_release_can_be_reopened(before: str, tmp_path: Path) -> None:
     cluster, archive = Upgraded(tmp_path / "data", before), (tmp_path / "archive").as_uri()
     sent: list[bytes] = []
 
@@ -163,9 +162,9 @@ def test_data_and_archive_of_each_release_can_be_reopened(before: Path, tmp_path
 
     try:
         with Log(cluster.bootstrap) as log:
-            for code in (before, ROOT):
+            for release in (before, CURRENT):
                 for broker_id in range(BROKERS):
-                    cluster.start(broker_id, code, archive)
+                    cluster.start(broker_id, release, archive)
                 until("all brokers run", lambda: len(log.describe_cluster().brokers) == BROKERS)
                 log.create_topic("t", partitions=1, replication_factor=BROKERS, exist_ok=True)
                 until("all replicas have caught up", lambda: is_level(log))
@@ -187,7 +186,7 @@ def test_data_and_archive_of_each_release_can_be_reopened(before: Path, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", [RELEASES["1.2.0"]], indirect=True)
-def test_an_archive_with_many_volumes_survives_each_way_of_upgrading(before: Path, tmp_path: Path) -> None:
+def test_an_archive_with_many_volumes_survives_each_way_of_upgrading(before: str, tmp_path: Path) -> None:
     """The partition has enough volumes to need bundles, which the old release cannot read."""
     cluster = Upgraded(tmp_path / "data", before, "tests/compat/programs/small_volumes_broker.py")
     archive, sent = tmp_path / "archive", 0
@@ -220,17 +219,17 @@ def test_an_archive_with_many_volumes_survives_each_way_of_upgrading(before: Pat
             log.create_topic("t", partitions=1, replication_factor=BROKERS, config=settings)
             add_volumes(StorageConfig().volume_list_length + 100)
             until("the records are in volumes", lambda: count_files() >= sent - 50, every_s=1)
-            for code, is_stopped in (
-                (ROOT, True),
+            for release, is_stopped in (
+                (CURRENT, True),
                 (before, True),
-                (ROOT, False),
+                (CURRENT, False),
                 (before, False),
-                (ROOT, False),
+                (CURRENT, False),
             ):
                 for broker_id in range(BROKERS if is_stopped else 0):
                     cluster.stop(broker_id)
                 for broker_id in range(BROKERS):
-                    cluster.start(broker_id, code, archive.as_uri())
+                    cluster.start(broker_id, release, archive.as_uri())
                     if not is_stopped:
                         add_volumes(2)
                         until("all replicas have caught up", lambda: is_level(log))
@@ -252,9 +251,9 @@ def test_an_archive_with_many_volumes_survives_each_way_of_upgrading(before: Pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", [RELEASES["0.1.0"]], indirect=True)
-def test_program_for_an_earlier_release_runs_on_both_releases(before: Path) -> None:
-    for code in (before, ROOT):
-        with program(code, str(ROOT / "tests/compat/programs/for_0_1_0.py"), "--without-ray") as running:
+def test_program_for_an_earlier_release_runs_on_both_releases(before: str) -> None:
+    for release in (before, CURRENT):
+        with program(release, str(ROOT / "tests/compat/programs/for_0_1_0.py"), "--without-ray") as running:
             assert running.communicate()[0] == "all as in 0.1.0\n"
 
 

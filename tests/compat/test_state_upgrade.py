@@ -1,13 +1,11 @@
 """Hands pipelines with open windows, sessions and timers back and forth between release 1.1 and this code."""
 
-import os
 import pickle
 import random
 import subprocess
-import sys
 
 import pytest
-from earlier_code import ROOT, code_of
+from installations import CURRENT, python_of
 from waiting import PATIENCE_S, until
 
 from raftlog.errors import ConfigError
@@ -52,11 +50,10 @@ with raftlog.Log(pickle.load(sys.stdin.buffer)) as log:
 """
 
 
-def work(cluster, code, prefix, until="end"):
+def work(cluster, release, prefix, until="end"):
     return subprocess.run(
-        [sys.executable, "-P", "-c", WORKER, prefix, until],
+        [python_of(release), "-P", "-c", WORKER, prefix, until],
         input=pickle.dumps(cluster.bootstrap),
-        env={**os.environ, "PYTHONPATH": str(code)},
         capture_output=True,
         timeout=4 * PATIENCE_S,
         check=False,
@@ -76,30 +73,30 @@ def has_upgraded(log):
 
 
 @pytest.mark.slow
-def test_pipelines_continue_in_both_directions_until_the_upgrade(tmp_path, monkeypatch):
-    old, rng, seconds = code_of(RELEASE_1_1, tmp_path / "old"), random.Random(1), iter(range(20, 10**6))
+def test_pipelines_continue_in_both_directions_until_the_upgrade(monkeypatch):
+    old, rng, seconds = RELEASE_1_1, random.Random(1), iter(range(20, 10**6))
 
-    def continue_with(code, until="end"):
+    def continue_with(release, until="end"):
         with cluster.log.producer() as producer:
             for _ in range(77):
                 time = (next(seconds) - rng.randrange(15)) * 1000
                 producer.send("in", b"", key=b"%d" % rng.randrange(8), timestamp_ms=time)
-        done = work(cluster, code, "mixed-", until)
+        done = work(cluster, release, "mixed-", until)
         assert done.returncode == 0, done.stderr.decode()
 
     monkeypatch.setattr(MetadataState, "level_max", 8)
     with LocalCluster() as cluster:
         for topic in ("in", *(prefix + name for prefix in ("mixed-", "old-") for name in SINKS)):
             cluster.log.create_topic(topic, partitions=2)
-        for code in (old, ROOT, old):
-            continue_with(code)
+        for release in (old, CURRENT, old):
+            continue_with(release)
         monkeypatch.undo()
         cluster.kill_broker(0)
         cluster.restart_broker(0)
         until("the cluster is upgraded", lambda: has_upgraded(cluster.log))
-        continue_with(ROOT)
+        continue_with(CURRENT)
         assert b"has format version 2, but this release reads 1" in work(cluster, old, "mixed-").stderr
-        continue_with(ROOT, "drain")
+        continue_with(CURRENT, "drain")
         assert work(cluster, old, "old-", "drain").returncode == 0
         for name in SINKS:
             expected = results(cluster.log, f"old-{name}")

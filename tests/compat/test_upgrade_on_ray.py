@@ -15,18 +15,20 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from earlier_code import ROOT, code_of
+from earlier_code import ROOT
+from installations import CURRENT, Clone, Installation, python_of
 from ray_nodes import BIN, RayNodes
 from waiting import until
 
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
-from tools.release.checkout import changes
-from tools.release.earlier import LAST_RELEASE
+from tools.release.checkout import changes, version
+from tools.release.earlier import LAST_RELEASE, RELEASES
 
 pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore")]
 
 WORKERS = (1, 2, 3)
 DATA = ("--data-dir", "$RAFTLOG_DISK/data")
+VERSIONS = {commit: name for name, commit in RELEASES.items()} | {CURRENT: version()}
 COUNT_CLICKS = ROOT / "tests/compat/programs/count_clicks.py"
 
 
@@ -45,50 +47,53 @@ def poll(what: str, condition: Callable[[], object]) -> None:
 class Upgrade:
     """A Ray cluster with a fault-tolerant head, on which nodes and commands can run either release.
 
-    Each node imports raftlog through a link of its own. Replacing that link stands for ``pip install``.
+    Each node has a virtual environment of its own, into which pip installs from one clone.
     """
 
     def __init__(self, folder: Path, sessions: str) -> None:
-        self.old = str(code_of(LAST_RELEASE, folder / "old"))
-        self.new = str(ROOT)
+        self.old = LAST_RELEASE
+        self.new = CURRENT
         self.archive = (folder / "archive").as_uri()
         self.written: list[int] = []
         self._options = (*DATA, "--archive", self.archive, "--replace-after", "600")
         self._clicks: list[tuple[str, str, int]] = []
         self._folder = folder
         self._sessions = sessions
-        for node in (0, *WORKERS):
-            self._install(node, self.old)
+        self._clone = Clone(folder / "clone")
+        self._installed = {node: Installation(folder / f"installed-{node}") for node in (0, *WORKERS)}
+        for installation in self._installed.values():
+            installation.install(self._clone, self.old)
         environment = {
-            "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}",
-            "PYTHONPATH": str(self._link(0)),
+            "PATH": self._path_on(0),
             "RAY_gcs_storage": "rocksdb",
             "RAY_gcs_storage_path": str(folder / "gcs"),
             "RAY_gcs_rpc_server_reconnect_timeout_s": "600",
         }
-        self.nodes = RayNodes(folder, sessions, 1, cpus=0, dashboard=True, **environment)
+        programs = self._installed[0].programs
+        self.nodes = RayNodes(folder, sessions, 1, cpus=0, dashboard=True, programs=programs, **environment)
 
-    def _link(self, node: int) -> Path:
-        return self._folder / f"installed-{node}"
+    def _path_on(self, node: int) -> str:
+        return os.pathsep.join(map(str, (self._installed[node].programs, BIN, os.environ["PATH"])))
 
-    def _install(self, node: int, release: str) -> None:
-        self._link(node).unlink(missing_ok=True)
-        self._link(node).symlink_to(release)
+    def _on(self, node: int) -> RayNodes:
+        """Select a node's installation for the following commands, and return the nodes."""
+        self.nodes.programs = self._installed[node].programs
+        return self.nodes
 
     def _start_ray(self, node: int) -> None:
-        self.nodes.settings["PYTHONPATH"] = str(self._link(node))
+        self._on(node).settings["PATH"] = self._path_on(node)
         if node == 0:  # This file would make Ray think that a head is running.
             Path(self._sessions, "ray_current_cluster").unlink()
         self.nodes.start(node, f"--num-cpus={min(node, 1)}")
 
     def of(self, release: str) -> RayNodes:
         """Select the release for the following commands, and return the nodes."""
-        self.nodes.environment["PYTHONPATH"] = release
+        self.nodes.programs = python_of(release).parent
         return self.nodes
 
     def start_old_cluster(self) -> None:
         old = self.of(self.old)
-        assert old.run("python", "-c", "import raftlog; print(raftlog.__file__)").stdout.startswith(self.old)
+        assert VERSIONS[self.old] in old.raftlog("--version")
         for node in WORKERS:
             self._start_ray(node)
         assert old.raftlog("start", *self._options).count("alive") == len(WORKERS)
@@ -107,13 +112,10 @@ class Upgrade:
     def change_node(self, node: int, release: str) -> None:
         for command in commands_under("Node by node"):
             self._follow(command, (node,), release)
-        if node == 0 and release == self.old:
-            for command in commands_under(r"Back to [\d.]+"):
-                self._follow(command, (node,), release)
 
     def _follow(self, command: list[str], nodes: tuple[int, ...], release: str) -> None:
         """Run a command of the changelog on the first of these nodes, and check what its comment says."""
-        here = self.of(str(self._link(nodes[0])))
+        here = self._on(nodes[0])
         print(time.strftime("%X"), nodes, *command)
         match command:
             case ["raftlog", "status"]:
@@ -126,11 +128,12 @@ class Upgrade:
                 assert f"feature level {FEATURE_LEVEL_MAX}" in here.raftlog("upgrade")
             case ["raftlog", "shutdown"]:
                 here.raftlog("shutdown")
-            case ["raftlog", "deployments", action, "NAME"]:
-                here.raftlog("deployments", action, "live")
             case ["pip", "install", "--upgrade", "."]:
+                if release == self.old:
+                    for preparation in commands_under(r"Back to [\d.]+"):
+                        self._clone.run(*preparation)
                 for node in nodes:
-                    self._install(node, release)
+                    self._installed[node].install(self._clone, release)
             case ["ray", "stop"]:  # The real command would stop all nodes on this machine.
                 here.kill(*nodes)
                 if nodes != (0,):
@@ -176,7 +179,10 @@ class Upgrade:
         def has_caught_up() -> bool:
             return raftlog("consume", "live-by-page", "--format", "%k").count("page-") == len(self._clicks)
 
-        poll("the program has that release", lambda: raftlog("consume", "runs").splitlines()[-1] == release)
+        poll(
+            "the program has that release",
+            lambda: raftlog("consume", "runs").splitlines()[-1] == VERSIONS[release],
+        )
         poll("the program has processed all clicks", has_caught_up)
         poll("the deployment is running", is_running)
 

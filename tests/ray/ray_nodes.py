@@ -156,7 +156,11 @@ def ray_of_all() -> contextlib.AbstractContextManager[object]:
 
 
 def start_node(
-    arguments: Sequence[str], output: Path, environment: Mapping[str, str], wrapper: Sequence[str] = ()
+    arguments: Sequence[str],
+    output: Path,
+    environment: Mapping[str, str],
+    wrapper: Sequence[str] = (),
+    programs: Path = BIN,
 ) -> tuple[subprocess.Popen[bytes], dict[str, int]]:
     """Run ``ray start`` on the loopback interface, and wait until the node is running.
 
@@ -165,6 +169,7 @@ def start_node(
         output: The file that receives the command's output.
         environment: The environment of the node's processes.
         wrapper: A command prefix, for example to run ``ray`` in a container.
+        programs: The folder with the node's ``python``.
 
     Returns:
         The process, which has its own session, and the agents' ports by name.
@@ -180,7 +185,14 @@ def start_node(
         options = [*(f"--{name}={port}" for name, port in ports.items()), "--block", "--disable-usage-stats"]
         with output.open("wb") as said:
             node = subprocess.Popen(
-                [*wrapper, sys.executable, "-c", _RAY_WITH_WORKERS, *arguments, *options],
+                [
+                    *wrapper,
+                    programs / Path(sys.executable).name,
+                    "-c",
+                    _RAY_WITH_WORKERS,
+                    *arguments,
+                    *options,
+                ],
                 stdout=said,
                 stderr=said,
                 env={**environment, **LOOPBACK},
@@ -218,6 +230,7 @@ class RayNodes:
         count: The number of nodes.
         cpus: The number of CPUs per node.
         dashboard: Whether the head runs Ray's dashboard, which deployments need.
+        programs: The folder with ``python`` and ``raftlog``. Tests may change this attribute.
         environment: Additional environment variables for the nodes' processes.
     """
 
@@ -229,6 +242,7 @@ class RayNodes:
         cpus: int = 1,
         *,
         dashboard: bool = False,
+        programs: Path = BIN,
         **environment: str,
     ) -> None:
         assert " " not in sys.executable, "`ray start` fails if the path of Python contains a space"
@@ -239,6 +253,7 @@ class RayNodes:
         # Apply LOOPBACK to this process, which has already imported Ray.
         ray_constants.ENABLE_RAY_CLUSTER = False
         self.environment = {**os.environ, **self.settings, "RAY_ADDRESS": self.address}
+        self.programs = programs
         self._cpus = cpus
         self._disks = disks
         self._nodes: dict[int, subprocess.Popen[bytes]] = {}
@@ -283,12 +298,13 @@ class RayNodes:
                 **({} if number else keep_to_itself(self._disks / "home")),
                 "RAFTLOG_DISK": str(self._disks / f"disk-{number}"),
             },
+            programs=self.programs,
         )
         self.metrics_ports[number] = ports["metrics-export-port"]
 
     def run(self, *command: str, input: str | None = None) -> subprocess.CompletedProcess[str]:
         """Run a ``ray`` or ``raftlog`` command against this cluster, as a user would."""
-        program = [str(BIN / command[0]), *command[1:]]
+        program = [str(self.programs / command[0]), *command[1:]]
         return subprocess.run(program, capture_output=True, text=True, env=self.environment, input=input)
 
     def raftlog(self, *arguments: str, input: str | None = None) -> str:

@@ -4,6 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-RELEASES: Final = {"0.1.0": "a711ed59", "1.0.0": "e9b9f508", "1.1.0": "96d80f66", "1.2.0": "f24dd41e"}
+RELEASES: Final = {
+    "0.1.0": "a711ed59",
+    "1.0.0": "e9b9f508",
+    "1.1.0": "96d80f66",
+    "1.2.0": "f24dd41e",
+    "1.3.0": "e0477aed",
+}
 """Maps each released version to its commit or tag, oldest first."""
 LAST_RELEASE: Final = list(RELEASES.values())[-1]

@@ -13,7 +13,7 @@ from typing import Final
 from tools.release.checkout import DIST, UV, ReleaseError, export, run, version
 from tools.release.description import rewrite_links
 
-_NOT_SHIPPED: Final = {".gitignore", "actors"}
+_NOT_SHIPPED: Final = {"actors"}
 """Tracked files that are not included in the sdist. ``actors`` is a symbolic link."""
 
 
@@ -74,10 +74,12 @@ def _check_files(wheel: Path, sdist: Path) -> None:
     with tarfile.open(sdist) as archive:
         lacking = committed - {name.partition("/")[2] for name in archive.getnames()}
     if lacking:
-        raise ReleaseError(f"the sdist is missing {', '.join(sorted(lacking))}: see MANIFEST.in")
+        raise ReleaseError(
+            f"the sdist is missing {', '.join(sorted(lacking))}: see tool.hatch in pyproject.toml"
+        )
     with zipfile.ZipFile(wheel) as packed:
         lacking = {name for name in committed if name.startswith("raftlog/")} - set(packed.namelist())
     if lacking:
         raise ReleaseError(
-            f"the wheel is missing {', '.join(sorted(lacking))}: see package-data in pyproject.toml"
+            f"the wheel is missing {', '.join(sorted(lacking))}: see tool.hatch in pyproject.toml"
         )

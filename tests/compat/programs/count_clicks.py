@@ -2,12 +2,11 @@
 
 This program is written for release 1.2.0. ``count_clicks.py NAME UNTIL`` sends the clicks that stdin lists,
 and processes all clicks. Without UNTIL, the program keeps running as a deployment, and notes in the topic
-``runs`` which code it has imported.
+``runs`` which version it has imported.
 """
 
 import json
 import sys
-from pathlib import Path
 
 import raftlog
 
@@ -19,7 +18,7 @@ for topic in ("clicks", f"{name}-users", f"{name}-by-page", f"{name}-pages"):
 
 with log.producer() as producer:
     if until is None:
-        producer.send("runs", bytes(Path(raftlog.__file__).resolve().parents[1]))
+        producer.send("runs", raftlog.__version__.encode())
     else:
         for user, page, second in json.load(sys.stdin):
             producer.send("clicks", page.encode(), key=user.encode(), timestamp_ms=second * 1000)
