@@ -53,7 +53,7 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
-from raftlog.net.rpc import FormerDataRow
+from raftlog.net.rpc import FormerDataRow, RemovedFolderRow
 from raftlog.telemetry.logs import log_event
 from raftlog.version import software_version
 
@@ -276,6 +276,7 @@ class RayBrokerProcesses:
         predecessor: The id of the old cluster that this one has replaced at the user's request, or empty. If
             a node comes back with broker folders of the old cluster, they are renamed out of the way.
         former_data: The records that earlier clusters have left on the nodes, for the health check.
+        removed_folders: The folders that removed brokers have left on the nodes, for the health check.
     """
 
     def __init__(self, spec: ClusterSpec, wake: Callable[[], None]) -> None:
@@ -296,6 +297,7 @@ class RayBrokerProcesses:
         """Maps a node id to the reason why no broker may join on that node."""
         self.predecessor = ""
         self.former_data: list[FormerDataRow] = []
+        self.removed_folders: list[RemovedFolderRow] = []
         self._foreign_node_ids: set[str] = set()
         """The nodes that are unusable because they hold data of another cluster."""
         self.gone: set[int] = set()
@@ -376,6 +378,7 @@ class RayBrokerProcesses:
             | dict.fromkeys(self.excluded_node_ids, "the node does not match the cluster's label selector")
             | self._unusable_reasons,
             tuple(self.former_data),
+            tuple(self.removed_folders),
         )
 
     async def list_nodes(self) -> dict[str, RayNode]:

@@ -19,6 +19,7 @@ import asyncio
 import logging
 import os
 import warnings
+from collections.abc import Collection
 from typing import Final
 
 import msgspec
@@ -441,7 +442,7 @@ class ClusterHost:
         self._nodes_task = asyncio.get_running_loop().create_task(self._broker_nodes.run())
         self._nodes_task.add_done_callback(_exit_on_bug)
         if not processes.spec.ephemeral:
-            former_data = FormerData(processes, self._observed_archive_url)
+            former_data = FormerData(processes, self._observed_archive_url, self._removed_broker_ids)
             self._former_data_task = asyncio.get_running_loop().create_task(former_data.run())
             self._former_data_task.add_done_callback(_log_bug)
         if running:
@@ -450,6 +451,10 @@ class ClusterHost:
     def _observed_archive_url(self) -> str | None:
         view = None if self._controller is None else self._controller.view
         return None if view is None else view.image.archive
+
+    def _removed_broker_ids(self) -> Collection[int]:
+        view = None if self._controller is None else self._controller.view
+        return () if view is None else view.image.removed.keys()
 
     def _allows_empty_disks(self) -> bool:
         """Return whether this attempt may create a cluster, or restore one from the archive."""

@@ -5,6 +5,9 @@ cluster that was created with ``new`` lacks everything. If the earlier cluster's
 back, those records can be saved, so the health check reports them until the folders are moved away.
 
 The same holds for the disks that ``raftlog recover`` has given up. They have the running cluster's own id.
+
+The same scan finds the folders of brokers that were replaced or drained. The cluster has their records, but
+nothing ever deletes these folders, so the health check reports them too.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from raftlog.archive.successor_offsets import read_successor_offsets, was_taken_
 from raftlog.broker.bootstrap.loss_assessment import describe_replica
 from raftlog.broker.bootstrap.recovery_notes import NOTES_PATH, RecoveryNote, parse_notes
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import FormerDataRow
+from raftlog.net.rpc import FormerDataRow, RemovedFolderRow
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
 from raftlog.storage.offline import read_offline
 from raftlog.storage.real_disk import RealDisk
@@ -62,17 +65,24 @@ class Findings(NamedTuple):
 
     folders: list[FormerFolder]
     notes: list[RecoveryNote]
+    removed: list[RemovedFolderRow]
+    """The folders of this cluster's removed brokers. The paths do not name the node yet."""
 
 
 def find_folders(
-    data_dir: str, name: str, cluster_id: str, known: Iterable[FormerFolder], given_up: Collection[int]
+    data_dir: str,
+    name: str,
+    cluster_id: str,
+    known: Iterable[FormerFolder],
+    given_up: Collection[int],
+    removed: Collection[int],
 ) -> Findings:
-    """Find this node's folders of earlier clusters, and of the brokers that a recovery has given up.
+    """Find this node's folders of earlier clusters, and of the brokers that were given up or removed.
 
     The folders in ``known`` are not read again.
     """
     complete = {(each.path, each.cluster_id): each for each in known if each.ends or not each.error}
-    found = Findings([], [])
+    found = Findings([], [], [])
     for path in sorted(resolve_data_dir(data_dir).glob("broker-*")):
         if not _FOLDER_NAME.fullmatch(path.name):
             continue
@@ -90,7 +100,14 @@ def find_folders(
             found.folders.append(folder._replace(broker_id=identity.broker_id))
         if identity.cluster_id == cluster_id and (path / NOTES_PATH).exists():
             found.notes.extend(parse_notes((path / NOTES_PATH).read_bytes()))
+        if identity.cluster_id == cluster_id and identity.broker_id in removed:
+            found.removed.append(RemovedFolderRow(identity.broker_id, str(path), _disk_usage(path)))
     return found
+
+
+def _disk_usage(folder: Path) -> int:
+    """Return the bytes that a folder's files take on the disk, as ``du`` counts them."""
+    return sum(each.lstat().st_blocks * 512 for each in folder.rglob("*"))
 
 
 async def _read_folder(path: Path, cluster_id: str) -> FormerFolder:
@@ -156,17 +173,28 @@ def compare_with_recoveries(
 
 
 class FormerData:
-    """Keeps ``processes.former_data`` up to date.
+    """Keeps ``processes.former_data`` and ``processes.removed_folders`` up to date.
 
     Args:
         processes: The running cluster's broker processes.
         archive_url: Returns the URL of the cluster's archive, "" if it has none, or None if that is not known
             yet.
+        removed_ids: Returns the ids of the brokers that have been removed from the cluster.
     """
 
-    def __init__(self, processes: RayBrokerProcesses, archive_url: Callable[[], str | None]) -> None:
+    def __init__(
+        self,
+        processes: RayBrokerProcesses,
+        archive_url: Callable[[], str | None],
+        removed_ids: Callable[[], Collection[int]],
+    ) -> None:
         self._processes = processes
         self._archive_url = archive_url
+        self._removed_ids = removed_ids
+        self._removed_count = 0
+        """How many brokers had been removed at the last update."""
+        self._removed_folders: dict[str, list[RemovedFolderRow]] = {}
+        """The folders of removed brokers on each node, by node id."""
         self._folders: dict[str, list[FormerFolder]] = {}
         """The folders on each node, by node id."""
         self._due: dict[str, float] = {}
@@ -191,11 +219,15 @@ class FormerData:
         """Check the nodes that are due."""
         url, hosts = self._archive_url(), self._processes.probed_hosts()
         clock = asyncio.get_running_loop().time
+        if (removed_count := len(self._removed_ids())) != self._removed_count:
+            # A node may return, and be checked, shortly before its broker is removed.
+            self._removed_count, self._due = removed_count, dict.fromkeys(self._due, 0.0)
         due = [node_id for node_id in hosts if self._due.get(node_id, 0.0) <= clock()]
         if url is None or not (due or self._due.keys() - hosts.keys()):
             return
         self._due = {node_id: self._due.get(node_id, 0.0) for node_id in hosts}
         self._folders = {node_id: self._folders.get(node_id, []) for node_id in hosts}
+        self._removed_folders = {node_id: self._removed_folders.get(node_id, []) for node_id in hosts}
         given_up = len(self._notes)
         succeeded = await asyncio.gather(*map(self._check_node, due))
         by_cluster: dict[str, list[tuple[str, FormerFolder]]] = {}
@@ -211,10 +243,25 @@ class FormerData:
         failed = {node_id for node_id, has_succeeded in zip(due, succeeded, strict=True) if not has_succeeded}
         for node_id, folders in self._folders.items():
             is_watched = node_id in failed or any(each.cluster_id in reported for each in folders)
+            is_watched = is_watched or bool(self._removed_folders[node_id])
             if node_id in due or (is_watched and self._due[node_id] == math.inf):
                 self._due[node_id] = clock() + RECHECK_S if is_watched else math.inf
         if len(self._notes) > given_up:  # Any node may have the disks that a new note names.
             self._due.clear()
+        else:
+            self._report_removed_folders(hosts)
+
+    def _report_removed_folders(self, hosts: Mapping[str, str]) -> None:
+        # A broker that a recovery has given up counts as removed too. If its folder has records that the
+        # cluster lacks, the health check must not advise deleting it.
+        needed = {folder for row in self._processes.former_data for folder in row.folders}
+        rows = {  # Nodes that share a file system find the same folders.
+            place: RemovedFolderRow(row.broker_id, place, row.size_bytes)
+            for node_id, found in self._removed_folders.items()
+            for row in found
+            if (place := f"{hosts[node_id]}:{row.folder}") not in needed
+        }
+        self._processes.removed_folders = [rows[place] for place in sorted(rows)]
 
     async def _check_node(self, node_id: str) -> bool:
         """Update the list of a node's folders, and return whether that has succeeded."""
@@ -222,13 +269,14 @@ class FormerData:
         assert plan is not None, "the cluster must have started"
         try:
             async with self._slots:
-                self._folders[node_id], notes = await _find_on_node(
+                self._folders[node_id], notes, self._removed_folders[node_id] = await _find_on_node(
                     node_id,
                     spec.data_dir,
                     spec.name,
                     plan.cluster_id,
                     self._folders[node_id],
                     set(self._notes),
+                    set(self._removed_ids()),
                 )
         except (RayError, OSError) as error:  # A timeout is an OSError too.
             logger.warning("cannot look for data of earlier clusters on node %s: %r", node_id, error)
@@ -250,12 +298,18 @@ class FormerData:
 
 
 async def _find_on_node(
-    node_id: str, data_dir: str, name: str, cluster_id: str, known: list[FormerFolder], given_up: set[int]
+    node_id: str,
+    data_dir: str,
+    name: str,
+    cluster_id: str,
+    known: list[FormerFolder],
+    given_up: set[int],
+    removed: set[int],
 ) -> Findings:
     if node_id == ray.get_runtime_context().get_node_id():  # A task would need a new process.
-        return await asyncio.to_thread(find_folders, data_dir, name, cluster_id, known, given_up)
+        return await asyncio.to_thread(find_folders, data_dir, name, cluster_id, known, given_up, removed)
     task = _find_folders_task.options(**probe_options(node_id)).remote(
-        data_dir, name, cluster_id, known, given_up
+        data_dir, name, cluster_id, known, given_up, removed
     )
     found: Findings = await asyncio.wait_for(task, FIRST_CALL_TIMEOUT_S)
     return found

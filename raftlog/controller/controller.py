@@ -39,7 +39,7 @@ from raftlog.controller.reconcile import (
 )
 from raftlog.controller.sampling import ClusterView, log_changes
 from raftlog.errors import RaftlogError, StaleController
-from raftlog.net.rpc import FormerDataRow, MetadataCommandRequest
+from raftlog.net.rpc import FormerDataRow, MetadataCommandRequest, RemovedFolderRow
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (
     AlterPartition,
@@ -84,6 +84,8 @@ class ObservedProcesses:
     """The reason why a node cannot run a broker, by node id, for live nodes that are not in ``nodes``."""
     former_data: tuple[FormerDataRow, ...] = ()
     """The records that earlier clusters have left on the nodes, and that this cluster lacks."""
+    removed_folders: tuple[RemovedFolderRow, ...] = ()
+    """The folders that removed brokers have left on the nodes."""
 
 
 class BrokerProcesses(Protocol):
@@ -185,6 +187,7 @@ class Controller:
             # observe again, to see the brokers that were just started
             processes = await self._processes.observe()
         self._observer.former_data = list(processes.former_data)
+        self._observer.removed_folders = list(processes.removed_folders)
         image, observed = await self._observe(self._observer, processes)
         self._away_since_ms = observed.away_since_ms
         self._restarting_since_ms = {each: self._restarting_since_ms[each] for each in observed.restarting}

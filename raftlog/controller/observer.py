@@ -12,7 +12,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.controller.sizing import Load
 from raftlog.controller.work_tracker import WorkTracker
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import FormerDataRow, MetadataRequest
+from raftlog.net.rpc import FormerDataRow, MetadataRequest, RemovedFolderRow
 from raftlog.net.rpc_cluster import ImageRequest, ImageResponse, ReportRequest, ReportResponse
 from raftlog.raft.types import Entry
 from raftlog.state.metadata import MetadataState
@@ -84,6 +84,8 @@ class Observer:
         self._nodes_without_brokers: dict[str, list[str]] = {}
         self.former_data: list[FormerDataRow] = []
         """What earlier clusters have left on the nodes. The polls pass it to the brokers, for clients."""
+        self.removed_folders: list[RemovedFolderRow] = []
+        """The folders of removed brokers, which the polls pass on in the same way."""
 
     def set_no_broker_reasons(self, reasons: Mapping[str, str]) -> None:
         """Set the reasons why nodes have no broker. The next polls send them to the brokers, which report
@@ -178,7 +180,10 @@ class Observer:
 
     async def _report(self, broker_id: int) -> ReportResponse | None:
         request = ReportRequest(
-            self._digests.get(broker_id, b""), self._nodes_without_brokers, self.former_data
+            self._digests.get(broker_id, b""),
+            self._nodes_without_brokers,
+            self.former_data,
+            self.removed_folders,
         )
         is_reachable = broker_id in self._heard_broker_ids or broker_id in self._digests
         try:

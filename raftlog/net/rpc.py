@@ -586,6 +586,14 @@ class FormerDataRow(Struct, frozen=True):
     doubt: str = ""
 
 
+class RemovedFolderRow(Struct, frozen=True):
+    """The folder that a removed broker has left on its node. See ``RemovedFolderDescription``."""
+
+    broker_id: int
+    folder: str
+    size_bytes: int
+
+
 class BrokerStatusResponse(Struct, frozen=True):
     broker: BrokerRow
     replicas: list[ReplicaRow]
@@ -666,6 +674,8 @@ class BrokerStatusResponse(Struct, frozen=True):
     """This broker's share of the bytes in the archive that only restore points still need."""
     archive_oldest_time_ms: int = 0
     """The time of the oldest restore point. Only the leader of the metadata reports it."""
+    removed_folders: list[RemovedFolderRow] = []
+    """The folders of removed brokers, as the controller last reported them."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.net.rpc import BrokerRow, FormerDataRow, Request, Struct
+from raftlog.net.rpc import BrokerRow, FormerDataRow, RemovedFolderRow, Request, Struct
 
 
 class ImageResponse(Struct, frozen=True):
@@ -170,6 +170,8 @@ class ReportRequest(Request[ReportResponse], frozen=True):
     """
     former_data: list[FormerDataRow] = msgspec.field(default_factory=list)
     """What earlier clusters have left on the nodes. The broker passes this on too."""
+    removed_folders: list[RemovedFolderRow] = msgspec.field(default_factory=list)
+    """The folders that removed brokers have left on the nodes. The broker passes these on too."""
 
     api = 24
     response = ReportResponse

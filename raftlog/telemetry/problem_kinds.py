@@ -44,6 +44,7 @@ PROBLEM_KINDS: Final = {
     "client_certificate": ProblemKind("A Kafka client's certificate has expired, or expires soon."),
     "archive": ProblemKind("The archive is behind, loses objects, cannot be written or was taken over."),
     "former_data": ProblemKind("The disks of an earlier cluster have records that this cluster lacks."),
+    "removed_folder": ProblemKind("A removed broker's folder is still on its disk, and is never cleaned up."),
     "restore": ProblemKind("A topic is incomplete, because its restore is running or was interrupted."),
     "volumes": ProblemKind("A partition is approaching the limit on its archived volumes."),
     "transaction": ProblemKind("A transaction is still open long after its timeout, and blocks consumers."),

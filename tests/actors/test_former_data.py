@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import os
 import shutil
 from types import SimpleNamespace
 
@@ -18,6 +19,7 @@ from raftlog.archive.open_bucket import open_bucket
 from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.cli.main import app
 from raftlog.client.admin.health import check, judge
+from raftlog.net.rpc import RemovedFolderRow
 from raftlog.testing import LocalCluster, local_cluster
 from tests.actors.old_disks import leave_old_disks
 from tests.ray.waiting import until
@@ -38,19 +40,21 @@ def checked_nodes(monkeypatch):
     return checked
 
 
-def watch(data_dir, url, cluster_id="new"):
+def watch(data_dir, url, cluster_id="new", removed=()):
     """Return a function that checks the nodes of a cluster, and returns what is reported."""
     processes = SimpleNamespace(
         spec=SimpleNamespace(name="local", data_dir=str(data_dir)),
         plan=SimpleNamespace(cluster_id=cluster_id),
+        removed_folders=[],
         probed_hosts=lambda: {"n": "192.0.2.1"},
     )
-    watcher = FormerData(processes, lambda: url)
+    watcher = FormerData(processes, lambda: url, lambda: removed)
 
     def update():
         asyncio.run(watcher.update())
         return processes.former_data
 
+    update.processes = processes
     return update
 
 
@@ -121,10 +125,12 @@ def test_disks_that_return_after_a_forced_recovery_are_reported_if_they_have_mor
         result = CliRunner().invoke(app, [*command, str(data)])
         assert result.exit_code == 0, result.output
     folder = (old / "broker-1").rename(data / "broker-1")
-    update = watch(data, "", cluster_id)
+    update = watch(data, "", cluster_id, removed={1, 2})
     update()  # The first check finds the recovery's note.
+    assert update.processes.removed_folders == []
     expected = [([f"192.0.2.1:{folder}"], [("numbers", 0, 3, 5)])] if missed else []
     assert [(each.folders, each.ranges) for each in update()] == expected
+    assert len(update.processes.removed_folders) == (0 if missed else 1), "needed records must not be deleted"
     shutil.rmtree(folder)
     assert update() == []
 
@@ -154,3 +160,37 @@ def test_the_finding_travels_from_the_controller_to_the_health_check(monkeypatch
     assert "earlier cluster" in with_idle_node.summary
     assert (problem.kind, problem.severity) == ("former_data", "attention")
     assert "(orders[0] from offset 100), in host:/data/broker-1" in problem.what
+
+
+def test_a_removed_brokers_folder_is_reported_with_its_size_until_it_is_deleted(tmp_path, checked_nodes):
+    with LocalCluster(1, data_dir=tmp_path) as cluster:
+        cluster_id, removed = cluster.bootstrap.cluster_id, set()
+    update = watch(tmp_path, "", cluster_id, removed)
+    assert update() == update.processes.removed_folders == []
+    (tmp_path / "broker-0" / "more").write_bytes(os.urandom(1 << 20))
+    removed.add(0)
+    assert update() == []
+    (row,) = update.processes.removed_folders
+    assert (row.broker_id, row.folder) == (0, f"192.0.2.1:{tmp_path}/broker-0")
+    assert row.size_bytes > 1 << 20
+    shutil.rmtree(tmp_path / "broker-0")
+    assert update() == update() == update.processes.removed_folders == []
+    assert len(checked_nodes) == 3, "a node without a finding must be left idle"
+
+
+def test_health_says_whether_a_removed_brokers_folder_is_safe_to_delete(monkeypatch):
+    row = RemovedFolderRow(3, "host:/data/broker-3", 5 << 30)
+    observe = local_cluster._LocalProcesses.observe
+
+    async def observe_with_finding(processes):
+        return dataclasses.replace(await observe(processes), removed_folders=(row,))
+
+    monkeypatch.setattr(local_cluster._LocalProcesses, "observe", observe_with_finding)
+    with LocalCluster(1) as cluster:
+        cluster.log.create_topic("orders", partitions=1)
+        until("the folder may go", lambda: "it is safe to delete this folder" in check(cluster.log).summary)
+        described, topic = cluster.log.describe_cluster(), cluster.log.describe_topic("orders")
+    leaderless = msgspec.structs.replace(topic.partitions[0], leader=None)
+    problem = judge(described, [msgspec.structs.replace(topic, partitions=[leaderless])]).problems[-1]
+    assert "host:/data/broker-3 (5" in problem.what
+    assert problem.do.startswith("keep this folder until")

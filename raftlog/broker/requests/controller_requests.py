@@ -17,7 +17,7 @@ from raftlog.broker.hosting.host import CutMakerHost
 from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.errors import RaftlogError
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import BrokerRow, FormerDataRow
+from raftlog.net.rpc import BrokerRow, FormerDataRow, RemovedFolderRow
 from raftlog.net.rpc_cluster import (
     ImageRequest,
     ImageResponse,
@@ -69,6 +69,8 @@ class ControllerRequests:
         """
         self.former_data: list[FormerDataRow] = []
         """What earlier clusters have left on the nodes, as the controller last reported it."""
+        self.removed_folders: list[RemovedFolderRow] = []
+        """The folders of removed brokers, as the controller last reported them."""
         self._free_bytes: int | None = None
         self._disk_measurement_task: asyncio.Task[None] | None = None
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
@@ -107,6 +109,7 @@ class ControllerRequests:
     def _get_report(self, request: ReportRequest, payload: memoryview, reply: Reply) -> None:
         self.nodes_without_brokers = request.nodes_without_brokers
         self.former_data = request.former_data
+        self.removed_folders = request.removed_folders
         self._last_poll_at = asyncio.get_running_loop().time()
         broker = self._broker
         if self._disk_measurement_task is None or self._disk_measurement_task.done():

@@ -651,6 +651,7 @@ class RequestDispatcher:
                 ),
                 losses=self._losses.listing(),
                 former_data=self._controller.former_data,
+                removed_folders=self._controller.removed_folders,
                 client_certificates=self._broker.client_certificates.in_use(self._broker.now_ms()),
             )
         )

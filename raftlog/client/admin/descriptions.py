@@ -15,7 +15,7 @@ import msgspec
 from raftlog.client.admin.client_certificates import ClientCertificateDescription
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.event_time import EventTimeDescription
-from raftlog.client.admin.former_data import FormerDataDescription
+from raftlog.client.admin.former_data import FormerDataDescription, RemovedFolderDescription
 from raftlog.client.admin.losses import LossDescription
 from raftlog.client.admin.replicas import ReplicaDescription, describe_replicas
 from raftlog.client.cluster.leaderless import METADATA
@@ -428,6 +428,8 @@ class ClusterDescription(Description, frozen=True):
     """The certificates with which Kafka clients are logging in, starting with the one that expires first."""
     former_data: list[FormerDataDescription] = []
     """The records that this cluster lacks, but that the disks of an earlier cluster still have."""
+    removed_folders: list[RemovedFolderDescription] = []
+    """The folders that replaced or drained brokers have left on the nodes."""
 
     _first_fields = 5
 

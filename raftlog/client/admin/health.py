@@ -28,7 +28,7 @@ from raftlog.client.admin.descriptions import (
 )
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.event_time import has_many_late_records
-from raftlog.client.admin.former_data import former_data_problems
+from raftlog.client.admin.former_data import former_data_problems, removed_folder_problem
 from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.incomplete_topics import incomplete_topics
@@ -200,6 +200,7 @@ def judge(
         *(Problem("queue", "attention", *each) for each in unprotected_queues(queues, topics)),
         *(Problem("partitioner", "attention", *each) for each in mixed_partitioners(cluster)),
         *_dead_letters(dead_letters, queues, cluster.name),
+        *_removed_folders(cluster, all_topics),
         # A small cluster has this problem for good, so it must not displace any other from the summary.
         *_single_node_risks(cluster, all_topics),
     ]
@@ -614,6 +615,9 @@ def _lost_broker_problems(cluster: ClusterDescription) -> Iterator[Problem]:
             f"check that Ray is running on {_nodes_phrase(lost)}; a permanently lost broker is replaced "
             "automatically"
         )
+        # During an upgrade, Ray may be running there, while the node's release keeps the broker from
+        # starting.
+        do = next((each for each in cluster.nodes_without_brokers if "same raftlog version" in each), do)
         yield Problem("lost", "attention", _unresponsive_phrase(lost), do)
 
 
@@ -648,6 +652,15 @@ def _drains(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> 
             f"{_brokers(sorted(stuck))} cannot be drained, because no other broker can take the replicas",
             f"add a node, or cancel the drain with {undo}; do nothing if the node is only restarting",
         )
+
+
+def _removed_folders(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> Iterator[Problem]:
+    if not cluster.removed_folders:
+        return
+    partitions = [cluster.metadata, *(each for topic in topics for each in topic.partitions)]
+    is_whole = all(each is not None and each.leader is not None and not each.lagging for each in partitions)
+    is_whole = is_whole and not any(_missing_record_problems(topics, cluster.name))
+    yield Problem("removed_folder", "attention", *removed_folder_problem(cluster.removed_folders, is_whole))
 
 
 def _single_node_risks(cluster: ClusterDescription, topics: Sequence[TopicDescription]) -> Iterator[Problem]:

@@ -25,7 +25,7 @@ from raftlog.client.admin.descriptions import (
     describe_topics,
     nodes_without_brokers,
 )
-from raftlog.client.admin.former_data import describe_former_data
+from raftlog.client.admin.former_data import describe_former_data, describe_removed_folders
 from raftlog.client.admin.losses import describe_losses, parse_loss_ids
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.admin.partition_hazards import find_hazard
@@ -522,6 +522,7 @@ class TopicMethods(ClusterMethods):
             describe_losses(statuses, None if metadata is None else metadata.leader),
             describe_client_certificates(statuses),
             describe_former_data(statuses),
+            describe_removed_folders(statuses),
         )
         return cluster, describe_topics([row for row in rows if not row.internal], statuses)
 
