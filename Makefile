@@ -4,6 +4,7 @@
 # SEEDS:  how many seeds `make simulate` runs.
 # SEED, MINUTES: the seed and the duration of `make world`. MINUTES also applies to `make soak`, and SEED to `make year`.
 # KUBERNETES: `make test-all KUBERNETES=no` leaves out `make kubernetes`, which needs root.
+# MACHINES: `make test-all MACHINES=no` leaves out `make machines`, which needs root.
 # INPUTS: how many additional inputs `make fuzz` gives each parser.
 # RAY:    `make test RAY=no` leaves out the tests that start a real Ray cluster.
 # JARS:   a folder with Jepsen's jars, where Maven does not reach Clojars. `make test-all JEPSEN=no` leaves Jepsen out.
@@ -19,6 +20,7 @@ PYTHON ?= $(shell command -v python3.11 || command -v python3)
 RAY    ?= yes
 JEPSEN ?= yes
 KUBERNETES ?= yes
+MACHINES ?= yes
 SEEDS  ?= 500
 SEED   ?= 1
 MINUTES ?= 15
@@ -47,7 +49,7 @@ PYTEST := $(BIN)/python -m pytest -q
 STATIC := types core lint imports deps docs
 IN_PARTS := -p tools.all_tests.pytest_parts --part=$(PART) --sample=$(SAMPLE)
 ALL_TESTS := $(BIN)/python -m tools.all_tests --ray $(RAY) --jepsen $(JEPSEN) --keep $(KEEP) --only "$(ONLY)" \
-  --seeds $(SEEDS) --seed $(SEED) --minutes $(MINUTES) --inputs $(INPUTS) --kubernetes $(KUBERNETES)
+  --seeds $(SEEDS) --seed $(SEED) --minutes $(MINUTES) --inputs $(INPUTS) --kubernetes $(KUBERNETES) --machines $(MACHINES)
 RUN_JEPSEN := $(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS))
 # Many functions of Ray start one if none runs, and that one would ask clouds' metadata addresses.
 NO_RAY := RAY_ENABLE_AUTO_CONNECT=0
@@ -62,7 +64,7 @@ unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 help:  ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
@@ -176,6 +178,10 @@ kubernetes: $(READY)  ## Install, break and upgrade the Helm chart on a real Kub
 	$(SAY) "pytest: on a real Kubernetes"
 	@$(NO_RAY) $(PYTEST) -s -m kubernetes tests/kubernetes $(ARGS)
 
+machines: $(READY)  ## Run `ray up cluster.yaml` on hosts with sshd and systemd, and break and upgrade them (needs root; ARGS=)
+	$(SAY) "pytest: cluster.yaml on test hosts"
+	@$(NO_RAY) $(PYTEST) -s -x -m machines tests/machines $(ARGS)
+
 # Two environments, because the extra `tables` needs a newer Ray than the others.
 $(LOWEST)/.ready: pyproject.toml | $(READY)
 	$(SAY) "the lowest versions that pyproject.toml allows"
@@ -269,6 +275,9 @@ ifeq ($(JEPSEN),yes)
 endif
 ifeq ($(RAY) $(KUBERNETES),yes yes)
 	@$(BIN)/python -m tests.kubernetes prepare
+endif
+ifeq ($(RAY) $(MACHINES),yes yes)
+	@$(BIN)/python -m tests.machines prepare
 endif
 
 release: surface  ## Run the release check and the benchmarks, build the packages and create a tag, without publishing anything (URL=)

@@ -1,33 +1,17 @@
-# A Ray cluster on three machines of your own, with raftlog on it:
+# raftlog on three machines of your own. Edit the addresses and the ssh login below, and run these commands in this folder:
 #
-#     ray get-auth-token --generate             # once; anyone who has this token can use the cluster
+#     ray get-auth-token --generate    # once; anyone who has this token can use the cluster
 #     ray up cluster.yaml
-#     ssh ray@192.0.2.10                        # run the next four commands on the head
-#     ray status                                # repeat until it shows three nodes
-#     raftlog start --new                       # only once, to create the cluster
-#     raftlog status
-#     ray job submit -- python ~/raftlog/deploy/pipeline.py --connect
+#     ssh ray@192.0.2.10               # run the remaining commands on the head
+#     raftlog start --new              # once, to create the cluster with the options in deploy/options.yaml
+#     python ~/raftlog-checkout/deploy/machines/listed.py check
+#     ray job submit -- python ~/raftlog-checkout/deploy/pipeline.py --connect
 #
-# From then on, raftlog starts itself whenever `ray up` starts Ray. Its options are in deploy/options.yaml.
+# From then on, systemd brings the cluster back after every failure. To add a machine, list it and run `ray up` again.
+# docs/runbooks/ray-up.md says how to remove a machine, how to upgrade, and how to stop, which `ray down` does not do.
 #
-# Use ssh for daily work, not `ray exec`. Ray's launcher keeps its state in your computer's temporary directory. When that
-# is cleaned, `ray exec` and `ray down` no longer find the head, and `ray up` restarts Ray, which interrupts all brokers.
-#
-# To stop everything (the data stays):
-#
-#     raftlog shutdown                          # on the head
-#     ray down cluster.yaml                     # on your computer; stops Ray on the head, and the workers exit a minute later
-#
-# After a shutdown, raftlog stays down. To start it again, run `ray up`, wait for the three nodes, and run this on the head:
-#
-#     raftlog start --recover-only
-#
-# To add a machine to a running cluster, do not run `ray up`. Follow "Add a machine" in docs/runbooks/ray-up.md.
-#
-# Change the addresses and the ssh user below. All machines need the same Python, 3.11 or newer, all TCP ports open
-# between them, and a disk for the data directory that honours fsync.
-#
-# deploy/aws.yaml does the same on AWS, and deploy/helm on Kubernetes. docs/DEPLOY.md is the manual.
+# Each machine needs rsync, the same Python (3.11 or newer, with venv), sudo without a password, and all TCP ports open to
+# the others. Your computer needs rsync and `pip install 'ray[default]==2.61.0'`.
 
 cluster_name: raftlog
 
@@ -38,30 +22,42 @@ provider:
 
 auth:
   ssh_user: ray
+  # Ray copies this key to the head, which logs in to the workers. Use a key for this cluster only, without a passphrase.
+  ssh_private_key: ~/.ssh/id_ed25519
 
-# Brokers outlive the job that started them. So raftlog is installed on the machines, and not shipped with a job.
+# Brokers outlive the job that started them, so raftlog is installed on the machines, and not shipped with a job.
 file_mounts:
-  ~/raftlog: .
+  ~/.raftlog-upload: .
   ~/.ray/auth_token: ~/.ray/auth_token
 
-rsync_exclude: [.venv, .git, "**/__pycache__"]
+rsync_exclude: ["/.*", /build, /dist, "*.egg-info", __pycache__]
 
 setup_commands:
-  # `ray down` runs a plain `ray stop`, so the virtual environment has to be on the PATH.
-  - grep -q raftlog-venv/bin ~/.bashrc || echo 'export PATH=~/raftlog-venv/bin:$PATH' >> ~/.bashrc
-  - grep -q RAY_AUTH_MODE ~/.bashrc || echo 'export RAY_AUTH_MODE=token' >> ~/.bashrc
-  - grep -q RAFTLOG_OPTIONS ~/.bashrc || echo 'export RAFTLOG_OPTIONS=~/raftlog/deploy/options.yaml' >> ~/.bashrc
-  # With an archive, topics outlive these machines. Keys for it belong into ~/.bashrc, too. See docs/ARCHIVE.md.
+  # Ray never deletes files that it has uploaded, so releases would mix. The head therefore moves each upload into one
+  # archive, which is all that the workers receive, and every machine unpacks that archive into an empty folder.
+  - cd ~/.raftlog-upload && if test -e pyproject.toml; then rm -f all.tar && tar -cf all.tar --remove-files -- *; fi
+  - rm -rf ~/raftlog-checkout && mkdir ~/raftlog-checkout && tar -xmf ~/.raftlog-upload/all.tar -C ~/raftlog-checkout
+  - bash ~/raftlog-checkout/deploy/machines/prepare.sh python3 ~/raftlog-checkout/deploy/options.yaml
+  # With an archive, topics outlive these machines. Put its keys into ~/.bashrc too. See docs/ARCHIVE.md.
   # - grep -q RAFTLOG_ARCHIVE ~/.bashrc || echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2' >> ~/.bashrc
-  - test -d ~/raftlog-venv || python3.11 -m venv ~/raftlog-venv
-  - ~/raftlog-venv/bin/pip install --quiet 'ray[default]==2.61.0' ~/raftlog'[data,kafka,archive]'
-  - mkdir -p ~/raftlog-data
 
+# These commands leave a running machine alone, unless its packages, its command or its environment have changed.
 head_start_ray_commands:
-  - ray stop
-  - ulimit -n 65536; ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
-  - raftlog autostart # recovers the cluster when the workers have joined, and never creates an empty one
+  # Ray skips the upload if this folder is as it was at the last successful `ray up`. Since then, the head may have been
+  # reinstalled, or a `ray up` that failed may have left other files there.
+  - >-
+    grep -qsE 'prepared|finished' ~/.raftlog-upload/.progress && sed -i s/prepared/begun/ ~/.raftlog-upload/.progress ||
+    { echo "ERROR: Ray has skipped an upload that the head needs. Add a blank line to cluster.yaml, and try again."; exit 1; }
+  - &install >-
+    bash ~/raftlog-checkout/deploy/machines/install.sh
+    'ray[default]==2.61.0' ~/raftlog-checkout'[data,kafka,archive,deployments]'
+  - |
+    # There is no --autoscaling-config, because Ray's autoscaler would compete with systemd for the workers.
+    unset RAY_enable_autoscaler_v2 RAY_CLOUD_INSTANCE_ID RAY_NODE_TYPE_NAME
+    cd ~/raftlog-checkout/deploy/machines
+    bash service.sh start ray start --head --port=6379 --node-ip-address=$(python listed.py head-address)
+  - python ~/raftlog-checkout/deploy/machines/listed.py set-up && echo finished > ~/.raftlog-upload/.progress
 
 worker_start_ray_commands:
-  - ray stop
-  - ulimit -n 65536; ray start --address=$RAY_HEAD_IP:6379
+  - *install
+  - bash ~/raftlog-checkout/deploy/machines/service.sh start ray start --address=$RAY_HEAD_IP:6379 --node-ip-address=$WORKER_IP

@@ -3,6 +3,7 @@
 #     ray up --no-restart deploy/aws.yaml           # copies this file to the head
 #     ray exec deploy/aws.yaml 'raftlog restart'    # restarts the brokers one at a time
 data_dir: /data/raftlog
+replace_after: 10m # longer than a reboot, so that a rebooted machine keeps its broker
 config:
   native_port: 9090
   # Before you open the port for Kafka clients, require logins. docs/SECURITY.md explains TLS and permissions.

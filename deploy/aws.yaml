@@ -10,11 +10,12 @@
 #     ray exec deploy/aws.yaml 'raftlog start --new'    # only once, to create the cluster
 #     ray exec deploy/aws.yaml 'raftlog status'
 #
-# From then on, raftlog starts itself whenever `ray up` starts Ray. Its options are in deploy/aws-options.yaml.
+# From then on, raftlog starts itself whenever Ray's head starts. Its options are in deploy/aws-options.yaml.
 #
 # To stop the instances, which keep their disks:
 #
 #     ray exec deploy/aws.yaml 'raftlog shutdown'
+#     ray exec deploy/aws.yaml 'bash ~/raftlog-checkout/deploy/machines/service.sh stop'
 #     ray down deploy/aws.yaml
 #
 # After a shutdown, raftlog stays down. To start it again, run `ray up`, wait for the three nodes, and run this:
@@ -79,10 +80,10 @@ available_node_types:
       # IamInstanceProfile: { Name: ray-autoscaler-v1 }
 
 file_mounts:
-  ~/raftlog: .
+  ~/.raftlog-upload: .
   ~/.ray/auth_token: ~/.ray/auth_token
 
-rsync_exclude: [.venv, .git, "**/__pycache__"]
+rsync_exclude: ["/.*", /build, /dist, "*.egg-info", __pycache__]
 
 # /data belongs to root for as long as nothing is mounted there: then no broker can write to the wrong disk.
 initialization_commands:
@@ -96,24 +97,31 @@ initialization_commands:
   - sudo chown $USER /data
 
 setup_commands:
-  # `ray down` runs a plain `ray stop`, so the virtual environment has to be on the PATH.
-  - grep -q raftlog-venv/bin ~/.bashrc || echo 'export PATH=~/raftlog-venv/bin:$PATH' >> ~/.bashrc
-  - grep -q RAY_AUTH_MODE ~/.bashrc || echo 'export RAY_AUTH_MODE=token' >> ~/.bashrc
-  - grep -q RAFTLOG_OPTIONS ~/.bashrc || echo 'export RAFTLOG_OPTIONS=~/raftlog/deploy/aws-options.yaml' >> ~/.bashrc
+  # Ray never deletes files that it has uploaded, so releases would mix. The head therefore moves each upload into one
+  # archive, which is all that the workers receive, and every machine unpacks that archive into an empty folder.
+  - cd ~/.raftlog-upload && if test -e pyproject.toml; then rm -f all.tar && tar -cf all.tar --remove-files -- *; fi
+  - rm -rf ~/raftlog-checkout && mkdir ~/raftlog-checkout && tar -xmf ~/.raftlog-upload/all.tar -C ~/raftlog-checkout
+  - python3 -c 'import ensurepip' 2> /dev/null || (sudo apt-get update -q && sudo apt-get install -y -q python3-venv)
+  - bash ~/raftlog-checkout/deploy/machines/prepare.sh python3 ~/raftlog-checkout/deploy/aws-options.yaml
   # With an archive, topics outlive these instances, which need its region and a role that may use it (above). See
   # docs/ARCHIVE.md.
   # - grep -q RAFTLOG_ARCHIVE ~/.bashrc || echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2' >> ~/.bashrc
-  - test -x ~/raftlog-venv/bin/python || (sudo apt-get update -q && sudo apt-get install -y -q python3-venv)
-  - test -x ~/raftlog-venv/bin/python || python3 -m venv ~/raftlog-venv
-  - ~/raftlog-venv/bin/pip install --quiet 'ray[default]==2.61.0' boto3 ~/raftlog'[data,kafka,archive]'
 
 head_setup_commands: []
 
+# systemd restarts Ray on the head. The workers get no unit, because Ray's autoscaler restarts them.
 head_start_ray_commands:
-  - ray stop
-  - ulimit -n 65536; ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
-  - raftlog autostart # recovers the cluster when the workers have joined, and never creates an empty one
+  - &install >-
+    bash ~/raftlog-checkout/deploy/machines/install.sh
+    'ray[default]==2.61.0' boto3 ~/raftlog-checkout'[data,kafka,archive,deployments]'
+  - >-
+    bash ~/raftlog-checkout/deploy/machines/service.sh start
+    ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
 
 worker_start_ray_commands:
-  - ray stop
-  - ulimit -n 65536; ray start --address=$RAY_HEAD_IP:6379
+  - *install
+  # The autoscaler of a restarted head may repeat these commands, which must not stop a running broker. The timeout of seven
+  # days keeps the worker running while the head is down.
+  - >-
+    pgrep -x raylet > /dev/null ||
+    { ray stop; ulimit -n 65536; RAY_gcs_rpc_server_reconnect_timeout_s=604800 ray start --address=$RAY_HEAD_IP:6379; }

@@ -31,7 +31,7 @@ COMMAND_LINE = re.compile(r"^(?:#     |\$ )(.*)|`(raftlog [^`]*)`", re.MULTILINE
 
 def commands(text: str) -> Iterator[list[str]]:
     """Yield the arguments of each raftlog command that a text tells the reader to run."""
-    for line in COMMAND_LINE.finditer(re.sub(r"\\\n#?", "", text)):
+    for line in COMMAND_LINE.finditer(re.sub(r"\\\n#?|\\(?=`)", "", text)):
         for found in RAFTLOG.finditer(line.group(1) or line.group(2)):
             yield shlex.split(found.group(1))
 
@@ -65,7 +65,12 @@ def test_every_documented_raftlog_command_is_valid(path: Path) -> None:
 
 @pytest.mark.parametrize("path", ["cluster.yaml", "deploy/aws.yaml"])
 def test_the_instructions_create_a_cluster_once_and_afterwards_only_recover_it(path):
-    first, *later = [parse(each) for each in commands((ROOT / path).read_text()) if each[0] == "start"]
+    text = (ROOT / path).read_text() + (ROOT / "docs/runbooks/ray-up.md").read_text().replace(
+        "\nray", "\n$ ray"
+    )
+    first, *later = [
+        parse(each) for each in commands(text.replace("\nraftlog ", "\n$ raftlog ")) if each[0] == "start"
+    ]
     assert first["new"]
     assert later
     assert all(options["recover_only"] for options in later)

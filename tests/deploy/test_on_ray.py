@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -38,15 +39,10 @@ print(stats.records_out, "records went through the model")
 
 
 def ray_start(kind: str, port: int) -> list[str]:
-    """Return cluster.yaml's ``ray start`` command for a head or a worker. The ports are changed, and the
-    autoscaler is left out because there is only one machine.
-    """
-    config = yaml.safe_load((ROOT / "cluster.yaml").read_text())
-    command = config[f"{kind}_start_ray_commands"][1].split("; ")[-1]
-    command = command.replace("$RAY_HEAD_IP", "127.0.0.1").replace("6379", str(port))
-    program, *arguments = shlex.split(command)
-    assert program == "ray"
-    return [each for each in arguments if not each.startswith("--autoscaling-config")]
+    """Return the arguments of cluster.yaml's ``ray start`` for a head or a worker, with a local address."""
+    commands = yaml.safe_load((ROOT / "cluster.yaml").read_text())[f"{kind}_start_ray_commands"]
+    (command,) = re.findall(r"service.sh start ray (.*) --node-ip-address=", "\n".join(commands))
+    return shlex.split(command.replace("$RAY_HEAD_IP", "127.0.0.1").replace("6379", str(port)))
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import re
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -73,22 +74,30 @@ def test_adding_a_machine_needs_only_its_address() -> None:
 
 
 @each_file
-def test_ray_down_finds_the_ray_command_in_a_new_shell(path: Path, tmp_path: Path) -> None:
+def test_each_upload_gives_a_clean_checkout_and_a_shell_that_finds_ray(path: Path, tmp_path: Path) -> None:
     """The launcher runs every command in a new shell, after ``source ~/.bashrc``."""
-    ray = tmp_path / "raftlog-venv/bin/ray"
-    ray.parent.mkdir(parents=True)
-    ray.touch(mode=0o755)
+    programs, upload = tmp_path / "raftlog-venv/bin", tmp_path / ".raftlog-upload"
+    programs.mkdir(parents=True)
+    for name in ("ray", "pip"):
+        (programs / name).touch(mode=0o755)
     (tmp_path / ".bashrc").touch()
 
     def run(command: str) -> str:
         shell = ["bash", "-c", f"source ~/.bashrc; {command}"]
         return subprocess.check_output(shell, env={"HOME": str(tmp_path)}, text=True)
 
-    for command in load(path)["setup_commands"] * 2:  # each `ray up` runs them again
-        if command.endswith(">> ~/.bashrc"):
-            run(command)
-    assert run("command -v ray") == f"{ray}\n"
+    for module in ("old.py", "new.py"):
+        shutil.copytree(ROOT / "deploy", upload / "deploy")
+        for name in ("pyproject.toml", module):
+            (upload / name).touch()
+        for command in load(path)["setup_commands"] * 2:  # The second round is that of a worker.
+            if "sudo" not in command:
+                run(command)
+        assert run("ls ~/raftlog-checkout").split() == ["deploy", module, "pyproject.toml"]
+    assert run("command -v ray") == f"{programs}/ray\n"
     assert run("echo $PATH").count("raftlog-venv") == 1
+    assert run("echo $RAY_AUTH_MODE") == "token\n"
+    assert yaml.safe_load(run("cat $RAFTLOG_OPTIONS"))["replace_after"] == "10m"
 
 
 def test_on_aws_the_ssh_key_does_not_depend_on_the_operators_computer() -> None:
@@ -110,25 +119,16 @@ def test_on_aws_the_head_may_pass_the_role_of_the_brokers() -> None:
 
 
 @each_file
-def test_the_setup_commands_install_everything_that_is_started(path: Path) -> None:
-    config = load(path)
-    setup = "\n".join(config["setup_commands"])
-    assert config["file_mounts"]["~/raftlog"] == "."
-    assert re.search(
-        r"~/raftlog-venv/bin/pip install .*~/raftlog'\[data,kafka,archive\]'$", setup, re.MULTILINE
-    )
+def test_all_machines_get_the_extras_of_the_docker_image(path: Path) -> None:
+    (extras,) = re.findall(r"ARG EXTRAS=(.+)", (KUBERAY / "Dockerfile").read_text())
     for kind in ("head", "worker"):
-        stop, start, *then = config[f"{kind}_start_ray_commands"]
-        assert then == (["raftlog autostart"] if kind == "head" else [])
-        assert stop == "ray stop"
-        assert "; ray start" in start
-    assert "RAY_AUTH_MODE=token" in setup, "Ray must require a token"
-    assert "~/.ray/auth_token" in config["file_mounts"]
+        (install,) = [each for each in load(path)[f"{kind}_start_ray_commands"] if "install.sh" in each]
+        assert install.endswith(f"~/raftlog-checkout'[{extras}]'")
 
 
 @pytest.mark.parametrize(("path", "data_dir"), [(PATHS[0], "~/raftlog-data"), (PATHS[1], "/data/raftlog")])
 def test_every_command_gets_an_options_file_that_keeps_the_kafka_port_closed(path, data_dir, monkeypatch):
-    (name,) = re.findall(r"export RAFTLOG_OPTIONS=~/raftlog/(\S+)' >> ~/.bashrc", path.read_text())
+    (name,) = re.findall(r"prepare.sh python3 ~/raftlog-checkout/(\S+)", path.read_text())
     monkeypatch.delenv("RAFTLOG_DATA_DIR", raising=False)
     monkeypatch.setenv("RAFTLOG_OPTIONS", str(ROOT / name))
     assert configured_data_dir() == data_dir

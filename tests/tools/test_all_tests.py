@@ -17,7 +17,9 @@ from tools.all_tests.release_pieces import list_release_pieces
 from tools.all_tests.results import ROOT, Piece, read_tree
 from tools.all_tests.runner import Runner
 
-SETTINGS = Settings(ray=True, jepsen=True, kubernetes=True, seeds=60, seed=1, minutes="15", inputs=10)
+SETTINGS = Settings(
+    ray=True, jepsen=True, kubernetes=True, machines=True, seeds=60, seed=1, minutes="15", inputs=10
+)
 ESTIMATES = {
     "unit": {"tests/broker/test_a.py": 300, "tests/broker/queues/test_b.py": 300, "tests/test_c.py": 1},
     "ray": {"tests/ray/test_d.py": 40, "tests/platform/test_autoscaler.py": 200},
@@ -158,13 +160,14 @@ def test_the_pieces_cover_all_folders_and_seeds_with_targets_that_exist() -> Non
 
 def test_ray_and_jepsen_can_be_left_out() -> None:
     pieces = list_pieces(replace(SETTINGS, ray=False, jepsen=False), ESTIMATES)
-    left_out = "ray", "platform", "soak", "kubernetes", "jepsen"
+    left_out = "ray", "platform", "soak", "kubernetes", "machines", "jepsen"
     assert not [each for each in pieces if each.name.startswith(left_out)]
 
 
-def test_kubernetes_can_be_left_out() -> None:
-    without = list_pieces(replace(SETTINGS, kubernetes=False), ESTIMATES)
-    assert [each.name for each in list_pieces(SETTINGS, ESTIMATES) if each not in without] == ["kubernetes"]
+@pytest.mark.parametrize("name", ["kubernetes", "machines"])
+def test_a_piece_that_needs_root_can_be_left_out(name: str) -> None:
+    without = list_pieces(replace(SETTINGS, **{name: False}), ESTIMATES)
+    assert [each.name for each in list_pieces(SETTINGS, ESTIMATES) if each not in without] == [name]
 
 
 def test_the_release_check_has_every_kind_of_test() -> None:

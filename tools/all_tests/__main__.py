@@ -15,7 +15,7 @@ from tools.all_tests.runner import EXIT_INTERRUPTED, Runner
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tools.all_tests", description=__doc__)
-    for name in ("--ray", "--jepsen", "--kubernetes", "--keep"):
+    for name in ("--ray", "--jepsen", "--kubernetes", "--machines", "--keep"):
         parser.add_argument(name, choices=("yes", "no"), required=True)
     for name in ("--seeds", "--seed", "--inputs"):
         parser.add_argument(name, type=int, required=True)
@@ -28,6 +28,7 @@ def main() -> int:
         ray=given.ray == "yes",
         jepsen=given.jepsen == "yes",
         kubernetes=given.kubernetes == "yes",
+        machines=given.machines == "yes",
         seeds=given.seeds,
         seed=given.seed,
         minutes=given.minutes,

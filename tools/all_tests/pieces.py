@@ -37,6 +37,7 @@ class Settings:
     ray: bool
     jepsen: bool
     kubernetes: bool
+    machines: bool
     seeds: int
     seed: int
     minutes: str
@@ -78,6 +79,8 @@ def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
         if settings.kubernetes:
             # This is one long piece, because its scenarios share the rig and an installation.
             pieces.append(make_piece("kubernetes", "kubernetes"))
+        if settings.machines:
+            pieces.append(make_piece("machines", "machines"))
     pieces += [make_piece(f"kafka-apps-{name}", "kafka-apps", ARGS=name) for name in KAFKA_APPLICATIONS]
     if settings.jepsen:
         pieces += [make_piece(name, name) for name in ("jepsen-plain", "jepsen-tls")]

@@ -45,6 +45,8 @@ def list_release_pieces(settings: Settings, digest: str) -> list[Piece]:
         ]
         if settings.kubernetes:
             pieces.append(make_piece("kubernetes", "kubernetes"))
+        if settings.machines:
+            pieces.append(make_piece("machines", "machines"))
     pieces += [
         make_piece("short-fuzz", "fuzz", INPUTS=FUZZ_INPUTS),
         make_piece("short-world", "world", SEED=seed, MINUTES=WORLD_MINUTES),

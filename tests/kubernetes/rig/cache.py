@@ -117,13 +117,13 @@ def install_programs() -> None:
         _install_argo_cd()
         if not DEBIAN.exists():
             packages = "wget,ca-certificates,procps,sudo,tzdata,netbase,redis-server"
-            with _creating(DEBIAN, "Debian's base system, for the images") as draft:
+            with creating(DEBIAN, "Debian's base system, for the images") as draft:
                 run("debootstrap", "--variant=minbase", f"--include={packages}", "bookworm", draft)
         if not PYTHON.exists():
-            with _creating(PYTHON, "Python, for the images") as draft:
+            with creating(PYTHON, "Python, for the images") as draft:
                 _micromamba(draft, "--relocate-prefix", "/home/ray/anaconda3", "python=3.11", "pip")
         if not KAFKA_CLIENT.exists():
-            with _creating(KAFKA_CLIENT, "the Kafka client") as draft:
+            with creating(KAFKA_CLIENT, "the Kafka client") as draft:
                 uv = Path(sys.executable).with_name("uv")
                 options = ["--python", sys.executable, "--python-version", "3.11", "--target", draft]
                 run(uv, "pip", "install", *options, "-c", ROOT / "constraints.txt", "confluent-kafka")
@@ -139,7 +139,7 @@ def _install_packages(prefix: Path, packages: dict[str, str], description: str) 
 def _install_argo_cd() -> None:
     _install_packages(ARGO_CD, ARGO_CD_PACKAGES, "Argo CD")
     if not ARGO_CD_CRDS.exists():
-        with _creating(ARGO_CD_CRDS, "Argo CD's custom resource definitions") as draft:
+        with creating(ARGO_CD_CRDS, "Argo CD's custom resource definitions") as draft:
             draft.mkdir()
             for definition in _download_module(_ARGO_CD_MODULE).glob("manifests/crds/*-crd.yaml"):
                 shutil.copyfile(definition, draft / definition.name)
@@ -175,7 +175,7 @@ def _micromamba(prefix: Path, *arguments: str) -> None:
 
 
 @contextlib.contextmanager
-def _creating(folder: Path, description: str) -> Iterator[Path]:
+def creating(folder: Path, description: str) -> Iterator[Path]:
     """Yield a temporary path, and rename it to ``folder`` on success, so that a partial download is never
     used.
     """

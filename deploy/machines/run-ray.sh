@@ -1,0 +1,59 @@
+#!/bin/bash
+# The command of raftlog.service. It runs `ray start --block` once, and exits when the node has ended.
+# service.sh copies this script to ~/.raftlog-service, together with the node's environment and its `ray start` command.
+set -u
+state=~/.raftlog-service
+# shellcheck source=/dev/null
+source "$state/environment"
+mapfile -t ray_start < "$state/command"
+
+# By default, a worker exits after one minute without the head. With seven days, its broker keeps serving.
+export RAY_gcs_rpc_server_reconnect_timeout_s=${RAY_gcs_rpc_server_reconnect_timeout_s:-604800}
+
+is_head() { grep -qx -- --head "$state/command"; }
+
+# Keep the head's state in RocksDB, so that the workers can continue with a restarted head. The store holds no records.
+# With an empty store, the head begins a new Ray cluster, the workers restart, and raftlog recovers from its own disks.
+use_rocksdb() {
+  local store=$state/ray-head versions reason=
+  versions="$(ray --version) on $(python3 --version)" || exit
+  if [[ $(cat "$store/versions" 2> /dev/null) != "$versions" ]]; then
+    reason="there is none for $versions"
+  elif (($(find "$store" -name 'failure-*' -mmin -30 | wc -l) >= 3)); then
+    reason="the head has failed three times within 30 minutes, so its store may be damaged"
+  fi
+  if [[ $reason ]]; then
+    echo "Ray's head starts with an empty store, because $reason."
+    rm -rf "$store" && mkdir -p "$store/rocksdb" && echo "$versions" > "$store/versions" && sync -f "$store" || exit
+  fi
+  find "$store" -name 'failure-*' -mmin +30 -delete
+  export RAY_gcs_storage=rocksdb RAY_gcs_storage_path=$store/rocksdb
+  failure_note=$store/failure
+}
+
+# `ray start --block` keeps waiting if one of its processes exits with 0, as the raylet does after `ray stop` or a drain.
+# It can also wait for over an hour for a gcs_server that has crashed or hangs. systemd would consider such a node healthy.
+end_ray_after() {
+  until pgrep --parent "$ray" --exact "$1" > /dev/null || ((SECONDS > 300)); do sleep 1; done
+  while pgrep --parent "$ray" --exact "$1" | xargs -r ps -o stat= | grep -qv Z; do sleep 2; done
+  sleep 3 # Ray gets time to report the cause.
+  echo "Ray's $1 is not running. The logs are in ${RAY_TMPDIR:-/tmp}/ray/session_latest/logs."
+  kill -KILL "$ray"
+}
+
+failure_note=
+if is_head && [[ -z ${RAY_REDIS_ADDRESS:-}${RAY_gcs_storage:-} ]]; then use_rocksdb; fi
+
+"${ray_start[@]}" --block &
+ray=$!
+trap 'kill "$ray"; wait "$ray"; exit 0' TERM
+trap 'jobs -p | xargs -r kill 2> /dev/null' EXIT
+end_ray_after raylet &
+if is_head; then
+  end_ray_after gcs_server &
+  # As ExecStartPost, this command would delay the restart of a failed head for as long as it waits for that head.
+  until raftlog autostart; do sleep 10; done &
+fi
+wait "$ray"
+[[ -z $failure_note ]] || touch "$failure_note-$(date +%s)"
+exit 1

@@ -1,0 +1,161 @@
+#!/bin/bash
+# Installs or removes the systemd unit that keeps Ray running on this machine. docs/DEPLOY.md is the manual.
+set -euo pipefail
+usage="Usage:
+  service.sh start ray start OPTION...  Run this command now and after every failure, with this shell's environment.
+                                        A running node restarts only if its command or environment has changed.
+  service.sh stop-when-safe             Wait until the other brokers can take over, and stop Ray until the next start or boot.
+  service.sh stop                       Stop Ray at once, and disable the unit."
+here=$(dirname "$(realpath "$0")")
+state=~/.raftlog-service
+unit=/etc/systemd/system/raftlog.service
+
+say() { echo "$HOSTNAME: $*" >&2; }
+fail() { say "$@"; exit 1; }
+as_root() { if ((EUID == 0)); then "$@"; else sudo --non-interactive "$@"; fi; }
+runs() { pgrep --euid "$EUID" "$@" | xargs -r ps -o stat= | grep -v Z > /dev/null; }
+runs_script() { runs --full '^/bin/bash \.raftlog-service/run-ray\.sh$'; }
+
+why_no_systemd() {
+  if [[ ! -d /run/systemd/system ]]; then
+    echo "this machine does not run systemd"
+  elif ! as_root true 2> /dev/null; then
+    echo "the user $(id -un) may not use sudo without a password"
+  fi
+}
+
+# Print this shell's environment, except for the variables that differ between two logins.
+print_environment() {
+  local name
+  for name in $(compgen -e); do
+    case $name in
+      SSH_* | XDG_SESSION_* | XDG_RUNTIME_DIR | DBUS_* | DISPLAY | MOTD_SHOWN | KRB5CCNAME | GPG_TTY | SUDO_* | TMUX*) ;;
+      TERM* | COLORTERM | NO_COLOR | LS_COLORS | LINES | COLUMNS | LANG | LC_* | PS1 | PWD | OLDPWD | SHLVL | _) ;;
+      *) printf 'export %s=%q\n' "$name" "${!name}" ;;
+    esac
+  done
+}
+
+wait_until_safe() {
+  local deadline=$((SECONDS + 300)) reason=
+  while runs --full '^ray::BrokerHost'; do
+    [[ $reason ]] || say "waiting until all replicas are in sync, before this machine's broker stops"
+    reason=$(timeout --foreground 60 python3 "$here/in_sync.py" 2>&1 | tail -n 1) && return
+    reason=${reason:-the cluster does not respond}
+    ((SECONDS < deadline)) ||
+      fail "Ray was not stopped, because $reason. Follow the advice of \`raftlog health\`, and try again." \
+        "To accept an outage instead, first run \`bash $here/service.sh stop\` on this machine."
+    sleep 3
+  done
+}
+
+stop_ray() {
+  if [[ -e $unit && $(systemctl is-active raftlog) == activ* ]]; then
+    as_root systemctl stop raftlog || fail "cannot stop Ray. Run \`sudo systemctl stop raftlog\`, and try again."
+  elif runs_script; then
+    pkill --euid "$EUID" --oldest --full '^/bin/bash \.raftlog-service/run-ray\.sh$'
+    for _ in {1..90}; do
+      runs_script || break
+      sleep 1
+    done
+  fi
+  # A node that was started with a plain `ray start` would run beside the new one, and keep the broker's folder locked.
+  if runs --exact raylet || runs --exact gcs_server; then ray stop; fi
+}
+
+start_with_systemd() {
+  if ! cmp --silent "$state/raftlog.service" "$unit"; then
+    # Many distributions delete files in /tmp that have been unused for some weeks, but a running node needs them.
+    echo "x ${RAY_TMPDIR:-/tmp}/ray" | as_root tee /etc/tmpfiles.d/raftlog.conf > /dev/null
+    # Without this, systemd deletes the user's files in /dev/shm at each logout, and a broker that is killed afterwards has
+    # to assume a power cut.
+    as_root loginctl enable-linger "$(id -un)"
+    as_root install --mode=644 "$state/raftlog.service" "$unit"
+    as_root systemctl daemon-reload
+  fi
+  as_root systemctl enable --quiet --now raftlog
+  sync -f "$unit"
+}
+
+start_without_systemd() {
+  runs_script && return
+  ulimit -Sn "$(ulimit -Hn)"
+  (cd && setsid --fork /bin/bash .raftlog-service/run-ray.sh &> "$state/output.log" < /dev/null)
+}
+
+start() {
+  local obstacle changed=() file since deadline
+  [[ ${1:-} == ray && ${2:-} == start ]] || fail "expected a \`ray start\` command, got \`$*\`"
+  for file in ray raftlog; do
+    command -v $file > /dev/null || fail "\`$file\` is not on the PATH. Activate the environment in which it is installed."
+  done
+  obstacle=$(why_no_systemd)
+  # A unit that was installed with a password for sudo keeps working when a later call has no such permission.
+  [[ ! $obstacle ]] || ! systemctl is-enabled --quiet raftlog 2> /dev/null || obstacle=
+
+  install --directory --mode=700 "$state" "$state/new" # The environment may contain secrets.
+  print_environment > "$state/new/environment"
+  printf '%s\n' "$@" > "$state/new/command"
+  cp "$here/run-ray.sh" "$state/new"
+  if [[ ! $obstacle ]]; then sed "s/^User=.*/User=$(id -un)/" "$here/raftlog.service"; fi > "$state/new/raftlog.service"
+  cat ~/.ray/auth_token > "$state/new/auth_token" 2> /dev/null || true
+  for file in "$state"/new/*; do
+    cmp --silent "$file" "$state/${file##*/}" || changed+=("${file##*/}")
+  done
+
+  if ((${#changed[@]})) || ! runs_script; then
+    if runs_script; then say "Ray has to restart, because of changes to: ${changed[*]}"; fi
+    wait_until_safe
+    stop_ray
+    mv "$state"/new/* "$state"
+    sync -f "$state"
+  fi
+  rm -r "$state/new"
+
+  since=$(date +%s)
+  if [[ $obstacle ]]; then
+    start_without_systemd
+    echo "Ray runs without systemd, because $obstacle. After a reboot, a power cut, a crash of Ray or a lost connection" \
+      "to the head, Ray stays down on this machine until you start it again." > "$state/warning"
+    say "WARNING: $(< "$state/warning")"
+  else
+    if ! runs_script || ! systemctl is-enabled --quiet raftlog; then
+      start_with_systemd || fail "cannot start the unit. Run \`sudo systemctl enable --now raftlog\`."
+    fi
+    rm -f "$state/warning"
+  fi
+
+  deadline=$((SECONDS + 180))
+  until runs --exact raylet; do
+    sleep 1
+    if ((SECONDS > deadline)) || has_given_up "$obstacle"; then
+      if [[ $obstacle ]]; then cat "$state/output.log"; else as_root journalctl -u raftlog --since "@$since" -o cat; fi | tail -n 25
+      fail "Ray has not started. Its last output is above."
+    fi
+  done
+  say "Ray is running"
+}
+
+# With systemd, the fourth attempt may still succeed, because the head then discards a damaged store.
+has_given_up() {
+  if [[ $1 ]]; then
+    if runs_script; then return 1; fi
+  else
+    restarts=$(systemctl show --value --property=NRestarts raftlog)
+    ((restarts >= ${first_restarts:=$restarts} + 4))
+  fi
+}
+
+command -v pgrep > /dev/null || fail "pgrep is missing. Install the package procps."
+case ${1:-} in
+  start) shift; start "$@" ;;
+  stop-when-safe) wait_until_safe; stop_ray ;;
+  stop)
+    if systemctl is-enabled --quiet raftlog 2> /dev/null; then
+      as_root systemctl disable --quiet raftlog || fail "cannot disable the unit. Run \`sudo systemctl disable --now raftlog\`."
+    fi
+    stop_ray
+    say "Ray is stopped, and does not start at boot"
+    ;;
+  *) echo "$usage" >&2; exit 2 ;;
+esac

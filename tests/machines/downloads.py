@@ -1,0 +1,52 @@
+"""Downloads what the test hosts need: Debian's base system, and the wheels from which their pip installs.
+
+Only this module uses the network. Deleting the cache folder while the hosts are off is always safe.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import sys
+from pathlib import Path
+
+from tests.kubernetes.rig.cache import RigError, creating, run
+
+ROOT = Path(__file__).resolve().parents[2]
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "raftlog", "machines")
+DEBIAN = CACHE / "debian"
+WHEELS = CACHE / "wheels"
+OTHER_RAY = "2.60.0"
+"""A second version of Ray, for the test that changes the version."""
+
+_PACKAGES = (
+    "systemd,systemd-sysv,dbus,libpam-systemd,openssh-server,rsync,sudo,procps,python3-venv,git,netbase"
+)
+_DEBIAN_PACKAGE_OF = {"debootstrap": "debootstrap", "systemd-nspawn": "systemd-container", "ip": "iproute2"}
+
+
+def prepare() -> None:
+    """Check that this machine can run the hosts, and download whatever the cache lacks."""
+    if sys.platform != "linux" or os.geteuid() != 0:
+        raise RigError("The test hosts need Linux and root, because they consist of namespaces and mounts.")
+    if missing := [package for program, package in _DEBIAN_PACKAGE_OF.items() if not shutil.which(program)]:
+        raise RigError(
+            "The test hosts need programs that are not installed. On Debian 12, run:\n"
+            f"    apt-get install --no-install-recommends {' '.join(missing)}"
+        )
+    CACHE.mkdir(parents=True, exist_ok=True)
+    if not DEBIAN.exists():
+        with creating(DEBIAN, "Debian's base system, for the test hosts") as draft:
+            run("debootstrap", "--variant=minbase", f"--include={_PACKAGES}", "bookworm", draft)
+    constraints = ROOT / "constraints.txt"
+    stamp = WHEELS / hashlib.sha256(constraints.read_bytes() + OTHER_RAY.encode()).hexdigest()
+    if not stamp.exists():
+        shutil.rmtree(WHEELS, ignore_errors=True)
+        with creating(WHEELS, "the wheels, for the test hosts") as draft:
+            download = [sys.executable, "-m", "pip", "download", "--dest", draft]
+            download += ["--python-version=3.11", "--only-binary=:all:"]
+            project = f"{ROOT}[data,kafka,archive,deployments]"
+            run(*download, "-c", constraints, project, "boto3", "hatchling", "setuptools")
+            run(*download, "--no-deps", f"ray=={OTHER_RAY}")
+            (draft / stamp.name).touch()

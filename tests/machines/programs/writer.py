@@ -1,0 +1,24 @@
+"""Runs on the laptop. Writes five numbers a second and prints each acknowledgement, or prints a topic's
+records.
+"""
+
+import sys
+import time
+
+import raftlog
+
+SERVERS = ",".join(f"192.0.2.{host}:9090" for host in (10, 11, 12))
+RECORDS_MAX = 50_000
+
+with raftlog.connect(servers=SERVERS, user="ann", password="only-for-test-hosts") as log:
+    if sys.argv[1] == "write":
+        # The timeout outlasts every outage in the tests, so any error is a failure of the test.
+        with log.producer(delivery_timeout_ms=900_000) as producer:
+            for number in range(RECORDS_MAX):
+                stored = producer.send("numbers", b"%d" % number, partition=number % 6).result()
+                print(time.time(), stored.partition, stored.offset, number, flush=True)
+                time.sleep(0.2)
+    else:
+        with log.consumer(sys.argv[2]) as consumer:
+            for record in consumer.records(until="end"):
+                print(record.partition, record.offset, int(record.value))

@@ -1,0 +1,68 @@
+"""Runs the commands of deploy/aws.yaml, and then installs the systemd unit without ``ray up``.
+
+The hosts stand in for AWS's instances through Ray's provider for listed machines. That provider works only
+with autoscaler v1. The commands that format a disk are left out, because the hosts have no block devices.
+"""
+
+import json
+import re
+
+import pytest
+import yaml
+
+from tests.machines import hosts, traffic
+from tests.machines.downloads import ROOT
+from tests.machines.hosts import LAPTOP, attempt, on
+from tests.machines.operator_steps import (
+    HEAD,
+    MACHINES,
+    assert_clone_is_installed,
+    in_clone,
+    of_brokers,
+    runs_ray,
+    wait_for_output,
+)
+from tests.machines.traffic import event
+
+pytestmark = [pytest.mark.machines, pytest.mark.usefixtures("new_hosts"), pytest.mark.timeout(1800)]
+
+SERVICE = "bash ~/raftlog-checkout/deploy/machines/service.sh"
+
+
+def test_the_commands_for_aws_give_a_cluster():
+    aws, local = (yaml.safe_load((ROOT / each).read_text()) for each in ("deploy/aws.yaml", "cluster.yaml"))
+    del aws["available_node_types"], aws["head_node_type"]
+    aws |= {name: local[name] for name in ("provider", "auth")}
+    aws["initialization_commands"] = [
+        each for each in aws["initialization_commands"] if re.match("sudo (mkdir|chown)", each)
+    ]
+    on(LAPTOP, "cat > raftlog/deploy/aws.yaml", given=json.dumps(aws).encode())
+    in_clone("ray get-auth-token --generate && RAY_UP_enable_autoscaler_v2=0 ray up --yes deploy/aws.yaml")
+    wait_for_output("ray status", r"Active:\n 3 ")
+    assert "/data/raftlog" in in_clone("ray exec deploy/aws.yaml 'raftlog start --new'")
+    assert_clone_is_installed()
+    assert [host for host in MACHINES if attempt(host, "systemctl cat raftlog").returncode == 0] == [HEAD]
+    traffic.start()
+
+
+def test_on_aws_the_workers_keep_their_brokers_while_the_head_reboots():
+    before = of_brokers("pid")
+    with event("the head of deploy/aws.yaml reboots"):
+        hosts.shut_down(HEAD)
+        traffic.wait_for_writes()
+        hosts.boot(HEAD)
+        wait_for_output("ray status", r"Active:\n 3 ")
+    assert all(pid == before[host] for host, pid in of_brokers("pid").items() if host != HEAD)
+    in_clone(f"ray exec deploy/aws.yaml '{SERVICE} stop'")
+    assert not runs_ray(HEAD)
+
+
+def test_the_unit_can_be_installed_with_the_commands_in_the_manual():
+    head, worker = re.findall(
+        r"(?m)^deploy/machines/service.sh start .*", (ROOT / "docs/DEPLOY.md").read_text()
+    )
+    for host in MACHINES:
+        on(host, "cd raftlog-checkout && " + (head if host == HEAD else worker.replace("HEAD", "192.0.2.10")))
+    with event("all machines with a unit that was installed by hand lose power"):
+        hosts.cut_power(*MACHINES)
+        hosts.boot(*MACHINES)

@@ -1,0 +1,177 @@
+"""Upgrades a cluster from the last release's cluster.yaml, goes back, and follows three runbooks."""
+
+import pytest
+
+from tests.machines import hosts, traffic
+from tests.machines.downloads import ROOT
+from tests.machines.hosts import LAPTOP, attempt, on
+from tests.machines.operator_steps import (
+    CHECK,
+    HEAD,
+    MACHINES,
+    OLD_TAG,
+    RAY_UP,
+    assert_clone_is_installed,
+    brokers,
+    edit,
+    follow,
+    in_clone,
+    of_brokers,
+    ray_up,
+    wait_for_output,
+    wait_until_healthy,
+)
+from tests.machines.traffic import event
+
+pytestmark = [pytest.mark.machines, pytest.mark.usefixtures("new_hosts"), pytest.mark.timeout(1800)]
+
+
+def enable_archive():
+    edit("cluster.yaml", "# - grep -q RAFTLOG_ARCHIVE", "- grep -q RAFTLOG_ARCHIVE")
+    edit("cluster.yaml", "s3://bucket/folder", "file:///srv/archive")
+
+
+def quoted_from(runbook, command):
+    """Return a command, after asserting that the runbook has it."""
+    assert command in (ROOT / f"docs/runbooks/{runbook}.md").read_text()
+    return command
+
+
+def numbers_in(topic, options=""):
+    return sorted(map(int, on(HEAD, f"raftlog consume {topic} {options} --format %v 2> /dev/null").split()))
+
+
+def test_the_old_file_gives_a_cluster_with_the_workarounds_that_it_needs():
+    in_clone(f"git restore --source={OLD_TAG} .")
+    enable_archive()
+    edit("cluster.yaml", "kafka,archive]", "kafka,archive,deployments]")
+    on(LAPTOP, "ray get-auth-token --generate && scp .ssh/id_ed25519 192.0.2.10:.ssh/")
+    on(LAPTOP, f"export RAY_UP_enable_autoscaler_v2=0; {RAY_UP}")
+    wait_for_output("ray status", r"Active:\n 3 ")
+    on(HEAD, "rm .ssh/id_ed25519 && raftlog start --new")
+    traffic.start()
+
+
+def test_the_cluster_moves_to_the_new_file():
+    before = of_brokers("id")
+    in_clone("git restore . && git clean -fd")
+    with event("the cluster moves to the new cluster.yaml"):
+        follow("Move from the cluster.yaml of 1.3 or earlier", shutdown="shutdown --force")
+    assert of_brokers("id") == before
+    assert all(each.startswith("file:///srv/archive") for each in of_brokers("archive").values())
+    assert_clone_is_installed()
+
+
+def test_the_cluster_goes_back_one_machine_at_a_time():
+    with event("the cluster goes back to the last release"):
+        output = follow("Go back", RELEASE=OLD_TAG)
+    assert output.count("waiting until all replicas are in sync") == len(MACHINES)
+    assert_clone_is_installed()
+
+
+def test_the_cluster_is_upgraded_one_machine_at_a_time():
+    in_clone("git restore . && git clean -fd")
+    with event("the cluster is upgraded"):
+        output = follow("Upgrade")
+        on(HEAD, "raftlog upgrade")
+    assert output.count("waiting until all replicas are in sync") == len(MACHINES)
+    assert_clone_is_installed()
+    job = "ray job submit -- python ~/raftlog-checkout/deploy/pipeline.py --connect"
+    assert "1000 orders, 1000 invoices" in on(HEAD, job)
+
+
+def test_a_broker_is_not_stopped_while_another_is_down():
+    before = brokers()[11]["pid"]
+    hosts.shut_down(12)
+    done = attempt(11, "timeout 30 bash raftlog-checkout/deploy/machines/service.sh stop-when-safe")
+    assert (done.returncode, brokers()[11]["pid"]) == (124, before)
+    assert "does not respond" in attempt(11, "python raftlog-checkout/deploy/machines/in_sync.py").stdout
+    hosts.boot(12)
+    wait_until_healthy()
+    traffic.stop_writer()
+    traffic.check_records()
+
+
+def test_the_runbook_for_damaged_data():
+    on(HEAD, "raftlog topics delete orders --yes && raftlog topics create orders -p 1 -r 1")
+    on(HEAD, "for each in 1 987654321 3; do echo $each | raftlog produce orders; done; raftlog shutdown")
+    for host in MACHINES:
+        on(host, "grep -rl 987654321 raftlog-data | LC_ALL=C xargs -r sed -i s/987654321/987650321/")
+    verified = [
+        attempt(host, f"{quoted_from('damaged-data', 'raftlog verify')} raftlog-data") for host in MACHINES
+    ]
+    assert sum(each.returncode != 0 for each in verified) == 1, verified
+    on(HEAD, "raftlog start --recover-only && echo 4 | raftlog produce orders")
+    assert attempt(HEAD, "raftlog consume orders").returncode
+    wait_for_output("raftlog health", r"orders.*offset")
+    assert numbers_in("orders", quoted_from("damaged-data", "--skip-unreadable")) == [1, 3, 4]
+    on(
+        HEAD,
+        f"raftlog topics alter orders --config {quoted_from('damaged-data', 'unclean_leader_election=true')}",
+    )
+    assert numbers_in("orders") == [1, 3, 4]
+    on(HEAD, "raftlog topics delete orders --yes")
+    wait_until_healthy()
+
+
+def lose_data_of(*lost):
+    for host in lost:
+        on(host, "sudo systemctl kill --signal=STOP raftlog && rm -r raftlog-data")
+    hosts.cut_power(*lost)
+
+
+def test_the_runbook_for_a_lost_majority():
+    lose_data_of(11, 12)
+    hosts.boot(11, 12)
+    wait_for_output("raftlog health", "raftlog recover|archive restore")
+    on(HEAD, quoted_from("lost-majority", "raftlog shutdown --force"))
+    on(HEAD, "mkdir left && mv raftlog-data/broker-* left && cp -r left second-copy")
+    assert "lost: brokers" in on(
+        HEAD, quoted_from("lost-majority", "raftlog recover --data-dir left --dry-run")
+    )
+    on(HEAD, "raftlog recover --data-dir left --yes && mv left/broker-* raftlog-data")
+    on(HEAD, quoted_from("lost-majority", "raftlog start"))
+    on(HEAD, CHECK)
+    wait_until_healthy()
+    traffic.check_records()
+
+
+def test_the_runbook_for_a_restore_when_the_head_and_another_disk_are_lost():
+    on(
+        HEAD,
+        "raftlog topics create orders -p 1 && seq 100 | raftlog produce orders && raftlog archive mark last",
+    )
+    on(HEAD, "chmod -R a-w /srv/archive/default && seq 101 110 | raftlog produce orders")
+    lose_data_of(HEAD, 11)
+    on(12, "chmod -R u+w /srv/archive/default")
+    hosts.erase(HEAD)
+    hosts.boot(HEAD, 11)
+    assert "Add a blank line" in attempt(LAPTOP, RAY_UP).stdout
+    enable_archive()
+    ray_up()
+    assert "orders" in attempt(HEAD, quoted_from("restore-from-archive", "raftlog archive restore")).stdout
+    on(HEAD, quoted_from("restore-from-archive", "raftlog archive restore --yes"))
+    on(HEAD, CHECK)
+    on(HEAD, quoted_from("restore-from-archive", "raftlog archive verify --all-data"))
+    assert numbers_in("orders") == list(range(1, 101))
+    traffic.check_records()
+
+
+def test_the_runbook_that_gets_records_back_from_an_old_disk():
+    wait_for_output("raftlog health", r"earlier cluster.*orders\[0\] from offset 100")
+    old = on(12, "cd raftlog-data && echo broker-*-of-*").strip()
+    on(LAPTOP, "sudo install -d -o ray /rescue /rescue/data")
+    on(LAPTOP, f"scp -r 192.0.2.12:raftlog-data/{old} /rescue/data/{old.partition('-of-')[0]}")
+    for command in (
+        "ray start --head --include-dashboard=false",
+        "raftlog recover --data-dir /rescue/data --yes",
+        "raftlog start --data-dir /rescue/data --move-archive file:///rescue/archive --take-over",
+        "raftlog consume orders --partition 0 --from 100 --json > orders-0.jsonl",
+    ):
+        on(LAPTOP, quoted_from("restore-from-archive", command))
+    on(LAPTOP, "scp orders-0.jsonl 192.0.2.10: && ray stop")
+    on(HEAD, quoted_from("restore-from-archive", "raftlog produce orders --json < orders-0.jsonl"))
+    on(12, f"mv raftlog-data/{old} .")
+    assert numbers_in("orders") == list(range(1, 111))
+    on(HEAD, "raftlog deployments resume live")
+    wait_until_healthy()
