@@ -11,6 +11,7 @@ mapfile -t ray_start < "$state/command"
 export RAY_gcs_rpc_server_reconnect_timeout_s=${RAY_gcs_rpc_server_reconnect_timeout_s:-604800}
 
 is_head() { grep -qx -- --head "$state/command"; }
+recent_failures() { find "$state/ray-head" -name "failure-$1-*" -mmin -30 | wc -l; }
 
 # Keep the head's state in RocksDB, so that the workers can continue with a restarted head. The store holds no records.
 # With an empty store, the head begins a new Ray cluster, the workers restart, and raftlog recovers from its own disks.
@@ -19,8 +20,10 @@ use_rocksdb() {
   versions="$(ray --version) on $(python3 --version)" || exit
   if [[ $(cat "$store/versions" 2> /dev/null) != "$versions" ]]; then
     reason="there is none for $versions"
-  elif (($(find "$store" -name 'failure-*' -mmin -30 | wc -l) >= 3)); then
-    reason="the head has failed three times within 30 minutes, so its store may be damaged"
+  # A head that gets as far as its raylet has opened the store, and has probably failed for another reason. Such failures
+  # get more attempts, because an empty store interrupts all brokers.
+  elif (($(recent_failures before-raylet) >= 3 || $(recent_failures after-raylet) >= 10)); then
+    reason="the head keeps failing, so its store may be damaged"
   fi
   if [[ $reason ]]; then
     echo "Ray's head starts with an empty store, because $reason."
@@ -35,6 +38,7 @@ use_rocksdb() {
 # It can also wait for over an hour for a gcs_server that has crashed or hangs. systemd would consider such a node healthy.
 end_ray_after() {
   until pgrep --parent "$ray" --exact "$1" > /dev/null || ((SECONDS > 300)); do sleep 1; done
+  ((SECONDS > 300)) || [[ $1 != raylet ]] || echo after-raylet > "$state/phase"
   while pgrep --parent "$ray" --exact "$1" | xargs -r ps -o stat= | grep -qv Z; do sleep 2; done
   sleep 3 # Ray gets time to report the cause.
   echo "Ray's $1 is not running. The logs are in ${RAY_TMPDIR:-/tmp}/ray/session_latest/logs."
@@ -42,9 +46,12 @@ end_ray_after() {
 }
 
 failure_note=
+echo before-raylet > "$state/phase"
 if is_head && [[ -z ${RAY_REDIS_ADDRESS:-}${RAY_gcs_storage:-} ]]; then use_rocksdb; fi
 
-"${ray_start[@]}" --block &
+# If Ray's agents choose their own ports, the raylet waits only 15 seconds for them, which is too short on a busy machine.
+# The node's own options come last, so they can override these ports.
+ray start --block --dashboard-agent-grpc-port=6391 --runtime-env-agent-port=6392 --metrics-export-port=6393 "${ray_start[@]:2}" &
 ray=$!
 trap 'kill "$ray"; wait "$ray"; exit 0' TERM
 trap 'jobs -p | xargs -r kill 2> /dev/null' EXIT
@@ -55,5 +62,5 @@ if is_head; then
   until raftlog autostart; do sleep 10; done &
 fi
 wait "$ray"
-[[ -z $failure_note ]] || touch "$failure_note-$(date +%s)"
+[[ -z $failure_note ]] || touch "$failure_note-$(< "$state/phase")-$(date +%s)"
 exit 1

@@ -129,7 +129,7 @@ start() {
   until runs --exact raylet; do
     sleep 1
     if ((SECONDS > deadline)) || has_given_up "$obstacle"; then
-      if [[ $obstacle ]]; then cat "$state/output.log"; else as_root journalctl -u raftlog --since "@$since" -o cat; fi | tail -n 25
+      if [[ $obstacle ]]; then cat "$state/output.log"; else as_root journalctl -t raftlog --since "@$since" -o cat; fi | tail -n 25
       fail "Ray has not started. Its last output is above."
     fi
   done

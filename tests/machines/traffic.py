@@ -64,6 +64,7 @@ def event(name: str) -> Iterator[None]:
     wait_for_writes()
     first, began = len(_acknowledged()) - 1, time.monotonic()
     yield
+    wait_for_writes()
     wait_until_healthy()
     wait_for_writes()
     count = check_records()
