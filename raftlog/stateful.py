@@ -109,8 +109,9 @@ class EventTime:
         timestamp: The name of the field with a record's time, which is a number of milliseconds since the
             epoch or an ISO 8601 string with a time zone. It may also be a function that takes a record and
             returns milliseconds. By default, the time is ``record.timestamp_ms``.
-        idle: After a partition has had no records for this long, it no longer holds back other inputs or the
-            next stage, and its watermark advances with the clock.
+        idle: After a worker has seen a partition stay without new records for this long, the partition no
+            longer holds back other inputs or the next stage, and its watermark advances with the clock. The
+            count begins again after an outage or a restart.
         forward: Write the watermarks to the sink, for a next stage with ``lateness="upstream"``.
             :func:`raftlog.regroup` builds such stages for you.
         hold: Keep the forwarded watermarks this far behind, because the function writes outputs with

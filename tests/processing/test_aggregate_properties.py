@@ -196,6 +196,18 @@ def test_both_paths_agree_with_duckdb(seed):
     check_with_duckdb(outputs, [rows], shape, lateness)
 
 
+@pytest.mark.parametrize("seed", seeds(4, 60))
+def test_both_paths_agree_on_outliers_and_fast_clocks(seed):
+    rng = random.Random(seed)
+    if seed % 2:  # the times pass the engine's clock
+        rows, shape = random_rows(rng, 300, start_ms=2 * 10**12 - 2000), rng.choice(SHAPES)
+    else:
+        rows, shape = random_rows(rng, 300, unit_ms=10**5), [each * 10**5 for each in rng.choice(SHAPES)]
+        rows = [(key, value, at + 10**9 * (rng.random() < 0.02)) for key, value, at in rows]
+    window = window_of(shape, *rng.choice([[ALL["sum"]], [ALL["sum"]], [lambda n, _: n + 1, 0]]))
+    compare(rng, window, rows, event_time=EventTime(rng.choice([0, "300ms"]), rng.choice([None, "at"])))
+
+
 @pytest.mark.parametrize("seed", seeds(6, 96))
 def test_both_paths_agree_on_overflows_and_size_limits(seed):
     rng = random.Random(seed)

@@ -210,6 +210,7 @@ def test_an_idle_input_does_not_hold_back_a_join(world):
     for second in range(5):
         world.write(at(DAY + second * 1000))
         world.loop.run_for(1.0)
+    world.loop.run_for(0.9)  # the idle input is checked again
     assert [each[1] for each in world.windows()] == [0, *range(DAY, DAY + 4000, 1000)]
 
 

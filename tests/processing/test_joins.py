@@ -291,4 +291,5 @@ def test_a_running_join_continues_without_its_idle_table(world: StateWorld) -> N
     for number in range(10):
         world.write([(b"a", b"%d" % number, DAY_MS + 1000 * number)])
         world.loop.run_for(1)
+    world.loop.run_for(1.0)  # the idle input is checked again
     assert world.values() == [f"{number}+old" for number in range(8)]

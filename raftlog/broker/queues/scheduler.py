@@ -21,15 +21,11 @@ from raftlog.record.frame import BATCH
 from raftlog.record.schedule import NAME_HEADER, SCHEDULE_BYTES_MAX, TIME_HEADER, Schedule
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER
 from raftlog.state.schedules import AnnounceOccurrence, ScheduleState
+from raftlog.util.units import CORRECTION_MS
 
 logger = logging.getLogger("raftlog.broker")
 
 NAME_CHARS_MAX: Final = 200
-CORRECTION_MS: Final = 3 * 3_600_000
-"""If the clock is set back by less than this, schedules wait for it to catch up, so that no task is added
-twice. A larger jump is treated as a correction, as in Debian's cron, and schedules continue from the new
-time.
-"""
 _RESERVED_HEADERS: Final = frozenset({NAME_HEADER, TIME_HEADER, DUE_HEADER, ID_HEADER})
 """Headers that a schedule may not set, because their values differ from task to task."""
 _CLOCK_CHECK_INTERVAL_MS: Final = 5_000

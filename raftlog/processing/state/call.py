@@ -31,7 +31,7 @@ from raftlog.util.units import timestamp_unit_warning
 log = logging.getLogger("raftlog.client")
 
 AHEAD_MS: Final = 60_000
-"""A time further ahead of the worker's clock is invalid, because it would make all other records late."""
+"""A time further ahead of the worker's clock is invalid."""
 RECORD_OVERHEAD_BYTES: Final = 128
 """An upper bound on what a record batch adds to the key and value of a single record."""
 
@@ -66,6 +66,8 @@ class StateCall:
         self._keeps_bytes = converter.keeps_bytes and config.event_time is None
         self._event_time = config.event_time
         self._regrouped = work.regrouped
+        self.now_ms = FOREVER
+        """The time of the worker's clock, which was read after the waiting records were polled."""
         self.time_max = FOREVER - 1
         """The highest valid event time."""
         self.bytes_max = 0
@@ -89,6 +91,7 @@ class StateCall:
 
     def update_limits(self, now_ms: int, record_bytes_max: int) -> None:
         """Take note of the worker's clock, and of the current size limit of the state topic."""
+        self.now_ms = now_ms
         self.bytes_max = record_bytes_max - RECORD_OVERHEAD_BYTES
         if self._event_time is not None and self._event_time.lateness_ms is not None:
             self.time_max = now_ms + AHEAD_MS

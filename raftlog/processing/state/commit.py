@@ -14,6 +14,7 @@ from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.work import Work
 from raftlog.processing.state.layout import PROGRESS_KEY, WATERMARK_HEADER, Forwarded
 from raftlog.processing.state.partition import PartitionState, Promise
+from raftlog.stateful import FOREVER
 
 
 class Commit:
@@ -70,6 +71,8 @@ class Commit:
             [index for index, each in promises if each.has_ended],
             "+".join(work.source),
             work.group,
+            checked={index: each.checked_ms for index, each in promises if each.checked_ms < FOREVER},
+            idle_after_ms=max(part.idle_after_ms for part in self.promises),
         )
         header = WATERMARK_HEADER, msgspec.json.encode(forwarded)
         for view in (await cluster.topic(work.sink, timeout=LOOKUP_TIMEOUT_S)).partitions:

@@ -2,7 +2,7 @@
 
 A *run* is a series of consecutive records during which no window closes, so each entry has to be decoded and
 encoded only once. A run must give exactly the entries that one call for each record would give. It therefore
-ends before any record whose call might fail, and after the first record that makes a timer due.
+ends before any record that might fail or be an outlier, and after the first record that makes a timer due.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from raftlog.processing.state.columns import ColumnParser, Columns
 from raftlog.processing.state.layout import SLOT_PREFIX, timer_of
 from raftlog.processing.state.named_windows import NamedFixedWindows
 from raftlog.processing.state.operator import Operator
+from raftlog.processing.state.outliers import JUMP_MS, ordinary_time_max
 from raftlog.processing.state.partition import PartitionState
 from raftlog.processing.state.window_blocks import Bounds, bounds_in, by_end, entry_start_of
 from raftlog.stateful import FOREVER
@@ -73,12 +74,15 @@ class Folder:
         parser = ColumnParser.of(operator.aggregates, work)
         return None if parser is None else cls(operator, parser)
 
-    def find_run(self, part: PartitionState, times: list[int], start: int, stop: int, time_max: int) -> Run:
+    def find_run(
+        self, part: PartitionState, times: list[int], start: int, stop: int, time_max: int, now_ms: int
+    ) -> Run:
         """Return the longest run from ``start`` up to ``stop``, which may be empty. No timer may be due."""
         run, grain_ms, watermark = Run(start, stop), self._window.grain_ms, part.watermark
         lag = FOREVER if (lateness_ms := part.inputs[0].lateness_ms) is None else lateness_ms
         timer = part.store.first_timer(FOREVER)
         closing_at = (FOREVER if timer is None else timer[0] + 1) + lag
+        ordinary_max = ordinary_time_max(part.inputs[0])
         # A time from `low` to `high` is valid, closes no window, and is in the grain of the previous record.
         low = high = 0
         positions, noted = run.late, start
@@ -89,16 +93,22 @@ class Folder:
             if not 0 <= (at := times[position]) <= time_max:
                 run.stop = position
                 break
+            if at > ordinary_max:
+                if position + 1 == stop or not max(at - JUMP_MS, 0) <= times[position + 1] <= time_max:
+                    run.stop = position
+                    break
+                ordinary_max = min(at, now_ms) + JUMP_MS
             if (grain := at // grain_ms) not in run.grains:
                 # The watermark may have passed windows that have no entries, and thus no timers.
-                watermark, noted = max(watermark, max(times[noted : position + 1]) - lag), position
+                newest = min(max(times[noted : position + 1]), now_ms)
+                watermark, noted = max(watermark, newest - lag), position
                 closing_at = min(closing_at, self._add_grain(run, grain, at, watermark) + lag)
             (positions := run.grains[grain]).append(position)
-            if at >= closing_at:
+            if at >= closing_at and now_ms >= closing_at:
                 run.stop = position + 1
                 break
             low = grain * grain_ms
-            high = min(low + grain_ms, closing_at, time_max + 1)
+            high = min(low + grain_ms, closing_at, time_max + 1, ordinary_max + 1)
         return run
 
     def _add_grain(self, run: Run, grain: int, at: int, watermark: int) -> int:

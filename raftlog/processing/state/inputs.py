@@ -7,18 +7,25 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from raftlog.client.work.runner import Raised
+from raftlog.processing.state.idleness import Lookup
 from raftlog.processing.state.layout import Forwarded, InputProgress
 from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import FOREVER, NEVER
 
 
-def combined(watermarks: Sequence[int], limits: Sequence[int]) -> int:
+def highest(watermarks: Iterable[int | None]) -> int:
+    """Return the highest watermark that is not a drain's."""
+    return max((each for each in watermarks if each is not None and each < FOREVER), default=NEVER)
+
+
+def combined(watermarks: Sequence[int], limits: Sequence[int], confirmed: int = FOREVER) -> int:
     """Return the watermark that follows from several inputs, or from several upstream partitions.
 
     The *limit* of an active input is its watermark, so the result is usually the lowest watermark. An idle
     input has a higher limit. If all are idle, the result is the highest watermark that is not a drain's.
+    Idle inputs are passed only up to the watermark that they have ``confirmed``.
     """
-    return min(*limits, max((each for each in watermarks if each < FOREVER), default=FOREVER))
+    return min(*limits, max(min(watermarks), min(highest(watermarks), confirmed)))
 
 
 class Input:
@@ -42,6 +49,8 @@ class Input:
         """Whether a lookup of the end has been applied since the partition was loaded."""
         self.stop: int | None = None
         """The offset at which a run with ``until`` stops reading."""
+        self.watched_since_ms = NEVER
+        """Since when the worker has observed the input without a break."""
         self.restore(saved)
 
     def restore(self, saved: InputProgress) -> None:
@@ -54,8 +63,10 @@ class Input:
         self.idle_ms = saved.idle_ms
         self.load_until = saved.load_until
         """If this is not 0, the input is a table that holds the watermark back until it has this offset."""
-        self.found_empty_ms = NEVER
-        """When the input was last found to be idle."""
+        self.checked_ms = FOREVER
+        """When the idle input, or all of its idle upstream partitions, were last found empty, by the wall
+        clock. The value is FOREVER if nothing is idle.
+        """
         self.idle_limit = NEVER
         """How far the partition's watermark may pass this input's own, because the input is idle."""
         self.upstream: Forwarded | None = None
@@ -64,7 +75,13 @@ class Input:
         """How many of the first waiting records are retried dead letters, which do not move the offset."""
         self.first_time: int | Raised | None = None
         """The time of the first waiting record, or why it has none. The value is None until it is needed."""
+        self.later_times: dict[int, int | Raised | None] = {}
+        """The times of waiting records that were extracted ahead of their turn, by offset."""
         self.has_lag = False
+        self.has_unread = False
+        """Whether more has been written behind the waiting records, and can be polled."""
+        self.needs_successors = False
+        """Whether the first waiting record may be an outlier, which only another poll can decide."""
         if saved.upstream is not None:
             self.accept_forwarded(saved.upstream)
 
@@ -94,11 +111,17 @@ class Input:
         """
         if self.lateness_ms is None or not self.is_idle:
             return self.limit
-        return max(self.watermark, self.found_empty_ms - self.lateness_ms)
+        return max(self.watermark, self.checked_ms - self.lateness_ms)
+
+    @property
+    def highest_watermark(self) -> int:
+        """The highest watermark of the input or of one of its upstream partitions, apart from a drain's."""
+        return highest([self.watermark, *(self.upstream.watermarks.values() if self.upstream else ())])
 
     def receive(self, records: Iterable[Record], now_ms: int) -> None:
         """Append records that have been polled."""
         self.waiting.extend(records)
+        self.needs_successors = False
         self.note_active(now_ms)
 
     def pass_records(self, count: int) -> None:
@@ -119,18 +142,26 @@ class Input:
     def note_active(self, now_ms: int) -> None:
         """Note that the input has records, even if they cannot be read yet."""
         self.quiet_since_ms, self.idle_ms = now_ms, 0
-        if self.upstream is None:
-            self.idle_limit = NEVER
+        self._end_idleness()
 
-    def note_quiet(self, now_ms: int, idle_after_ms: int) -> None:
-        """Apply ``idle`` to an input that had been read to its end at this time."""
+    def _end_idleness(self) -> None:
+        if self.upstream is None:
+            self.idle_limit, self.checked_ms = NEVER, FOREVER
+
+    def note_quiet(self, lookup: Lookup, idle_after_ms: int) -> None:
+        """Apply ``idle`` to an input that has been read to the end that this lookup found."""
         if self.quiet_since_ms is None:
-            self.quiet_since_ms = now_ms
-        if (quiet_ms := now_ms - self.quiet_since_ms) >= idle_after_ms:
-            self.idle_limit, self.found_empty_ms = FOREVER, now_ms
-            if NEVER < self.watermark < FOREVER and quiet_ms > self.idle_ms:
-                self.watermark += quiet_ms - self.idle_ms
-                self.idle_ms = quiet_ms
+            self.quiet_since_ms = lookup.steady_ms
+        if lookup.steady_ms - max(self.quiet_since_ms, self.watched_since_ms) < idle_after_ms:
+            self._end_idleness()
+            return
+        self.idle_limit, self.checked_ms = FOREVER, lookup.wall_ms
+        if NEVER < self.watermark < FOREVER:
+            # The producers have had a full `idle` to deliver their buffers, so unobserved time counts too.
+            owed_ms = lookup.steady_ms - self.quiet_since_ms - self.idle_ms
+            step_ms = max(0, min(owed_ms, lookup.wall_ms - (self.lateness_ms or 0) - self.watermark))
+            self.watermark += step_ms
+            self.idle_ms += step_ms
 
     # -- watermarks from upstream ----------------------------------------------------------------------------
 
@@ -147,7 +178,7 @@ class Input:
         return old.source != new.source
 
     def accept_forwarded(self, new: Forwarded) -> None:
-        """Note upstream watermarks, and follow them once every upstream partition has reported."""
+        """Note upstream watermarks. :meth:`follow_upstream` applies them."""
         old = self.upstream or Forwarded(0, {})
         self.upstream = Forwarded(
             max(old.partitions, new.partitions),
@@ -157,11 +188,17 @@ class Input:
             new.source,
             new.group,
             new.former_group or (old.former_group if old.group == new.group else old.group),
+            {index: at for index, at in old.checked.items() if index not in new.watermarks} | new.checked,
+            new.idle_after_ms,
         )
-        limits = self.upstream_limits()
-        marks = [NEVER if each is None else each for each in self.upstream.watermarks.values()]
-        self.watermark = max(self.watermark, combined(marks, limits))
-        self.idle_limit = min(limits)
+        self.idle_limit = min(self.upstream_limits())
+        self.checked_ms = min(self.upstream.checked.values(), default=FOREVER)
+
+    def follow_upstream(self, confirmed: int) -> None:
+        """Follow the upstream watermarks, once every upstream partition has reported."""
+        if self.upstream is not None and self.upstream.watermarks:
+            marks = [NEVER if each is None else each for each in self.upstream.watermarks.values()]
+            self.watermark = max(self.watermark, combined(marks, [self.idle_limit], confirmed))
 
     def upstream_limits(self) -> list[int]:
         """Return the limit of each upstream partition, which is NEVER if it has not reported yet."""

@@ -49,6 +49,10 @@ class Forwarded(msgspec.Struct, omit_defaults=True):
     """The group of the upstream stage. Release 1.2 does not write this field."""
     former_group: str | None = None
     """In a progress record, the group that wrote watermarks before the current one."""
+    checked: dict[int, int] = {}
+    """For each idle partition, when its inputs were last found empty. Release 1.3 does not write this."""
+    idle_after_ms: int = 0
+    """The longest setting ``idle`` of the earlier stages, before which no stall is worth a warning."""
 
 
 class InputProgress(msgspec.Struct):

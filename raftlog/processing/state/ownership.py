@@ -20,6 +20,7 @@ from raftlog.errors import RaftlogError
 from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.processing.calls import Calls
 from raftlog.processing.group_reader import GroupReader
+from raftlog.processing.state.idleness import Lookup, Observation
 from raftlog.processing.state.inputs import Input
 from raftlog.processing.state.key_check import KeyCheck
 from raftlog.processing.state.partition import PartitionState
@@ -91,7 +92,8 @@ class OwnedPartitions:
         self._loading: dict[int, asyncio.Task[PartitionState]] = {}
         self._stops: dict[TopicPartition, int] = {}
         """Where a run with ``until`` stops, even if a partition leaves and returns."""
-        self._ends: dict[Input, tuple[int, int]] = {}
+        self._observation = Observation(work)
+        self._ends: dict[Input, tuple[int, Lookup]] = {}
         """The high watermarks that have not been applied yet, each with the time when its lookup began."""
         self._clock = asyncio.get_running_loop().time
         self._received_at = self._clock()
@@ -185,6 +187,11 @@ class OwnedPartitions:
                 # The previous stage has ended, but the markers of its last commit may still be in flight.
                 self._stops.setdefault(source.place, end)
             source.end, source.stop = end, self._stops.get(source.place)
+            # A run with `until` ends before it could observe a full `idle`, so it relies on earlier runs.
+            if not self._work.until_end:
+                source.watched_since_ms = self._now_ms()
+            if (source.quiet_since_ms or 0) + source.idle_ms > self._now_ms():
+                source.quiet_since_ms, source.idle_ms = None, 0  # the former owner's clock was ahead
         self._ends |= ends
         return part
 
@@ -207,6 +214,14 @@ class OwnedPartitions:
     def _has_stopped(self, source: Input) -> bool:
         return source.stop is not None and self._position(source) >= source.stop
 
+    def _may_read(self, part: PartitionState, source: Input) -> bool:
+        return not (self._has_stopped(source) or self._rebuilds.holds_back(part, source))
+
+    def _has_unread(self, part: PartitionState, source: Input) -> bool:
+        # The consumer may have fetched records that were written after the latest lookup.
+        fetched = self._consumer._core.assignment.find(source.place).buffer.fetch_offset
+        return self._position(source) < max(source.end, fetched) and self._may_read(part, source)
+
     def _on_missed_tombstones(self, missed: MissedTombstones) -> None:
         part = self._parts[missed.place.partition]
         if self._rebuilds.is_table(part, part.input_of(missed.place.topic)):
@@ -216,14 +231,14 @@ class OwnedPartitions:
             self._reader.skip_tombstones(missed)
 
     async def poll(self, *, reads_ahead: bool = False) -> None:
-        """Poll the inputs that have no waiting records, or with ``reads_ahead`` all inputs."""
+        """Poll the inputs that need more records, or with ``reads_ahead`` all inputs."""
         core = self._consumer._core
         if not reads_ahead:  # otherwise a step is still open
             self._rebuilds.apply_finished()
         for part in self._parts.values():
             for source in part.inputs:
-                is_paused = (bool(source.waiting) and not reads_ahead) or self._has_stopped(source)
-                is_paused = is_paused or self._rebuilds.holds_back(part, source)
+                needs_records = reads_ahead or source.needs_successors or not source.waiting
+                is_paused = not (needs_records and self._may_read(part, source))
                 if core.assignment.find(source.place).paused != is_paused:
                     (core.pause if is_paused else core.resume)([source.place])
         records = await self._reader.poll(self._work.config.batch_records)
@@ -253,19 +268,22 @@ class OwnedPartitions:
 
     # -- the ends of the inputs ------------------------------------------------------------------------------
 
-    async def _find_ends(self, parts: Sequence[PartitionState]) -> dict[Input, tuple[int, int]]:
+    async def _find_ends(self, parts: Sequence[PartitionState]) -> dict[Input, tuple[int, Lookup]]:
         """Look up high watermarks, so that an input behind an open transaction does not seem to be idle."""
         pairs = [
             (source, topic.partitions[part.index])
             for part in parts
             for source, topic in zip(part.inputs, self._topic.sources, strict=True)
         ]
-        finder, now_ms = OffsetFinder(self._cluster, READ_UNCOMMITTED), self._now_ms()
+        finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
+        lookup = Lookup(self._now_ms(), self._cluster.runtime.wall_ms())
         ends = await finder.find_each([view for _, view in pairs], OFFSET_LATEST)
-        return {source: (end, now_ms) for (source, _), end in zip(pairs, ends, strict=True)}
+        return {source: (end, lookup) for (source, _), end in zip(pairs, ends, strict=True)}
 
     async def _keep_looking_up(self) -> None:
         while True:
+            # A worker that is suspended during the sleep observes nothing, so that delay counts too.
+            due_ms = self._now_ms() + int(LOOKUP_S * 1000)
             await asyncio.sleep(LOOKUP_S)
             try:
                 await self._topic.refresh()
@@ -273,13 +291,20 @@ class OwnedPartitions:
                     self._ends = await self._find_ends(list(self._parts.values()))
             except RaftlogError as error:
                 log.info("group %s: cannot look up the ends of the sources: %s", self._work.group, error)
+                self._observation.note_failure()
+            else:
+                self._observation.note_response(due_ms, self._now_ms())
 
     def advance_time(self) -> None:
         """Advance the watermarks that follow the clock, idleness or a drain instead of records."""
+        wall_ms = self._cluster.runtime.wall_ms()
         for part in self._parts.values():
-            quiet, quiet_at_ms = [], 0
+            quiet = {}
             for source in part.inputs:
-                source.end, looked_up_ms = self._ends.pop(source, (source.end, None))
+                source.end, lookup = self._ends.pop(source, (source.end, None))
+                source.watched_since_ms = max(source.watched_since_ms, self._observation.since_ms)
+                source.has_unread = bool(source.waiting) and self._has_unread(part, source)
+                source.needs_successors &= source.has_unread
                 is_at_end = self._position(source) >= source.end and not self._rebuilds.holds_back(
                     part, source
                 )
@@ -287,24 +312,21 @@ class OwnedPartitions:
                 if source.load_until and self._is_loaded(source):
                     source.load_until, part.is_changed = 0, True
                     part.follow_inputs()
-                if looked_up_ms is None:
+                if lookup is None:
                     continue
                 if is_at_end:
-                    quiet.append(source)
-                    quiet_at_ms = looked_up_ms
+                    quiet[source] = lookup
                 elif source.is_end_known:  # a new owner may only have to pass a transaction marker
-                    source.note_active(looked_up_ms)
+                    source.note_active(lookup.steady_ms)
                 source.is_end_known = True
-            part.follow_clock(
-                self._cluster.runtime.wall_ms() if self._event_time is None else quiet_at_ms, quiet
-            )
             if self._drains_with_upstream:
                 part.has_ended = all(self._has_upstream_ended(part, each) for each in part.inputs)
             else:
                 part.has_ended = all(self._has_stopped(each) and not each.waiting for each in part.inputs)
+            part.follow_clock(wall_ms, quiet)
             if part.has_ended and self._work.drains:
                 part.drain()
-        self._peers.advance_idle_partitions(self._now_ms())
+        self._peers.advance_idle_partitions(wall_ms)
 
     def _is_loaded(self, source: Input) -> bool:
         """Return whether a table has been processed up to the end that it had at the start."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from msgspec import UNSET
@@ -10,11 +10,13 @@ from msgspec.structs import replace
 
 from raftlog.client.work.dead_letters import TIMER_OFFSET
 from raftlog.client.work.work import Work
-from raftlog.processing.state.inputs import Input, combined
-from raftlog.processing.state.layout import NEW_FORMAT, InputProgress, Progress
+from raftlog.processing.state.idleness import Lookup, Sightings
+from raftlog.processing.state.inputs import Input, combined, highest
+from raftlog.processing.state.layout import NEW_FORMAT, Forwarded, InputProgress, Progress
 from raftlog.processing.state.store import Store
 from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import FOREVER, NEVER
+from raftlog.util.units import CORRECTION_MS
 
 RETRIED_SLOT: Final = b"retried"
 """The slot of a timer that has no entry, because its value is a window from a retried dead letter."""
@@ -43,6 +45,7 @@ class Promise(NamedTuple):
     watermark: int | None
     idle_limit: int | None
     has_ended: bool
+    checked_ms: int = FOREVER
 
 
 class PartitionState:
@@ -82,6 +85,11 @@ class PartitionState:
         """What this worker has last written to the sink."""
         self.saved = saved
         """The progress of the last commit."""
+        self._clock_ms = FOREVER
+        self._sightings = Sightings()
+        self._confirmed = NEVER
+        """How far the watermark may advance on behalf of idle inputs."""
+        self._peers_watermark = NEVER
         self._operator = operator
         self._identity = operator.identity_for(work.source)
         self._event_time = work.config.event_time
@@ -104,10 +112,20 @@ class PartitionState:
         """The highest event time so far."""
         return max(each.newest for each in self.inputs)
 
-    def note_time(self, source: Input, at: int) -> None:
+    def note_clock(self, now_ms: int) -> None:
+        """Take note of the wall clock. Without event time, a corrected clock takes the watermark back."""
+        self._clock_ms = now_ms
+        if self._event_time is None and now_ms + CORRECTION_MS < self.watermark < FOREVER:
+            self.watermark = now_ms
+
+    def note_time(self, source: Input, at: int, is_outlier: bool = False) -> None:
         """Advance the watermarks for a record of this input."""
         if at > source.newest:
             source.newest = at
+        if is_outlier:
+            return
+        if at > self._clock_ms:  # a device with a fast clock must not make the others' records late
+            at = self._clock_ms
         if (lateness_ms := source.lateness_ms) is not None and (mark := at - lateness_ms) > source.watermark:
             source.watermark = mark
             if len(self.inputs) > 1 or source.load_until:
@@ -118,23 +136,68 @@ class PartitionState:
     def follow_inputs(self) -> None:
         """Advance the watermark as far as the inputs allow."""
         marks, limits = [each.watermark for each in self.inputs], [each.limit for each in self.inputs]
-        self.watermark = max(self.watermark, combined(marks, limits))
+        self.watermark = max(self.watermark, combined(marks, limits, self._confirmed))
 
-    def follow_clock(self, now_ms: int, quiet: Collection[Input] | None = None) -> None:
+    def follow_forwarded(self, source: Input, forwarded: Forwarded, written_ms: int) -> None:
+        """Advance the watermarks for a watermark record with this timestamp."""
+        source.accept_forwarded(forwarded)
+        # In a backlog, the checks that follow this record are old too, and would not confirm a watermark that
+        # counted as seen only now.
+        self._follow_confirmed(highest(forwarded.watermarks.values()), written_ms)
+
+    def follow_peers(self, watermark: int) -> None:
+        """Advance an idle partition to the watermark of other partitions, once its inputs confirm that."""
+        self._peers_watermark = watermark
+        self._follow_confirmed(watermark, self._clock_ms)
+
+    def follow_clock(self, now_ms: int, quiet: Mapping[Input, Lookup] | None = None) -> None:
         """Advance the watermark with the clock: always without event time, and otherwise for ``idle``.
 
         Args:
-            quiet: the inputs that had been read to their ends at this time. By default, these are all inputs
-                without waiting records.
+            now_ms: the time of the wall clock.
+            quiet: the inputs that have been read to the ends that new lookups have found. By default, all
+                inputs without waiting records count as empty now.
         """
+        self.note_clock(now_ms)
         if self._event_time is None:
             self.watermark = max(self.watermark, now_ms)
-        elif self._event_time.idle_ms is not None:
-            for each in self.inputs if quiet is None else quiet:
-                if not (each.waiting or each.is_regrouped):
-                    self.is_changed |= each.quiet_since_ms is None
-                    each.note_quiet(now_ms, self._event_time.idle_ms)
-            self.follow_inputs()
+            return
+        if quiet is None:
+            quiet = dict.fromkeys(self.inputs, Lookup(now_ms, now_ms))
+        for each, lookup in quiet.items():
+            if each.waiting:
+                continue
+            if self._event_time.idle_ms is not None and not each.is_regrouped:
+                self.is_changed |= each.quiet_since_ms is None
+                each.note_quiet(lookup, self._event_time.idle_ms)
+            elif each.checked_ms < FOREVER and each.has_upstream_ended:
+                each.checked_ms = lookup.wall_ms  # a stage whose run has ended makes no further checks
+        self._follow_confirmed(max(each.highest_watermark for each in self.inputs), now_ms)
+
+    def _follow_confirmed(self, seen: int, seen_ms: int) -> None:
+        """Note that a watermark was seen at this time, and advance as far as the idle inputs confirm."""
+        if (checked_ms := self._checked_ms) == FOREVER or self.has_ended:
+            self._confirmed = FOREVER
+        else:
+            self._sightings = self._sightings.plus(seen, seen_ms, checked_ms)
+            self._confirmed = self._sightings.confirmed(checked_ms)
+        for each in self.inputs:
+            each.follow_upstream(self._confirmed)
+        self.follow_inputs()
+        if self.is_idle:
+            self.watermark = max(self.watermark, min(self._peers_watermark, self._confirmed))
+        else:
+            self._peers_watermark = NEVER
+
+    @property
+    def _checked_ms(self) -> int:
+        return min(each.checked_ms for each in self.inputs)
+
+    @property
+    def idle_after_ms(self) -> int:
+        """The longest setting ``idle`` of this stage and the earlier ones, or 0 if none has one."""
+        earlier = [each.upstream.idle_after_ms for each in self.inputs if each.upstream is not None]
+        return max([(self._event_time and self._event_time.idle_ms) or 0, *earlier])
 
     @property
     def is_idle(self) -> bool:
@@ -163,9 +226,9 @@ class PartitionState:
             at - delay_ms if NEVER < at < FOREVER else at
             for at in (min(self.watermark, first), min(first, *limits))
         )
-        if mark == NEVER < limit:
-            return Promise(None, limit, self.has_ended)
-        return Promise(mark, limit if limit > mark else None, self.has_ended)
+        if limit <= mark:
+            return Promise(mark, None, self.has_ended)
+        return Promise(None if mark == NEVER else mark, limit, self.has_ended, self._checked_ms)
 
     def must_forward_now(self, promise: Promise) -> bool:
         """Return whether the next stage should receive this promise without the usual delay."""
@@ -186,7 +249,7 @@ class PartitionState:
         return (
             self.overrun is None
             and any(each.waiting for each in inputs)
-            and all(each.waiting or not each.has_lag for each in inputs)
+            and not any(each.needs_successors if each.waiting else each.has_lag for each in inputs)
         )
 
     # -- transactions ----------------------------------------------------------------------------------------
@@ -219,5 +282,6 @@ class PartitionState:
         self.store.roll_back()
         self.watermark = self.saved.watermark
         self.overrun, self.has_ended, self.has_succeeded = None, False, False
+        self._confirmed = self._peers_watermark = NEVER
         for each in self.inputs:
             each.restore(self.saved.inputs[each.place.topic])

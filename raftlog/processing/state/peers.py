@@ -61,7 +61,7 @@ class Peers:
         limits = [FOREVER if is_idle else mark for mark, is_idle in known.values()]
         target = min(combined([mark for mark, _ in known.values()], limits), present_ms)
         for part in behind:
-            part.watermark = max(part.watermark, target)
+            part.follow_peers(target)
 
     async def _read_others(self) -> None:
         found = {}

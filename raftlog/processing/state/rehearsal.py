@@ -136,6 +136,7 @@ class _Scratch:
 
     def next_call(self, now_ms: int) -> Record | None:
         """Return the next timer or record, or None if there is none for now."""
+        self._part.note_clock(now_ms)
         if (found := self._next_timer() or self._next_record(now_ms)) is None and self._has_timers:
             self._part.follow_clock(now_ms)
             return self._next_timer()
@@ -197,8 +198,7 @@ class _Scratch:
                 forwarded = forwarded_in(record)
             except msgspec.DecodeError:  # the step makes a dead letter of this record
                 return
-            source.accept_forwarded(forwarded)
-            self._part.follow_inputs()
+            self._part.follow_forwarded(source, forwarded, record.timestamp_ms)
 
 
 class Rehearsal:

@@ -68,6 +68,8 @@ class TimeReport:
         self._recent: deque[list[int]] = deque(maxlen=int(RECENT_S / _BUCKET_S) + 1)
         """The number of each recent period of ``_BUCKET_S`` seconds, its records and its late records."""
         self._standstills: dict[int, _Standstill] = {}
+        self._stalled: set[int] = set()
+        """The partitions that are still waiting although ``idle`` has had time to take effect."""
         self._has_warned_at_end = False
         self._counted_drains: set[int] = set()
         """The drained partitions whose remaining timers have been counted."""
@@ -92,7 +94,7 @@ class TimeReport:
                 index,
                 watermark,
                 self.waiting_for.get(index),
-                index in self.waiting_for and self._standstills[index].has_steady_input(now),
+                index in self._stalled and self._standstills[index].has_steady_input(now),
             )
             for index, watermark in self.watermarks.items()
             if index < PARTITIONS_MAX
@@ -154,6 +156,7 @@ class TimeReport:
         """Update ``waiting_for``, and warn once of each partition that holds a watermark back."""
         before, self._standstills = self._standstills, {}
         self.waiting_for.clear()
+        self._stalled.clear()
         for part in parts:
             standstill, newest = before.get(part.index), self._newest_held_back(part)
             if standstill is None or standstill.watermark != part.watermark:
@@ -162,7 +165,9 @@ class TimeReport:
             self._standstills[part.index] = standstill
             if now - standstill.since >= STALLED_S and self._is_awaited(part):
                 self.waiting_for[part.index] = _holder_of(part)
-        holders = set(self.waiting_for.values())
+                if now - standstill.since >= STALLED_S + part.idle_after_ms / 1000:
+                    self._stalled.add(part.index)
+        holders = {self.waiting_for[index] for index in self._stalled}
         self._named &= holders
         if holders - self._named and now >= self._stall_warned_at + STALLED_S:
             self._named, self._stall_warned_at = holders, now
@@ -217,6 +222,8 @@ class TimeReport:
         slowest = _slowest_input(part)
         if slowest.has_lag or (time.idle_ms is not None and not slowest.is_regrouped):
             return False
+        if part.newest == NEVER < slowest.limit and part.watermark == NEVER:
+            return False  # all sources are idle, and have never had a record
         return time.forward or self._work.drains or part.store.first_timer(FOREVER) is not None
 
     def _stall_advice(self) -> str:

@@ -42,6 +42,7 @@ from raftlog.processing.state.layout import (
     timer_of,
 )
 from raftlog.processing.state.operator import Effect, Update
+from raftlog.processing.state.outliers import is_outlier, ordinary_time_max
 from raftlog.processing.state.partition import PartitionState, TimerRecord
 from raftlog.processing.state.values import NeedsNewFormat
 from raftlog.processing.state.verdicts import Verdicts
@@ -156,6 +157,7 @@ class Step:
     def _run_partition(self, part: PartitionState) -> bool:
         """Process a partition's timers and records, and return whether none are left."""
         items, inputs, first_timer = self.items[part], part.inputs, part.store.first_timer
+        part.note_clock(self._state_call.now_ms)
         self._converts = self._operator.converts_main_entries and part.version >= NEW_FORMAT
         self._call_in_partition = partial(self._state_call.call, part)
         only = inputs[0] if len(inputs) == 1 else None
@@ -167,7 +169,7 @@ class Step:
                 if closer is not None and verdicts.are_all_used and self._close_windows(part, closer):
                     continue
                 item = self._fire(part, *timer)
-            elif only is not None and only.waiting and part.overrun is None:
+            elif only is not None and only.waiting and part.overrun is None and not only.needs_successors:
                 if folder is not None and verdicts.are_all_used and self._consume_run(part, only, folder):
                     continue
                 if (
@@ -218,8 +220,11 @@ class Step:
             error := self._state_call.time_error(at, is_regrouped=source.is_regrouped)
         ):
             self._reject(item, error)
+        elif (is_ahead := at > ordinary_time_max(source) and is_outlier(source, at, self._peek_time)) is None:
+            source.needs_successors = True
+            return None
         elif self._operator.advances_first:
-            part.note_time(source, at)
+            part.note_time(source, at, is_ahead)
             if part.store.first_timer(part.watermark) is not None:
                 return None
             self._call(part, item, at)
@@ -229,7 +234,7 @@ class Step:
             self._call(part, item, at)
             if source is part.table and not item.is_dead and at < part.watermark:
                 self._report_late_row(part, item, at)
-            part.note_time(source, at)
+            part.note_time(source, at, is_ahead)
         source.waiting.popleft()
         source.first_time = None
         if source.retried:
@@ -247,7 +252,7 @@ class Step:
         waiting, items, store, call = source.waiting, self.items[part], part.store, self._watch.call
         if source.retried or (timer := store.first_timer(FOREVER)) is None:
             return True
-        due_at, time_max = timer[0], self._state_call.time_max
+        due_at, time_max = timer[0], min(self._state_call.time_max, ordinary_time_max(source))
         for _ in range(min(len(waiting), self._room, self._permits - self.successes)):
             record = timed = waiting[0]
             if record.key is None or (record.headers and is_watermark(record)):
@@ -289,7 +294,7 @@ class Step:
             columns = self._columns[part] = folder.parse(list(islice(waiting, count_max)))
         start = columns.position_of(waiting[0])
         stop = min(columns.next_irregular(start), start + count_max)
-        run = folder.find_run(part, columns.times, start, stop, call.time_max)
+        run = folder.find_run(part, columns.times, start, stop, call.time_max, call.now_ms)
         if not (count := run.stop - start):
             return False
         last = columns.records[run.stop - 1]
@@ -337,9 +342,24 @@ class Step:
         """Return the time of an input's first record, or the failure to extract it."""
         if not self._extracts_time or source.is_regrouped:
             return source.waiting[0].timestamp_ms
+        if source.later_times and source.first_time is None and not source.retried:
+            source.first_time = source.later_times.pop(source.waiting[0].offset, None)
         if (at := source.first_time) is None:
             at = source.first_time = self._run(self._state_call.time_of, Item(source.waiting[0]), unconverted)
         return at
+
+    def _peek_time(self, source: Input, record: Record) -> int | None:
+        """Return the time of a record behind the input's first one, or None if it has no valid time."""
+        if is_watermark(record) or (record.key is None and self._has_state):
+            return None
+        if self._extracts_time and record.offset not in source.later_times:
+            # Runs of records do not use these times, and would leave them behind.
+            first = source.waiting[0].offset
+            known = source.later_times = {n: at for n, at in source.later_times.items() if n > first}
+            known[record.offset] = None  # a call that hangs is not repeated before the record's turn
+            known[record.offset] = self._run(self._state_call.time_of, Item(record), unconverted)
+        at = source.later_times[record.offset] if self._extracts_time else record.timestamp_ms
+        return at if isinstance(at, int) and 0 <= at <= self._state_call.time_max else None
 
     def _next_input(self, part: PartitionState) -> Input:
         """Choose the input whose first record comes next. A table that has no watermark yet goes first."""
@@ -364,8 +384,7 @@ class Step:
                 return True
             if source.has_other_writer(forwarded):
                 return False
-            source.accept_forwarded(forwarded)
-            part.follow_inputs()
+            part.follow_forwarded(source, forwarded, item.record.timestamp_ms)
         return True
 
     def _report_late_row(self, part: PartitionState, item: Item[Record], at: int) -> None:

@@ -41,7 +41,7 @@ class Aggregates(Workload):
         self._bad: list[bytes] = []
         self._results = self.add_outputs(_REVENUE, _REVENUE, decode=_start_and_results)
         window = raftlog.windows.hopping("2h", "1h", _AGGREGATES, key=lambda *_: _REVENUE.encode())
-        self.add_processor(_REVENUE, _TOPIC, window, event_time=raftlog.EventTime("1h", "at", idle="1m"))
+        self.add_processor(_REVENUE, _TOPIC, window, event_time=raftlog.EventTime("1h", "at", idle="1s"))
 
     async def feed(self) -> None:
         rng, now_ms, (shop,) = self.site.random, self.site.now_ms, self.new_values(1)

@@ -12,8 +12,10 @@ from raftlog.record.types import Record
 from simulator.year.site import HOUR_MS
 from simulator.year.workloads.workload import Workload
 
-EVENT_TIME: Final = raftlog.EventTime("1h", idle="1m")
-"""No incident delays a record by an hour. The watermark passes a visit's records before the next visit."""
+EVENT_TIME: Final = raftlog.EventTime("1h", idle="1s")
+"""No incident delays a record by an hour. A leap of the clocks is not observed silence, so the watermark
+passes a visit's records only when the next visit has lasted for ``idle``.
+"""
 _CLICKS: Final = "clicks"
 _SALES: Final = "sales"
 _BY_PAGE: Final = "by-page"
@@ -56,7 +58,7 @@ class Windows(Workload):
         self.add_processor("pairs", [_CLICKS, _SALES], join, event_time=EVENT_TIME)
 
         self._pages = self.add_outputs("pages", _BY_PAGE, "pages", decode=_start_and_count)
-        forwarding = raftlog.EventTime("1h", idle="1m", forward=True)
+        forwarding = raftlog.EventTime("1h", idle="1s", forward=True)
         self.add_processor(_BY_PAGE, _CLICKS, _to_page, sink=_BY_PAGE, event_time=forwarding)
         hopping = windows.hopping("2h", "1h", _count, 0, key=lambda *_: b"pages")
         self.add_processor("pages", _BY_PAGE, hopping, event_time=raftlog.EventTime("upstream"))

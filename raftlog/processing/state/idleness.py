@@ -1,0 +1,99 @@
+"""The evidence on which a watermark may advance without records. This module does no I/O.
+
+A worker *looks up* the end offsets of its inputs at intervals. A partition's leader responds only after it
+has reached a quorum, so a punctual response also shows that producers could have written to the partition.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raftlog.client.work.work import Work
+from raftlog.stateful import NEVER
+
+log = logging.getLogger("raftlog.client")
+
+OVERDUE_MS_MIN: Final = 1000
+"""A lookup may always take this long, however short ``lateness`` and ``idle`` are."""
+IN_FLIGHT_MS: Final = 500
+"""The batches that a producer sends together may reach their partitions this far apart."""
+_OVERDUE_LOOKUPS_MAX: Final = 10
+_GRAIN_MS: Final = 100
+_SIGHTINGS_MAX: Final = 64
+
+
+class Lookup(NamedTuple):
+    """The time at which a lookup began."""
+
+    steady_ms: int
+    """The time by a clock that does not jump while the worker runs, for measuring silence."""
+    wall_ms: int
+    """The time by the wall clock, for comparing with event times and with the times of other workers."""
+
+
+class Observation:
+    """Tracks since when a worker's lookups have all succeeded in time."""
+
+    def __init__(self, work: Work) -> None:
+        self.since_ms = NEVER
+        """When lookups resumed after the latest break, by the steady clock."""
+        time = work.config.event_time
+        self._group = work.group
+        self._idle_ms = (time and time.idle_ms) or 0
+        # A lookup retries by itself, so a short outage shows only as a delay. A delay that the lateness
+        # easily covers is ignored, or a long `idle` might never pass on a busy machine.
+        self._patience_ms = max(OVERDUE_MS_MIN, min((time and time.lateness_ms) or 0, self._idle_ms) // 5)
+        self._has_failed = False
+        self._breaks = 0
+        """The number of breaks since the observation last lasted for a full ``idle``."""
+
+    def note_failure(self) -> None:
+        """Note that a lookup has failed."""
+        self._has_failed = True
+
+    def note_response(self, due_ms: int, now_ms: int) -> None:
+        """Note the success of a lookup that was scheduled to begin at ``due_ms``."""
+        if self._has_failed or now_ms - due_ms > self._patience_ms:
+            self.since_ms, self._has_failed = now_ms, False
+            self._breaks += 1
+            if self._breaks == _OVERDUE_LOOKUPS_MAX and self._idle_ms:
+                log.warning(
+                    "group %s: quiet partitions cannot become idle, so their windows stay open, because the "
+                    "worker's checks for new records keep failing or taking more than %g s: run `raftlog "
+                    "health`, and check whether the worker is overloaded",
+                    *(self._group, self._patience_ms / 1000),
+                )
+        elif now_ms - self.since_ms >= self._idle_ms:
+            self._breaks = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Sightings:
+    """The watermarks that a partition's inputs have reached, by the wall-clock time when they were seen.
+
+    When a sorted file is loaded, the first partition to wake is far ahead of records that are about to be
+    read from the others. An idle input therefore *confirms* only the watermarks that had been seen before it
+    was last found empty.
+    """
+
+    watermarks: Mapping[int, int] = field(default_factory=dict)
+
+    def confirmed(self, checked_ms: int) -> int:
+        """Return the highest watermark that inputs confirm if they were found empty at this time."""
+        marks = (mark for at, mark in self.watermarks.items() if at + IN_FLIGHT_MS <= checked_ms)
+        return max(marks, default=NEVER)
+
+    def plus(self, watermark: int, seen_ms: int, checked_ms: int) -> Sightings:
+        """Return the sightings with a new one, and without those below the confirmed watermark."""
+        seen_ms += -seen_ms % _GRAIN_MS
+        if any(at <= seen_ms and mark >= watermark for at, mark in self.watermarks.items()):
+            return self
+        confirmed = self.confirmed(checked_ms)
+        kept = {at: mark for at, mark in self.watermarks.items() if mark >= confirmed}
+        # While an earlier stage is stopped, nothing is confirmed. The oldest sightings are needed first.
+        if len(kept) >= _SIGHTINGS_MAX:
+            del kept[max(kept)]
+        return Sightings(kept | {seen_ms: watermark})

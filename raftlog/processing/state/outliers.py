@@ -1,0 +1,46 @@
+"""Recognises a single record whose time is far ahead of its neighbours'. Such a record is an *outlier*.
+
+While a record is new, the worker's clock limits its effect. In a replay, the clock has long passed its time,
+so only the surrounding records show that it must not advance the watermark.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import islice
+from typing import Final
+
+from raftlog.processing.state.inputs import Input
+from raftlog.record.types import Record
+from raftlog.stateful import FOREVER
+
+JUMP_MS: Final = 3_600_000
+SUCCESSORS: Final = 3
+"""An outlier is ahead of this many successors. With only one, a straggler behind a real gap would mislead."""
+_SEARCHED_MAX: Final = 100
+"""How many records are searched for successors that have a valid time."""
+
+
+def ordinary_time_max(source: Input) -> int:
+    """Return the highest time that the input's next record can have without being a possible outlier."""
+    # A table that is being loaded may be in any order, and a retried dead letter has no neighbours.
+    if source.lateness_ms is None or source.load_until or source.retried:
+        return FOREVER
+    return source.watermark + source.lateness_ms + JUMP_MS
+
+
+def is_outlier(source: Input, at: int, time_of: Callable[[Input, Record], int | None]) -> bool | None:
+    """Return whether an input's first record is an outlier, or None if more records must be polled first.
+
+    Args:
+        at: the record's time, which exceeds :func:`ordinary_time_max`.
+        time_of: returns the time of a later record, or None if it has no valid one.
+    """
+    behind = 0
+    for record in islice(source.waiting, 1, _SEARCHED_MAX):
+        if (later := time_of(source, record)) is not None:
+            if at - later <= JUMP_MS:
+                return False
+            if (behind := behind + 1) == SUCCESSORS:
+                return True
+    return None if source.has_unread and len(source.waiting) < _SEARCHED_MAX else behind > 0
