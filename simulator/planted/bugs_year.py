@@ -24,6 +24,13 @@ YEAR: Final = (
         profile=_year("processors", "programs are suspended"),
     ),
     Mutation(
+        "year: an outage counts as idleness",
+        "raftlog.processing.state.inputs",
+        "max(self.quiet_since_ms, self.watched_since_ms)",
+        "self.quiet_since_ms",
+        profile=_year("readings", "outage outlasts idle", months=1),
+    ),
+    Mutation(
         "year: a lookup table keeps a row whose tombstone it has missed",
         "raftlog.client.consumer.table_follower",
         "core.on_missed_tombstones = raise_missed",

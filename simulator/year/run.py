@@ -140,10 +140,12 @@ class Year:
         site = self.site
         tasks = {each.writer: site.loop.run_as(each.writer, each.feed()) for each in self._workloads}
         if incident is not None:
+            site.is_in_brief_incident = True
             site.run_for(site.random.uniform(0, _STRIKE_S_MAX))
             repair = self._begin(incident)
             site.run_for(site.random.uniform(*_BRIEF_S))
             next(repair, None)
+            site.is_in_brief_incident = False
         site.wait(lambda: (name for name, task in tasks.items() if not task.done()), "writer hangs")
         for task in tasks.values():
             task.result()

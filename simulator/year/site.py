@@ -68,6 +68,7 @@ class Site:
     Attributes:
         day: the day of the current visit.
         is_disturbed: whether the current visit has an incident.
+        is_in_brief_incident: whether an incident of some seconds is about to strike, or is not repaired yet.
         programs: the long-lived clients, by the name of their process.
         away: the names of the programs that are stopped or suspended.
         results: everything that the clients must produce.
@@ -86,6 +87,7 @@ class Site:
         self.controllers = Reassignments(self.cluster, Policy(), set())
         self.day = 0
         self.is_disturbed = False
+        self.is_in_brief_incident = False
         self.programs: dict[str, Program] = {}
         self.away: set[str] = set()
         self.results: list[Results] = []

@@ -12,6 +12,7 @@ from simulator.year.workloads.jobs import Jobs
 from simulator.year.workloads.kafka import Kafka
 from simulator.year.workloads.processors import Processors
 from simulator.year.workloads.queues import Queues
+from simulator.year.workloads.readings import Readings
 from simulator.year.workloads.regrouping import Regrouping
 from simulator.year.workloads.restores import Restores
 from simulator.year.workloads.tables import Tables
@@ -27,6 +28,7 @@ _ALL: Final = (
     Windows,
     Aggregates,
     Regrouping,
+    Readings,
     Tables,
     Queues,
     Jobs,

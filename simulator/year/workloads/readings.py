@@ -1,0 +1,64 @@
+"""A window with little lateness, whose producer keeps producing while the brokers are down."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from typing import Final
+
+import raftlog
+from simulator.environment.sim_cluster import broker_name
+from simulator.year.incidents import Incident
+from simulator.year.site import Site
+from simulator.year.workloads.workload import Workload
+
+_TOPIC: Final = "readings"
+_METER: Final = "meter"
+_IDLE_S: Final = 6.0
+"""This exceeds a brief incident, during which the producer may be waiting for a broker that is cut off."""
+_RETURN_S: Final = 3.0
+
+
+def _start_and_count(value: bytes) -> tuple[int, int]:
+    window = json.loads(value)
+    return window["start"], window["value"]
+
+
+class Readings(Workload):
+    """A meter sends a reading in every second, from just before each brief incident until its end."""
+
+    name = "readings"
+
+    def set_up(self, stack: ExitStack) -> None:
+        self.site.create_topic(_TOPIC)
+        self._counts = self.add_outputs(_METER, _METER, decode=_start_and_count)
+        window = raftlog.windows.tumbling("500ms", raftlog.agg.count())
+        self.add_processor(_METER, _TOPIC, window, event_time=raftlog.EventTime("1s", idle=_IDLE_S))
+
+    async def feed(self) -> None:
+        while self.site.is_in_brief_incident:
+            now_ms = self.site.now_ms
+            self._counts.expect((now_ms - now_ms % 500, 1))
+            await self.producer.send(_TOPIC, b"{}", key=_METER.encode(), timestamp_ms=now_ms)
+            await asyncio.sleep(1.0)
+        await self.producer.flush()
+
+    def incidents(self) -> Iterable[Incident]:
+        return [Incident("outage outlasts idle", self._stop_brokers)]
+
+    def _stop_brokers(self, site: Site) -> Iterator[None]:
+        """Stop the brokers for longer than ``idle``, and let the meter return after the window's worker."""
+        cluster = site.cluster
+        site.run_for(1.0)  # the worker reads the first reading
+        victims = [each for each in cluster.disks if site.may_restart(broker_name(each))]
+        for broker_id in victims:
+            cluster.kill_broker(broker_id)
+        site.run_for(_IDLE_S)
+        yield
+        cluster.network.partition([self.writer], list(map(broker_name, cluster.disks)))
+        for broker_id in victims:
+            cluster.start_broker(broker_id)
+        site.run_for(_RETURN_S)
+        cluster.network.heal(self.writer)
