@@ -72,12 +72,12 @@ class Run:
         rng, times = self.rng, itertools.count(self.loop.wall_ms() - DAY, 700)
         async with log.producer() as producer:
             for _ in range(3):
-                topics, keys = rng.sample(list(PARTITIONS), 2), rng.sample(range(KEYS), rng.randint(1, KEYS))
+                topics, keys = rng.sample(list(PARTITIONS), 3), rng.sample(range(KEYS), rng.randint(1, KEYS))
                 chunk = list(itertools.islice(times, 20))
                 for topic in topics:
                     for at in chunk:
                         await self.send(producer, topic, rng.choice(keys), at)
-                    await asyncio.sleep(rng.uniform(0, 0.3))
+                    await asyncio.sleep(rng.uniform(0.1, 0.2))
                 await asyncio.sleep(rng.uniform(0, 2))
 
     async def produce(self, topic, seconds, fast_ms):
