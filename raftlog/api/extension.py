@@ -90,7 +90,7 @@ __all__ = [  # noqa: RUF022 - by subject
     # offsets and groups
     "OffsetFinder", "PartitionName", "to_topic_partition", "to_ms", "GroupOffset", "GROUPS_TOPIC",
     "OFFSET_EARLIEST",
-    "OFFSET_LATEST", "UNKNOWN_TERM",
+    "OFFSET_LATEST", "UNKNOWN_TERM", "translate_offsets",
     # reading frames
     "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",
     "AssignedPartition", "Aborted", "end_of", "is_hidden", "unreadable", "ISOLATIONS", "READ_COMMITTED",
@@ -152,6 +152,23 @@ def keep_group(log: Log, group: str) -> None:
     """Exempt the offsets of a pipeline's group from expiry."""
     client = client_of(log)
     client.io.call(keep_offsets(client.cluster, group))
+
+
+def translate_offsets(log: Log, former: Mapping[Any, tuple[str, int]]) -> dict[Any, int]:
+    """Map each partition's (earlier topic id, offset) to an offset in the restored topic, using the archive.
+
+    Raises:
+        RaftlogError: The restored topic lacks an offset, or this process cannot read the restore point.
+    """
+    from raftlog.restoring.positions import Lineage
+    from raftlog.restoring.target import Target
+
+    client = client_of(log)
+    lineage = Lineage(client.io.call(Target.open(client.cluster)))
+    return {
+        name: client.io.call(lineage.translate(name, bytes.fromhex(topic_id), [offset]))[offset]
+        for name, (topic_id, offset) in former.items()
+    }
 
 
 def ignore_missed_tombstones(consumer: Consumer[Any] | aio.Consumer[Any]) -> None:

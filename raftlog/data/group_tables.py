@@ -33,7 +33,9 @@ from raftlog.record.table_findings import (
     LongHistory,
     format_findings,
     parse_findings,
+    parse_former_ids,
     parse_long_history,
+    with_former_ids,
 )
 
 if TYPE_CHECKING:
@@ -81,6 +83,8 @@ class GroupProgress:
     unstored: frozenset[str] = frozenset()
     """The kinds whose last occurrence the brokers have not stored as a loss."""
     long_history: LongHistory | None = None
+    former_ids: tuple[str, ...] = ()
+    """The ids that the topic had before it was restored, newest first."""
 
     def with_history(self, table: str, is_long: bool, now_s: int) -> GroupProgress:
         """Return a copy that records whether a table's history is too long. No other table clears this."""
@@ -104,7 +108,7 @@ class GroupProgress:
         tables = ",".join(f"{name}={each}" for name, each in self.tables.items())
         history = "" if self.long_history is None else self.long_history.format()
         findings = format_findings(self.findings, self.unstored) + history
-        return self.offset, tables and TABLES_PREFIX + tables + findings
+        return self.offset, tables and with_former_ids(TABLES_PREFIX + tables + findings, self.former_ids)
 
 
 def digest_of(table: str) -> str:
@@ -129,7 +133,12 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
         }
         unstored = frozenset(parse_findings([row.metadata], only_unstored=True))
         found[name] = GroupProgress(
-            row.offset, extents, parse_findings([row.metadata]), unstored, parse_long_history(row.metadata)
+            row.offset,
+            extents,
+            parse_findings([row.metadata]),
+            unstored,
+            parse_long_history(row.metadata),
+            parse_former_ids(row.metadata),
         )
     return found
 

@@ -96,11 +96,11 @@ def find_spans(
             f"{error.message}: records were removed before group {group!r} processed them",
             **error.details,
             hint="to skip them without reading any record twice, "
-            f"call {_format_reset_calls(group, overtaken)}",
+            f"call {format_reset_calls(group, overtaken)}",
         ) from error
 
 
-def _format_reset_calls(group: str | None, offsets: Mapping[TopicPartition, int]) -> str:
+def format_reset_calls(group: str | None, offsets: Mapping[TopicPartition, int]) -> str:
     """Format the ``log.reset_offsets`` calls that would move the group to these offsets, for an error hint.
 
     The calls leave the group's other offsets unchanged.

@@ -8,8 +8,11 @@ findings follow the list of tables (``data/group_tables.py``), each with the Uni
 A finding ends with "!" if the cluster's metadata has also stored it as a loss (``record/losses.py``). The
 health check then reports that loss instead.
 
-A history that is too long is not a loss, because it ends when the table is maintained. It comes last, with
+A history that is too long is not a loss, because it ends when the table is maintained. It comes next, with
 the table's digest and the time when a write last saw it, such as ``;long-history:5f1c09aa77b2@1767225600``.
+
+If the topic was restored, ``;former:ID,ID`` at the end has its earlier ids, newest first. A table that is
+rolled back may store offsets for any of them.
 
 Release 1.1 ignores the findings, and drops them when it commits.
 """
@@ -17,7 +20,7 @@ Release 1.1 ignores the findings, and drops them when it commits.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 TABLES_PREFIX: Final = "tables:"
@@ -34,6 +37,8 @@ _FINDING: Final = re.compile(rf"({'|'.join(KINDS)})@(\d{{1,12}})(!?)")
 _LONG_HISTORY: Final = re.compile(r";long-history:([0-9a-f]{12})@(\d{1,12})")
 
 
+_FORMER_IDS: Final = re.compile(r";former:([0-9a-f,]+)")
+_FORMER_IDS_MAX: Final = 16
 TABLE_RANGE: Final = re.compile(r"([0-9a-f]{12})=(\d+)-(\d+)(?:~(\d+))?(?:\^([0-9a-f]{32})\.(\d+))?")
 """Matches one entry in the list of tables."""
 
@@ -54,6 +59,19 @@ def parse_long_history(metadata: str) -> LongHistory | None:
     """Return the long history that an offset's metadata reports, if any."""
     found = _LONG_HISTORY.search(metadata) if metadata.startswith(TABLES_PREFIX) else None
     return None if found is None else LongHistory(found[1], int(found[2]))
+
+
+def parse_former_ids(metadata: str) -> tuple[str, ...]:
+    """Return the ids that the topic had before it was restored, newest first."""
+    found = _FORMER_IDS.search(metadata)
+    # Release 1.3 has recorded an id only in the ranges of the tables.
+    in_ranges = (each[4] for each in TABLE_RANGE.findall(metadata) if each[4])
+    return tuple(dict.fromkeys([*(found[1].split(",") if found else ()), *in_ranges]))
+
+
+def with_former_ids(metadata: str, ids: Sequence[str]) -> str:
+    """Return the metadata with these earlier ids of the topic."""
+    return _FORMER_IDS.sub("", metadata) + (f";former:{','.join(ids[:_FORMER_IDS_MAX])}" if ids else "")
 
 
 def format_findings(findings: Mapping[str, int], unstored: Collection[str] = KINDS) -> str:

@@ -15,7 +15,7 @@ from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.errors import DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
 from raftlog.net.rpc import GroupOffset
 from raftlog.processing.state.layout import PROGRESS_KEY, STATE_SUFFIX, InputProgress, Progress
-from raftlog.record.table_findings import TABLE_RANGE, TABLES_PREFIX
+from raftlog.record.table_findings import TABLE_RANGE, TABLES_PREFIX, parse_former_ids, with_former_ids
 from raftlog.record.types import Record, TopicPartition
 from raftlog.restoring.copies import in_parallel
 from raftlog.restoring.target import Target
@@ -92,7 +92,8 @@ def moved_offset(old: GroupOffset, topic_id: bytes, new: Mapping[int, int]) -> G
 
     metadata = TombstoneWatch().take_note(old).metadata
     if metadata.startswith(TABLES_PREFIX):
-        metadata = TABLE_RANGE.sub(move_table, metadata)
+        former_ids = (old.topic_id.hex(), *parse_former_ids(metadata))
+        metadata = with_former_ids(TABLE_RANGE.sub(move_table, metadata), former_ids)
     return GroupOffset(topic_id, old.partition, new[old.offset], metadata=metadata)
 
 
@@ -155,7 +156,7 @@ class Lineage:
             source = await archived.partition(topic, place.partition, "read_committed")
             if not source.start <= found[offsets[0]] <= source.end:
                 raise OffsetOutOfRange(
-                    f"the group was at offset {found[offsets[0]]} of {source}, but the topic was restored "
+                    f"the reader was at offset {found[offsets[0]]} of {source}, but the topic was restored "
                     f"from cut {archived.cut.number}, where it had offsets {source.start} to {source.end}",
                     hint=f"rewind to point {archived.cut.number}",
                 )

@@ -331,6 +331,9 @@ class GroupMethods(ClusterMethods):
         rows = [
             row_of(await self._partition(place), offset) for place, offset in checked_offsets(offsets).items()
         ]
+        await self._commit_rows(group, rows, timeout)
+
+    async def _commit_rows(self, group: str, rows: list[GroupOffset], timeout: float) -> None:
         await self._call(
             group,
             lambda topic, index: OffsetCommitRequest(topic, index, group, NO_MEMBER, LEAVE_EPOCH, rows),
@@ -583,6 +586,10 @@ class GroupAdmin(GroupMethods, OfCluster):
             retriable=should_retry,
         )
         return {by_key[each.topic_id, each.partition]: each for each in answer.offsets}
+
+    async def commit_rows(self, group: str, rows: list[GroupOffset]) -> None:
+        """Commit offsets like :meth:`commit_offsets`, but in topics that are given by their ids."""
+        await self._commit_rows(group, rows, CALL_TIMEOUT_S)
 
     async def targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
         """Return the offsets to which :meth:`reset_offsets` would set a group, without changing anything."""

@@ -25,7 +25,15 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from raftlog.api.extension import LOOKUP_TIMEOUT_S, MissedTombstones, client_of, connect
+from raftlog.api.extension import (
+    LOOKUP_TIMEOUT_S,
+    GroupOffset,
+    MissedTombstones,
+    client_of,
+    connect,
+    keep_group,
+)
+from raftlog.client.admin.groups import GroupAdmin
 from raftlog.data.group_tables import (
     GroupProgress,
     TableRange,
@@ -35,7 +43,6 @@ from raftlog.data.group_tables import (
     store_findings,
     tables_written_from_read,
 )
-from raftlog.data.groups import commit_offsets
 from raftlog.data.missed_tombstones import TombstoneCheck
 from raftlog.data.planning import find_spans
 from raftlog.data.read_note import ReadNote, note_of
@@ -43,6 +50,7 @@ from raftlog.data.sink import check_commit
 from raftlog.data.source import TopicDatasource, sources_of
 from raftlog.data.spans import Offsets, offsets_of_spans
 from raftlog.data.tables.positions import Place, Positions, Step
+from raftlog.data.tables.restores import RestoreCheck
 from raftlog.data.unfit import dead_letter_rewound_records
 from raftlog.data.write_result import WriteResult
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
@@ -191,8 +199,12 @@ class _Write:
         self._table_offsets = {
             name: stored[place] for name in offsets if (place := self._place(name)) in stored
         }
-        self._translated_offsets = self._offsets_in_restored_topics()
-        self._table_offsets |= self._translated_offsets
+        # Check before anything is committed, or the group would adopt an offset that has lost its meaning.
+        restores = RestoreCheck(log, str(target), group, self._group_progress)
+        chosen = restores.replace_abandoned(self._table_offsets)
+        self._abandoned_offsets = {self._place(name): self._table_offsets[name] for name in chosen}
+        self._translated_offsets = restores.translate_former(self._table_offsets, target.positions)
+        self._table_offsets |= chosen | self._translated_offsets
         self._required_starts = self._origins() | self._table_offsets or self._starts_from_siblings()
         """For each partition, the offset of the next record that the table needs. Partitions for which it is
         unknown are omitted.
@@ -240,7 +252,7 @@ class _Write:
                 "resumes from its own offsets",
             ) from None
         self._report_late_start()
-        step = replace(step, starts={**step.starts, **self._offsets_before_skip})
+        step = replace(step, starts={**step.starts, **self._offsets_before_skip, **self._abandoned_offsets})
         if step.starts != step.ends:
             missed = self._tombstones.before_read(offsets, resumed=self._table_offsets)
             written = self._target.write(ds, step)
@@ -252,7 +264,7 @@ class _Write:
                 # "latest" to a later offset.
                 self._commit_group(given.starts, offsets.starts)
             self._target.append(written, step)
-            self._translated_offsets = {}
+            self._translated_offsets, self._abandoned_offsets = {}, {}
             # The Dataset had no rows, so no table was created. A table that is created later can start after
             # these offsets without missing anything.
             if written == Unmade(has_rows=False):
@@ -262,32 +274,6 @@ class _Write:
         self._commit_group(given.starts if self._batches and not self._is_only_table() else offsets, offsets)
 
     # -- where to begin --------------------------------------------------------------------------------------
-
-    def _offsets_in_restored_topics(self) -> dict[TopicPartition, int]:
-        """Return the table's offsets in topics that have been restored, and so renumbered, since it wrote.
-
-        Raises:
-            StaleOffsets: The restore has translated another offset than the table has.
-        """
-        former = {
-            Place(known.before_restore[0], name.partition): (name, known.before_restore[1], known.position)
-            for name, each in self._group_progress.items()
-            if name not in self._table_offsets
-            and (known := each.tables.get(self._table))
-            and known.before_restore
-        }
-        if not former:
-            return {}
-        topics = {place.topic_id: name.topic for place, (name, _, _) in former.items()}
-        stored = self._target.positions(Step(self._group, topics, {}, dict.fromkeys(former, 0))).offsets
-        for place, (name, old, _) in former.items():
-            if stored.get(place, old) != old:
-                raise StaleOffsets(
-                    f"cannot tell where {self._target} continues in the restored topic {name.topic!r}: it "
-                    f"was at offset {stored[place]} of partition {name.partition}, but its group at {old}",
-                    hint="drop the table to load it again, or choose a position with `raftlog groups reset`",
-                )
-        return {name: position for place, (name, _, position) in former.items() if place in stored}
 
     def _origins(self) -> dict[TopicPartition, int]:
         """Return the offsets at which the first write to this table started, as recorded in the group's
@@ -396,9 +382,9 @@ class _Write:
                 offsets = offsets | source.offsets
             for name, lost in source.lost.items():
                 logger.warning(
-                    "%s has records %d to %d of %s[%d], which the topic lost with its brokers' disks. The "
-                    "table continues after them and misses nothing. If they must not be visible, delete "
-                    "them from the table too",
+                    "%s has records %d to %d of %s[%d], which the topic no longer has after a restore or "
+                    "the loss of disks. The table continues after them and misses nothing. If they must not "
+                    "be visible, delete them from the table too",
                     self._target,
                     lost.start,
                     lost.stop - 1,
@@ -469,6 +455,8 @@ class _Write:
         """Commit ``offsets`` for the group, and record the table's ``positions`` in the offset metadata."""
         rows = {}
         for name, offset in offsets.items():
+            if self._place(name) in self._abandoned_offsets:
+                continue  # Until the table has replaced its offset, the next run must still find the reset.
             followed = self._group_progress.get(name, GroupProgress(offset))
             if name not in self._table_offsets:
                 origin = self._required_starts.get(name, self._dataset_offsets.starts.get(name, 0))
@@ -477,10 +465,11 @@ class _Write:
             followed = followed.with_findings(self._findings, int(time.time()))
             followed = followed.with_history(self._table, self._target.result.long_history, int(time.time()))
             extent = TableRange(origin, positions[name], self._tombstones.watch.needed_from(*self._key(name)))
-            if name in self._translated_offsets:  # The table still stores only its former offsets.
+            if name in self._translated_offsets and followed.tables[self._table].position == extent.position:
+                # The table still stores only its former offsets.
                 extent = extent._replace(before_restore=followed.tables[self._table].before_restore)
             rows[name] = followed.with_table(offset, self._table, extent).to_commit()
-        _try_commit_offsets(self._log, self._group, rows)
+        _try_commit_offsets(self._log, self._group, rows, self._dataset_offsets.topic_ids)
 
     def _step_of(self, offsets: Offsets) -> Step:
         """Describe the offset ranges of one write as a :class:`Step`, which the table checks and stores when
@@ -505,10 +494,20 @@ def _topic_id(log: Log, topic: str) -> bytes:
     return runtime.io.call(runtime.cluster.topic(topic, timeout=LOOKUP_TIMEOUT_S)).topic_id
 
 
-def _try_commit_offsets(log: Log, group: str, offsets: Mapping[Any, tuple[int, str]]) -> None:
+def _try_commit_offsets(
+    log: Log, group: str, offsets: Mapping[Any, tuple[int, str]], topic_ids: Mapping[str, bytes]
+) -> None:
     """Commit the group's offsets, so that its lag is visible. A failure is only logged."""
+    # The topics are addressed by id. If one was deleted during the batch, its restore still finds these
+    # offsets, and they never apply to a newer topic of the same name.
+    client = client_of(log)
+    rows = [
+        GroupOffset(topic_ids[topic], index, offset, metadata=metadata)
+        for (topic, index), (offset, metadata) in offsets.items()
+    ]
     try:
-        commit_offsets(log, group, offsets)
+        client.io.call(GroupAdmin(client.cluster).commit_rows(group, rows))
+        keep_group(log, group)
     except RaftlogError as error:
         logger.warning(
             "cannot commit the offsets of group %r, which lags behind its table for now: %s", group, error

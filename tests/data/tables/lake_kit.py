@@ -44,6 +44,22 @@ class Lake:
         files = [pyarrow.parquet.read_table(each) for each in raftlog.parquet_files(self.name)]
         return pa.concat_tables(files, promote_options="permissive")
 
+    def version(self) -> int:
+        """Return the current snapshot of an Iceberg table, or the version of a Delta table."""
+        if self.kind == "iceberg":
+            return self.catalog.load_table(self.name).current_snapshot().snapshot_id
+        from deltalake import DeltaTable
+
+        return DeltaTable(self.name).version()
+
+    def roll_back(self, version: int) -> None:
+        if self.kind == "iceberg":
+            self.catalog.load_table(self.name).manage_snapshots().rollback_to_snapshot(version).commit()
+        else:
+            from deltalake import DeltaTable
+
+            DeltaTable(self.name).restore(version)
+
     def rows(self, *columns: str) -> list[tuple[Any, ...]]:
         """Return these columns of all rows as tuples, sorted by the first column."""
         rows = self.table().select(columns).sort_by(columns[0]).to_pylist()

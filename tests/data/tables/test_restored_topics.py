@@ -1,21 +1,37 @@
 """A table continues at its own position in a restored topic, although the offsets have changed."""
 
+from contextlib import closing
+
 import pytest
-from waiting import until
 
 from raftlog.data.tables import writing
-from raftlog.errors import StaleOffsets
-from raftlog.testing import LocalCluster
+from raftlog.errors import StaleOffsets, UnknownTopic
 from tests.data.tables.local_kit import kinds
+from tests.restoring.local_site import LocalSite
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def log(tmp_path_factory):
-    with LocalCluster(config={"archive": tmp_path_factory.mktemp("archive").as_uri()}) as cluster:
-        until("the cluster uses its archive", lambda: cluster.log.describe_points().archive)
-        yield cluster.log
+def site(tmp_path_factory):
+    with closing(LocalSite(tmp_path_factory.mktemp("site"))) as site:
+        yield site
+
+
+@pytest.fixture
+def log(site):
+    return site.log
+
+
+def send(feed, numbers):
+    feed.send(*(f'{{"n": {each}}}' for each in numbers))
+
+
+def load(feed, numbers=()):
+    """Send these numbers, run the writer, and return all numbers in the table."""
+    send(feed, numbers)
+    feed.run()
+    return [each for (each,) in feed.lake.rows("n")]
 
 
 def renumber(feed):
@@ -40,7 +56,7 @@ def test_no_row_is_repeated_or_skipped(feed):
 
 
 @kinds("parquet")
-def test_a_table_that_was_ahead_of_its_group_stops_the_pipeline(feed):
+def test_a_table_that_was_ahead_of_its_group_continues(feed):
     feed.send('{"n": 1}', '{"n": 2}')
     feed.run()
     feed.send('{"n": 3}')
@@ -49,5 +65,90 @@ def test_a_table_that_was_ahead_of_its_group_stops_the_pipeline(feed):
         with pytest.raises(ZeroDivisionError):
             feed.run()
     renumber(feed)
-    with pytest.raises(StaleOffsets, match="restored topic"):
+    assert load(feed, [4]) == [1, 2, 3, 4]
+
+
+@kinds("iceberg", "parquet")
+@pytest.mark.parametrize("is_restored_meanwhile", [False, True])
+def test_a_writer_continues_if_its_topic_was_deleted_during_a_batch(feed, is_restored_meanwhile):
+    def delete(rows):
+        feed.log.delete_topic(feed.name)
+        if is_restored_meanwhile:
+            feed.log.restore_topic(feed.name)
+            send(feed, range(6, 9))
+        return rows
+
+    load(feed, range(3))
+    feed.log.delete_records(feed.name, {(feed.name, 0): 2})
+    send(feed, range(3, 6))
+    with pytest.raises(UnknownTopic):
+        feed.run(through=lambda batch: batch.map_batches(delete, batch_format="pyarrow"))
+    if not is_restored_meanwhile:
+        feed.log.restore_topic(feed.name)
+        feed.log.expire_points("now")
+        send(feed, range(6, 9))
+    assert load(feed) == list(range(9))
+
+
+@kinds("iceberg", "delta")
+def test_a_table_that_is_rolled_back_to_before_a_restore_gets_no_row_twice(feed):
+    load(feed, range(3))
+    early = feed.lake.version()
+    for number in (3, 4):
+        load(feed, [number])
+        renumber(feed)
+    load(feed, [5])
+    feed.lake.roll_back(early)
+    assert load(feed) == list(range(6))
+    feed.log.expire_points("now")
+    feed.lake.roll_back(early)
+    with pytest.raises(StaleOffsets, match=r"has expired(.|\n)*groups reset"):
         feed.run()
+    feed.log.reset_offsets(feed.name, feed.name, {(feed.name, 0): 1})
+    assert load(feed) == list(range(6))
+
+
+@kinds("iceberg", "delta", "parquet")
+def test_a_table_that_has_read_a_recreated_topic_continues_in_the_restored_one(feed):
+    load(feed, range(3))
+    send(feed, [3])
+    feed.log.mark_point("before")
+    feed.log.delete_topic(feed.name)
+    feed.log.create_topic(feed.name)
+    load(feed, [4])
+    feed.log.delete_topic(feed.name)
+    feed.log.restore_topic(feed.name, "before")
+    assert load(feed) == list(range(5))
+
+
+@kinds("iceberg", "delta", "parquet")
+def test_an_undone_cluster_restore_stops_the_writer_with_advice_that_works(feed, site):
+    load(feed, range(3))
+    version = None if feed.lake.kind == "parquet" else feed.lake.version()
+    early = site.log.mark_point("early")
+    send(feed, [3, 4])
+    present = site.log.mark_point("present")
+    site.restore_cluster(early.cut)
+    feed.log = site.log
+    assert load(feed, [100, 101]) == [0, 1, 2, 100, 101]
+    site.restore_cluster(present.cut)
+    feed.log = site.log
+    for _ in range(2):
+        with pytest.raises(StaleOffsets, match="roll the table back") as stopped:
+            feed.run()
+    if version is None:
+        exec(stopped.value.hint.partition("call ")[2], {"log": site.log})
+    else:
+        feed.lake.roll_back(version)
+    assert load(feed, [5]) == [*range(6), *([100, 101] if version is None else [])]
+
+
+@kinds("parquet")
+def test_a_table_that_is_ahead_of_a_restored_cluster_continues(feed, site):
+    for number in (0, 2):
+        load(feed, [number])
+        point = site.log.mark_point(f"at-{number}")
+        load(feed, [number + 1])
+        site.restore_cluster(point.cut)
+        feed.log = site.log
+    assert load(feed, [4]) == list(range(5))

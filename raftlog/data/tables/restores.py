@@ -1,0 +1,144 @@
+"""Checks and translates a table's stored offsets after a restore. Tables do not go back with the cluster.
+
+A restore of the *cluster* keeps the topics' ids, and writes new records in a block of offsets of its own
+(``record/gap.py``). A restore of a *topic* gives it a new id, and numbers its records from 0.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
+
+from raftlog.api.extension import translate_offsets
+from raftlog.data.group_tables import GroupProgress, digest_of
+from raftlog.data.planning import find_spans, format_reset_calls
+from raftlog.data.tables.positions import Place, Positions, Step
+from raftlog.errors import RaftlogError, StaleOffsets
+from raftlog.record.gap import GAP_OFFSETS
+from raftlog.record.types import TopicPartition
+
+if TYPE_CHECKING:
+    from raftlog.api.extension import Log
+
+logger = logging.getLogger("raftlog.data")
+
+
+class RestoreCheck:
+    """Decides where one table continues, if a restore has changed the meaning of its offsets.
+
+    Args:
+        table: The table's name.
+        progress: The committed offsets of the table's group.
+    """
+
+    def __init__(
+        self, log: Log, table: str, group: str, progress: Mapping[TopicPartition, GroupProgress]
+    ) -> None:
+        self._log, self._table, self._group, self._progress = log, table, group, progress
+        digest = digest_of(table)
+        self._known = {name: each.tables[digest] for name, each in progress.items() if digest in each.tables}
+        """The table's ranges according to the group. A reset of the group removes them."""
+
+    def replace_abandoned(self, stored: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+        """Return the positions that the user has chosen for the offsets that a cluster restore has abandoned.
+
+        Such an offset lies above records that the table may never have seen, and does not reveal which.
+
+        Raises:
+            StaleOffsets: An offset is abandoned, and the group has not been reset since.
+        """
+        firsts = self._find_abandoned(stored)
+        undecided = {
+            name: max(self._known[name].position, first) if name in self._known else first
+            for name, first in firsts.items()
+            if name in self._known or name not in self._progress
+        }
+        if undecided:
+            name = min(undecided)
+            raise StaleOffsets(
+                f"cannot tell which records of {name.topic}[{name.partition}] {self._table} has: its offset "
+                f"{stored[name]} was written after a restore of the cluster that a later restore has undone",
+                hint="roll the table back to before the undone restore. Alternatively, choose a position "
+                "with `raftlog groups reset`. To continue where the group was at the restore point, which "
+                f"may repeat rows, call {format_reset_calls(self._group, undecided)}",
+            )
+        if firsts:
+            logger.warning(
+                "a restore of the cluster has abandoned the offsets of %s, so it continues at the offsets to "
+                "which group %r was reset. The table keeps its abandoned rows",
+                self._table,
+                self._group,
+            )
+        return {name: self._progress[name].offset for name in firsts}
+
+    def _find_abandoned(self, stored: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+        """Return the first offset of each partition that has skipped the block of the table's offset."""
+        # The group goes back with the cluster, so its position always lies in a block of the present history.
+        blocks = {
+            name: at // GAP_OFFSETS
+            for name, at in stored.items()
+            if at >= GAP_OFFSETS
+            and (name not in self._known or self._known[name].position // GAP_OFFSETS != at // GAP_OFFSETS)
+        }
+        if not blocks:
+            return {}
+        topics = sorted({name.topic for name in blocks})
+        firsts, in_use = dict[TopicPartition, int](), set[TopicPartition]()
+        for span in find_spans(self._log, topics, "earliest", "latest", None, "read_uncommitted"):
+            if span.start // GAP_OFFSETS < blocks.get(span.name, 0):
+                firsts.setdefault(span.name, span.start)
+            elif span.start // GAP_OFFSETS == blocks.get(span.name):
+                in_use.add(span.name)
+        return {name: first for name, first in firsts.items() if name not in in_use}
+
+    def translate_former(
+        self, stored: Mapping[TopicPartition, int], read: Callable[[Step], Positions]
+    ) -> dict[TopicPartition, int]:
+        """Return the table's offsets in topics that have been restored, and so renumbered, since it wrote.
+
+        Args:
+            stored: The table's offsets in the present topics, which need no translation.
+            read: Returns the table's offsets.
+
+        Raises:
+            StaleOffsets: An offset cannot be translated.
+        """
+        former_ids = {name: self._progress[name].former_ids for name in self._known if name not in stored}
+        topics = {each: name.topic for name, ids in former_ids.items() for each in ids}
+        if not topics:
+            return {}
+        places = {Place(each, name.partition): 0 for name, ids in former_ids.items() for each in ids}
+        positions = read(Step(self._group, topics, {}, places))
+        unrelated = {topic: each for each, topic in positions.topics.items() if each not in topics}
+        found, untranslated = dict[TopicPartition, int](), dict[TopicPartition, tuple[str, int]]()
+        for name, ids in former_ids.items():
+            known = self._known[name]
+            if name.topic in unrelated and known.before_restore:
+                # A producer had recreated the deleted topic. By writing that topic's records, the table has
+                # replaced its offsets in the original.
+                found[name] = known.position
+                continue
+            candidates = (*ids, unrelated.get(name.topic, "")) if ids else ()
+            offsets = ((each, positions.offsets.get(Place(each, name.partition))) for each in candidates)
+            former = next(((each, at) for each, at in offsets if at is not None), None)
+            if former is not None and former == known.before_restore:
+                found[name] = known.position
+            elif former is not None:  # The table was rolled back, or the group has missed its last commit.
+                untranslated[name] = former
+        return found | (self._translate_in_archive(untranslated) if untranslated else {})
+
+    def _translate_in_archive(
+        self, former: Mapping[TopicPartition, tuple[str, int]]
+    ) -> dict[TopicPartition, int]:
+        try:
+            return translate_offsets(self._log, former)
+        except RaftlogError as error:
+            if error.retriable:
+                raise
+            raise StaleOffsets(
+                f"cannot tell where {self._table} continues in the restored topic {min(former).topic!r}, "
+                f"because its offsets are from before the restore: {error.message}",
+                hint="choose another snapshot of the table, drop the table to load it again, or choose a "
+                "position with `raftlog groups reset`",
+            ) from error
