@@ -33,12 +33,12 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 
 from raftlog.archive.bucket import Bucket, ListedObject
-from raftlog.archive.point_times import format_time
 from raftlog.errors import ArchiveUnavailable, CorruptFrame, DamagedData
 from raftlog.raft.types import Entry
 from raftlog.record.frame import Buffer
 from raftlog.storage.checked_file import CHECKED_HEADER_BYTES, decode_checked_as, encode_checked
 from raftlog.storage.snapshot_file import LogSnapshot, parse_snapshot
+from raftlog.util.times import format_time
 
 CUTS: Final = "cuts"
 TAILS: Final = "tails"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import datetime
 from typing import TypeAlias
 
-from raftlog.archive.point_times import format_time
 from raftlog.compat.growing_struct import GrowingStruct
+from raftlog.util.times import format_time
 
 PointName: TypeAlias = str | int | datetime
 """Selects a restore point: a name, a cut number, or a time such as "2026-12-28 09:00Z" or "2h ago"."""

@@ -31,8 +31,8 @@ from raftlog.archive.point_settings import (
     read_policy_or_default,
     write_mark,
 )
-from raftlog.archive.point_times import format_time, parse_past_time
 from raftlog.errors import ConfigError, DamagedData, DataNotFound
+from raftlog.util.times import format_time, parse_past_time
 
 __all__ = [
     "Point",

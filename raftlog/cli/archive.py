@@ -277,7 +277,7 @@ def _show_plan(bucket: Bucket, point: str | int) -> RestorePlan:
 
 
 def _describe_undo(plan: RestorePlan) -> list[str]:
-    from raftlog.archive.point_times import format_time
+    from raftlog.util.times import format_time
 
     lines = [
         f"the state of {format_time(plan.undo_time_ms)} is kept as the point {plan.undo}",

@@ -26,11 +26,12 @@ from raftlog.cli.selection import (
     parse_partition_range,
 )
 from raftlog.cli.session import ClusterOption, connected, for_terminal, is_stdout_pipe_closed, say, stdout
-from raftlog.cli.times import TIMES_HELP, check_number, parse_time, say_time
+from raftlog.cli.times import TIMES_HELP, check_number, say_time
 from raftlog.cli.topics import TopicArgument
 from raftlog.errors import ConfigError, CorruptBatch, RaftlogError, StaleMember
 from raftlog.record.search import PATTERN_HELP
 from raftlog.util.names import did_you_mean
+from raftlog.util.times import parse_time
 
 if TYPE_CHECKING:
     from raftlog.api.log import Log

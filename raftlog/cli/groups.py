@@ -16,8 +16,9 @@ from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.restoring import rewind_group
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
-from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, parse_time, say_time
+from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, say_time
 from raftlog.errors import ConfigError, UnknownGroup
+from raftlog.util.times import parse_time
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
 

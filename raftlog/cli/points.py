@@ -87,7 +87,7 @@ def mark(
     as_json: JsonOption = False,
 ) -> None:
     """Save everything that has been acknowledged so far as a named restore point."""
-    from raftlog.archive.point_times import format_time
+    from raftlog.util.times import format_time
 
     if keep is not None:
         _parse_duration(keep)
@@ -117,7 +117,7 @@ def expire(
     yes: _YesOption = False,
 ) -> None:
     """Give up all restore points before a time, including those with names. This cannot be undone."""
-    from raftlog.archive.point_times import format_time, parse_past_time
+    from raftlog.util.times import format_time, parse_past_time
 
     before_ms = parse_past_time(before, now_ms())
     with connected(ctx, cluster) as log:
@@ -149,8 +149,8 @@ def cuts(
 
     import msgspec
 
-    from raftlog.archive.point_times import format_time
     from raftlog.archive.points import list_points
+    from raftlog.util.times import format_time
 
     bucket, done = find_archive(ctx, cluster, archive or url), Progress()
     with waiting_for(lambda: f"{bucket.url} to be read{done}"):
@@ -222,7 +222,7 @@ def verify(
 
 def summarize_points(log: Log, cluster: ClusterDescription) -> tuple[dict[str, int | None], str]:
     """Return what ``archive status`` says about the points, as JSON fields and as a line."""
-    from raftlog.archive.point_times import format_time
+    from raftlog.util.times import format_time
 
     oldest_ms = max((each.archive_oldest_time_ms for each in cluster.brokers), default=0) or None
     held_bytes, keep_ms = sum(each.archive_held_bytes for each in cluster.brokers), None

@@ -1,8 +1,4 @@
-"""Parses and formats points in time for all commands.
-
-A date and time without a UTC offset is interpreted as UTC, as in Kafka's tools. raftlog also prints all times
-in UTC.
-"""
+"""Formats times for the commands, always in UTC, and describes the forms that ``util/times.py`` parses."""
 
 from __future__ import annotations
 
@@ -11,38 +7,16 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from raftlog.errors import ConfigError
-from raftlog.util.units import parse_span
 
 TIMES_HELP: Final = (
     "a date and time (ISO 8601; UTC unless it has an offset, as in 2024-05-01T09:00+02:00), @MS "
-    "(milliseconds since 1970), or a time ago (90s, 30m, 2h, 1d)"
+    "(milliseconds since 1970), 'yesterday 14:30 Europe/Berlin', or a time ago (90s, 30m, 2h, 1d)"
 )
 POINT_HELP: Final = (
-    "a name, a cut number, or a time such as '2026-12-28 09:00Z', 'yesterday 14:30 Europe/Berlin' or '2h ago'"
+    "a name, a number, or a time such as '2026-12-28 09:00Z', 'yesterday 14:30 Europe/Berlin' or '2h ago'"
 )
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)
-
-
-def parse_time(text: str, now_ms: int) -> int | None:
-    """Parse a time into milliseconds since 1970 (negative for earlier times), or return None if it is
-    invalid.
-
-    Args:
-        text: A time in one of the formats that ``TIMES_HELP`` describes.
-        now_ms: The current time. Relative times such as "30m" count back from it, but not beyond 1970.
-    """
-    if re.fullmatch(r"@-?\d{1,18}", text):
-        return int(text[1:])
-    if (ago_ms := parse_span(text.removesuffix(" ago"))) is not None:
-        return max(now_ms - ago_ms, 0)
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        return None
-    if moment.tzinfo is None:
-        moment = moment.replace(tzinfo=UTC)
-    return -((_EPOCH - moment) // _MS)
 
 
 def say_time(ms: int) -> str:

@@ -25,8 +25,9 @@ from raftlog.cli.session import (
 )
 from raftlog.cli.status import is_under_replicated, partitions_table, replicas_table
 from raftlog.cli.tables import Cell, Table, shortened, width_of
-from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, parse_time, say_time
+from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, say_time
 from raftlog.errors import ConfigError
+from raftlog.util.times import parse_time
 from raftlog.util.units import format_rounded_size, format_setting
 
 if TYPE_CHECKING:

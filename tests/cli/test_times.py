@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from raftlog.cli.times import parse_time, say_time
+from raftlog.cli.times import say_time
 from raftlog.testing.local_cluster import LocalCluster
+from raftlog.util.times import parse_time
 
 Run = Callable[..., Any]
 NINE = 1_767_258_000_000
@@ -40,7 +41,8 @@ def far_east(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("1969-12-31", -86_400_000),
         ("@-86400000", -86_400_000),
         ("99999999999999d", 0),
-        ("yesterday", None),
+        ("yesterday 9am", NINE - 86_400_000),
+        ("soon", None),
     ],
 )
 def test_time_formats_are_parsed_to_the_expected_milliseconds(

@@ -8,13 +8,13 @@ from typing import Final, TypeVar
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.point import Point, PointName
-from raftlog.archive.point_times import parse_past_time
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import Busy, ConfigError, DataNotFound, IncompatibleVersion, NeedsUpgrade
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Request, Struct
+from raftlog.util.times import parse_past_time
 from raftlog.util.units import Span, seconds_of
 
 R = TypeVar("R", bound=Struct)

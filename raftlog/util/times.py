@@ -1,11 +1,11 @@
-"""Parses the times by which users select restore points."""
+"""Parses the times that users write, for all commands. A time without a zone is UTC, as in Kafka's tools."""
 
 from __future__ import annotations
 
 import logging
 import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
-from typing import Final
+from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from raftlog.errors import ConfigError
@@ -33,8 +33,21 @@ def format_time(ms: int) -> str:
     return f"{_EPOCH + ms * _MS:%Y-%m-%d %H:%M:%S} UTC"
 
 
+def parse_time(text: str, now_ms: int) -> int | None:
+    """Return the first millisecond since 1970 at or after a time, or None if the string is not a valid time.
+
+    Args:
+        now_ms: The current time. Relative times such as "30m" count back from it, but not beyond 1970.
+
+    Raises:
+        ConfigError: The time is ambiguous.
+    """
+    found = _parse(text, now_ms)
+    return None if found is None else -(-found.microseconds // 1000)
+
+
 def parse_past_time(given: str | datetime, now_ms: int) -> int:
-    """Return a time in milliseconds since 1970.
+    """Return the last millisecond since 1970 at or before a time, which selects a restore point.
 
     A string without a zone is read as UTC, like everywhere in raftlog, and a warning says so.
 
@@ -46,15 +59,18 @@ def parse_past_time(given: str | datetime, now_ms: int) -> int:
             raise ConfigError(f"the time {given} has no zone: pass a datetime with tzinfo, such as UTC")
         ms = (given - _EPOCH) // _MS
     else:
-        try:
-            ms = _parse(" ".join(str(given).split()), now_ms)
-        except ConfigError:
-            raise
-        except (ValueError, LookupError, OverflowError, OSError):
+        if (found := _parse(str(given), now_ms)) is None:
             raise ConfigError(
                 f"{str(given)[:_CHARS_MAX]!r} is not a valid time: write '2026-12-28 09:00Z', "
                 "'2026-12-28 10:00+01:00', 'yesterday 14:30 Europe/Berlin' or '2h ago'"
-            ) from None
+            )
+        ms = found.microseconds // 1000
+        if found.lacks_zone:
+            logger.warning(
+                "the time %r has no zone, so it is read as UTC; for another zone, append its offset or its "
+                "name, such as +01:00 or Europe/Berlin",
+                given,
+            )
     if ms > now_ms + _CLOCK_SKEW_MS:
         raise ConfigError(
             f"the time {str(given)!r} is in the future, because it is now {format_time(now_ms)}",
@@ -63,31 +79,41 @@ def parse_past_time(given: str | datetime, now_ms: int) -> int:
     return max(ms, 0)
 
 
-def _parse(text: str, now_ms: int) -> int:
+class _Parsed(NamedTuple):
+    microseconds: int
+    """The time since 1970."""
+    lacks_zone: bool = False
+
+
+def _parse(text: str, now_ms: int) -> _Parsed | None:
+    text = " ".join(text.split())
     if text.lower() == "now":
-        return now_ms
-    if re.fullmatch(r"@[0-9]{1,18}", text):
-        return int(text[1:])
+        return _Parsed(now_ms * 1000)
+    if re.fullmatch(r"@-?\d{1,18}", text):
+        return _Parsed(int(text[1:]) * 1000)
     if (ago_ms := parse_span(text.removesuffix(" ago"))) is not None:
-        return now_ms - ago_ms
-    found = _TIME.fullmatch(text)
-    if found is None or not (found["day"] or found["hour"]):
-        raise ValueError(text)
-    zone = _zone(found["zone"] or "Z")
-    today = (_EPOCH + now_ms * _MS).astimezone(zone).date()
-    moment = datetime.combine(_day((found["day"] or "today").lower(), today), _time_of_day(found), zone)
+        return _Parsed(max(now_ms - ago_ms, 0) * 1000)
+    try:
+        moment = _parse_everyday_form(text, now_ms) or datetime.fromisoformat(text)
+    except (ValueError, LookupError, OverflowError, OSError):
+        return None
     if moment.utcoffset() != moment.replace(fold=1).utcoffset():
         raise ConfigError(
             f"the time {text!r} is ambiguous, because the clocks were changed then",
             hint="write its offset from UTC, such as +01:00, instead of the zone's name",
         )
-    if not found["zone"]:
-        logger.warning(
-            "the time %r has no zone, so it is read as UTC; for another zone, append its offset or its name, "
-            "such as +01:00 or Europe/Berlin",
-            text,
-        )
-    return (moment - _EPOCH) // _MS
+    since_1970 = moment.replace(tzinfo=moment.tzinfo or UTC) - _EPOCH
+    return _Parsed(since_1970 // timedelta(microseconds=1), lacks_zone=moment.tzinfo is None)
+
+
+def _parse_everyday_form(text: str, now_ms: int) -> datetime | None:
+    found = _TIME.fullmatch(text)
+    if found is None or not (found["day"] or found["hour"]):
+        return None
+    zone = _zone(found["zone"] or "Z")
+    today = (_EPOCH + now_ms * _MS).astimezone(zone).date()
+    moment = datetime.combine(_day((found["day"] or "today").lower(), today), _time_of_day(found))
+    return moment.replace(tzinfo=zone) if found["zone"] else moment
 
 
 def _day(text: str, today: date) -> date:

@@ -4,8 +4,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raftlog.archive.point_times import format_time, parse_past_time
+from raftlog.cli.times import say_time
 from raftlog.errors import ConfigError
+from raftlog.util.times import format_time, parse_past_time, parse_time
+from raftlog.util.units import format_rounded_duration
 
 NINE = datetime(2026, 12, 28, 9, tzinfo=UTC)
 NINE_MS = int(NINE.timestamp() * 1000)
@@ -26,12 +28,19 @@ NOW_MS = NINE_MS + 86_400_000
         "24h",
         "yesterday 11pm Pacific/Honolulu",
         f"@{NINE_MS}",
+        "20261228T090000Z",
+        "2026-W53-1T09Z",
+        "2026-12-28 09:00 UTC",
+        "2026-12-28 09:00:00,000Z",
+        f"{format_rounded_duration(86_400)} ago",
+        say_time(NINE_MS),
         NINE,
         format_time(NINE_MS),
     ],
 )
 def test_the_spellings_of_one_time(given, caplog):
     assert parse_past_time(given, NOW_MS) == NINE_MS
+    assert parse_time(str(given), NOW_MS) == NINE_MS
     assert not caplog.text
 
 
@@ -61,3 +70,9 @@ def test_a_time_without_a_zone_is_utc_and_says_so(caplog):
 def test_invalid_ambiguous_and_future_times_are_rejected(given):
     with pytest.raises(ConfigError):
         parse_past_time(given, NOW_MS)
+
+
+@pytest.mark.parametrize("seconds", [0, 0.25, 5, 90, 4000, 200_000, 10**8])
+def test_a_printed_age_is_a_valid_time(seconds):
+    found = parse_time(f"{format_rounded_duration(seconds)} ago", NOW_MS)
+    assert (NOW_MS - found) / 1000 == pytest.approx(seconds, rel=0.4, abs=1)
