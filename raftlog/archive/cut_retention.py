@@ -31,8 +31,9 @@ from typing import Final
 import msgspec
 
 from raftlog.archive.bucket import Bucket, ListedObject
+from raftlog.archive.cut_times import non_decreasing
 from raftlog.archive.cuts import TAILS, TAKEOVER, Cut, cut_name, cut_number, encode_cut, list_cuts, read_cut
-from raftlog.archive.point_expiry import CutSummary, point_expiries
+from raftlog.archive.point_expiry import CutSummary, point_expiries, with_store_times
 from raftlog.archive.point_settings import read_marks, read_policy, remove_marks
 from raftlog.errors import DamagedData
 
@@ -139,11 +140,9 @@ class KeptCuts:
             del self._cuts[number]  # Another leader has removed this cut.
         await self._read(sorted(there - self._cuts.keys()))
         self._first_recent = self._find_first_recent_cut(listed)
-        self._listed = [
-            known.summary.stored_at(each.modified_ms)
-            for each in listed
-            if (known := self._cuts.get(cut_number(each.name))) and known.summary
-        ]
+        stored_ms = {cut_number(each.name): each.modified_ms for each in listed}
+        summaries = [known.summary for each in stored_ms if (known := self._cuts.get(each)) and known.summary]
+        self._listed = with_store_times(summaries, stored_ms)
         # Another leader may have used one of these files in a cut that this one has only now read.
         self._garbage = {name for name in self._garbage if name not in self._references}
         self.taken = self._find_takeover_cut_number()
@@ -169,18 +168,12 @@ class KeptCuts:
     def _find_first_recent_cut(self, listed: Sequence[ListedObject]) -> int:
         """Return the number of the oldest cut (cluster snapshot) that stays even if it is not a point.
 
-        A cut is kept until its successor is an hour old. Cut numbers give the order of creation. If a
-        timestamp is later than that of a following cut, the store's clock must have been ahead, so the
-        timestamp is lowered to match.
+        A cut is kept until its successor is an hour old.
         """
         if not listed:
             return 0
         now_s = asyncio.get_running_loop().time()
-        times, time_ms = list[int](), listed[-1].modified_ms
-        for each in reversed(listed):
-            time_ms = min(time_ms, each.modified_ms)
-            times.append(time_ms)
-        times.reverse()
+        times = non_decreasing([each.modified_ms for each in listed])
         for (each, following), following_ms in zip(pairwise(listed), times[1:], strict=True):
             known = self._cuts.get(cut_number(following.name), _CutInfo())
             if known.created_s is None:

@@ -182,6 +182,12 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     """
     abandons_stop: bool = False
     """True if this cut records a restore to an older cut, of a cluster that was shut down cleanly."""
+    precedes: tuple[str, ...] = ()
+    """The destructive requests that were waiting for this cut, such as "deleting topic orders"."""
+    closed: tuple[bytes, ...] = ()
+    """The ids of the topics that were closed for their deletion, so that this cut has all their records."""
+    origins: tuple[int, ...] = ()
+    """The cuts from which this cut's topics were restored. Their earlier offsets are translated there."""
 
     def has_abandoned(self, number: int) -> bool:
         """Return whether a restore between that cut and this one went back to before that cut."""

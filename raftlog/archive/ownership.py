@@ -243,6 +243,8 @@ def takeover(before: Cut, cluster_id: str, now_ms: int) -> Cut:
         follows_stop=before.kind == CLEAN_STOP,
         moved_to="",
         abandons_stop=False,
+        precedes=(),
+        closed=(),
         era=before.number + 1,
         contents_ms=before.contents_ms or before.wall_ms,
     )
@@ -307,7 +309,7 @@ async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail
         number = 1 if newest is None else newest.number + 1
         cut = Cut(number, token_bytes(16), cluster_id, level, CLEAN_STOP, now_ms, tuple(tails))
         if newest is not None:
-            cut = msgspec.structs.replace(cut, era=number, abandoned=newest.abandoned)
+            cut = msgspec.structs.replace(cut, era=number, abandoned=newest.abandoned, origins=newest.origins)
         if await try_create_cut(bucket, cut) is None:
             # The cut (cluster snapshot) was created. Had its number been in use, the loop would try the next
             # one.

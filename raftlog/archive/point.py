@@ -41,6 +41,8 @@ class Point(GrowingStruct, frozen=True):
     """When the cut was created. This differs from ``time_ms`` only for a start, which has older contents."""
     understood: str = ""
     """If the point was selected by a time, that time in UTC."""
+    precedes: tuple[str, ...] = ()
+    """The commands before which the point was taken, such as "deleting topic orders"."""
 
     def __str__(self) -> str:
         names = f" ({', '.join(self.names)})" if self.names else ""

@@ -1,20 +1,23 @@
 """Computes how long each cut (cluster snapshot) is kept. This module does no I/O.
 
-Every cut is kept for an hour after its successor. Three rules keep a cut for longer, as a *restore point*:
+Every cut is kept for an hour after its successor. Four rules keep a cut for longer, as a *restore point*:
 
-- The policy keeps the last cut of each hour, and the last one before a topic was deleted, the cluster
-  stopped, or a partition had to be left out.
+- The policy keeps the last cut of each hour, and each cut that a destructive request has waited for, and the
+  last one before a topic was deleted, the cluster stopped, or a partition had to be left out.
 - A mark keeps its cut until the mark expires.
+- The cut from which a topic was restored stays as long as the earlier points, and as long as the marks from
+  before that restore. A rewind to one of those needs the cut to translate its offsets.
 - A start keeps the cuts that were unexpired when the cluster stopped, for a *grace period*. A cut that had
   already expired by then gets none, so a cluster that is restarted every day still removes its old cuts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from raftlog.archive.cut_times import clocks_agree, non_decreasing
 from raftlog.archive.cuts import TAKEOVER, Cut
 from raftlog.archive.point_settings import Mark, Policy
 
@@ -30,24 +33,54 @@ class CutSummary(NamedTuple):
     number: int
     wall_ms: int
     time_ms: int
-    """The earlier of the broker's and the store's timestamps, so that one fast clock expires nothing."""
+    """The time from which the cut's age counts. See :func:`with_store_times`."""
     period: tuple[str, int, bool]
     """The policy keeps the last of the consecutive cuts that have the same hour and the same value here."""
     next_s: int
     is_takeover: bool
     goes_back: bool
     """True if the cut records a restore to an older cut."""
+    is_requested: bool
+    """True if a destructive request has waited for the cut."""
+    origins: tuple[int, ...]
 
     @classmethod
     def of(cls, cut: Cut) -> CutSummary:
-        """Summarize a cut. Call :meth:`stored_at` once the store's timestamp is known."""
+        """Summarize a cut. The result does not take the store's timestamp into account yet."""
         period = cut.cluster_id, cut.era, bool(cut.left_out)
         goes_back = cut.has_abandoned(cut.number - 1)
-        return cls(cut.number, cut.wall_ms, cut.wall_ms, period, cut.next_s, cut.kind == TAKEOVER, goes_back)
+        return cls(
+            cut.number,
+            cut.wall_ms,
+            cut.wall_ms,
+            period,
+            cut.next_s,
+            cut.kind == TAKEOVER,
+            goes_back,
+            bool(cut.precedes),
+            cut.origins,
+        )
 
-    def stored_at(self, modified_ms: int) -> CutSummary:
-        """Return the summary with the store's timestamp taken into account."""
-        return self._replace(time_ms=min(self.wall_ms, modified_ms))
+
+def with_store_times(cuts: Sequence[CutSummary], stored_ms: Mapping[int, int]) -> list[CutSummary]:
+    """Return the cuts with times by which each is old only if both the brokers' and the store's clock say so.
+
+    The last cut gives the present. It gets the earlier of its timestamps, so one fast clock expires nothing.
+
+    Args:
+        stored_ms: The store's timestamp of each cut, by number.
+    """
+    if not cuts:
+        return []
+    by_store = non_decreasing([stored_ms[each.number] for each in cuts])
+    store_lead_ms = max(by_store[-1] - cuts[-1].wall_ms, 0)
+    found = []
+    for cut, store_ms in zip(cuts, by_store, strict=True):
+        time_ms = min(cut.wall_ms, stored_ms[cut.number])
+        if not clocks_agree(cut.wall_ms, store_ms):
+            time_ms = max(time_ms, store_ms - store_lead_ms)
+        found.append(cut._replace(time_ms=time_ms))
+    return found
 
 
 def point_expiries(
@@ -66,11 +99,12 @@ def point_expiries(
 
     for mark in marks:
         keep(mark.cut, mark.expires_ms)
+    marked = expiries.copy()
     has_points = bool(policy.keep_ms or expiries)
     graces: list[tuple[int, int]] = []  # (time of the stop, end of the grace period) of each later start
     for following, cut in pairwise(reversed(cuts)):
         is_same_hour = cut.wall_ms // hour_ms == following.wall_ms // hour_ms
-        if policy.keep_ms and not (is_same_hour and cut.period == following.period):
+        if policy.keep_ms and (cut.is_requested or not is_same_hour or cut.period != following.period):
             keep(cut.number, cut.time_ms + policy.keep_ms)
         if _is_start(cut, following, hour_ms):
             end_ms = following.time_ms + hour_ms * (GRACE_HOURS if has_points or following.goes_back else 1)
@@ -81,11 +115,26 @@ def point_expiries(
         for stop_ms, end_ms in graces:
             if usual_ms > stop_ms:
                 keep(cut.number, end_ms)
-    return {
-        cut.number: expiries[cut.number]
-        for cut in cuts
-        if cut.number in expiries and cut.wall_ms >= policy.expired_before_ms
-    }
+    cuts = [each for each in cuts if not policy.has_given_up(each.number, each.wall_ms)]
+    for number, until_ms in _origin_expiries(cuts, expiries, marked).items():
+        keep(number, until_ms)
+    return {cut.number: expiries[cut.number] for cut in cuts if expiries.get(cut.number)}
+
+
+def _origin_expiries(
+    cuts: Sequence[CutSummary], expiries: Mapping[int, int], marked: Mapping[int, int]
+) -> dict[int, int]:
+    """Return until when other points need each cut from which a topic was restored."""
+    found: dict[int, int] = {}
+    earlier_until: dict[int, int] = {}
+    points_until_ms = marks_until_ms = 0
+    for cut in cuts:
+        for origin in cut.origins:  # The first cut that names an origin is the first after that restore.
+            found.setdefault(origin, max(earlier_until.get(origin, 0), marks_until_ms))
+        earlier_until[cut.number] = points_until_ms
+        points_until_ms = max(points_until_ms, expiries.get(cut.number, 0))
+        marks_until_ms = max(marks_until_ms, marked.get(cut.number, 0))
+    return found
 
 
 def _is_start(cut: CutSummary, following: CutSummary, hour_ms: int) -> bool:

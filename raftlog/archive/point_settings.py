@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftlog.archive.bucket import Bucket
+from raftlog.archive.cut_times import clocks_agree
 from raftlog.errors import ConfigError, DamagedData
 from raftlog.storage.checked_file import decode_checked_as, encode_checked
 
@@ -44,6 +45,12 @@ class Policy(msgspec.Struct, frozen=True, array_like=True):
     """How long points are kept, or 0 if the archive keeps only the cuts of the last hour."""
     expired_before_ms: int = 0
     """An administrator has given up the cuts that were created before this time."""
+    expired_below: int = 0
+    """The same limit as a cut's number, which no wrong clock affects. Release 1.3 leaves it at 0."""
+
+    def has_given_up(self, number: int, wall_ms: int) -> bool:
+        """Return whether an administrator has given up the cut with this number and timestamp."""
+        return number < self.expired_below if self.expired_below else wall_ms < self.expired_before_ms
 
     @property
     def mark_kept_ms(self) -> int:
@@ -123,6 +130,20 @@ async def read_marks(bucket: Bucket) -> list[Mark]:
 async def write_mark(bucket: Bucket, mark: Mark) -> None:
     """Store a mark. The caller must make sure that its cut is not being removed."""
     await bucket.put(mark.object_name, b"")
+
+
+async def write_mark_for(bucket: Bucket, name: str, cut: int, now_ms: int, keep_ms: int) -> Mark:
+    """Store a mark that lasts for ``keep_ms``, and return it. The store's clock corrects ``now_ms``."""
+    mark = Mark(name, cut, now_ms + keep_ms)
+    await write_mark(bucket, mark)
+    stored = {each.name: each.modified_ms async for page in bucket.list(POINTS) for each in page}
+    store_ms = stored.get(mark.object_name, now_ms)
+    if clocks_agree(now_ms, store_ms):
+        return mark
+    corrected = Mark(name, cut, store_ms + keep_ms)
+    await write_mark(bucket, corrected)
+    await remove_marks(bucket, [mark])
+    return corrected
 
 
 async def remove_marks(bucket: Bucket, marks: Iterable[Mark]) -> None:

@@ -19,9 +19,10 @@ from msgspec.structs import replace
 from raftlog.archive import cut_retention
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cut_survey import CutSurvey
+from raftlog.archive.cut_times import clocks_agree, corrected_times
 from raftlog.archive.cuts import CLEAN_STOP, TAKEOVER, Cut, cut_name, cut_number, list_cuts, read_cut
 from raftlog.archive.point import Point, PointName
-from raftlog.archive.point_expiry import CutSummary, point_expiries
+from raftlog.archive.point_expiry import CutSummary, point_expiries, with_store_times
 from raftlog.archive.point_settings import (
     BEFORE_RESTORE,
     Mark,
@@ -29,7 +30,7 @@ from raftlog.archive.point_settings import (
     is_name,
     read_marks,
     read_policy_or_default,
-    write_mark,
+    write_mark_for,
 )
 from raftlog.errors import ConfigError, DamagedData, DataNotFound
 from raftlog.util.times import format_time, parse_past_time
@@ -37,6 +38,8 @@ from raftlog.util.times import format_time, parse_past_time
 __all__ = [
     "Point",
     "PointName",
+    "first_cut_since",
+    "last_cuts_with",
     "last_point_with",
     "last_saved_cut",
     "list_points",
@@ -86,7 +89,7 @@ async def resolve_point(bucket: Bucket, point: PointName, now_ms: int) -> tuple[
         raise ConfigError(f"a point must be a name, a cut number or a time, got {point!r}")
     if isinstance(point, str) and re.fullmatch("[0-9]{1,19}", point := point.strip()):
         point = int(point)
-    catalogue, understood = await _Catalogue.read(bucket), ""
+    catalogue, understood = await _Catalogue.read(bucket, now_ms), ""
     if isinstance(point, int):
         cut = await catalogue.by_number(point)
     elif isinstance(point, str) and is_name(point):
@@ -107,24 +110,12 @@ async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b""
         DataNotFound: No cut has the topic.
         DamagedData: A newer cut may have had more of the topic, but is damaged or gone.
     """
-    catalogue, checked = await _Catalogue.read(bucket), None
-    era_ends = {catalogue.numbers[-1]}
-    async for _, cut in catalogue.walk(catalogue.numbers[::-1]):
-        if cut is not None:
-            era_ends |= {cut.number - 1, cut.era - 1}
-        # No topic is deleted within an era, so the era's last cut has all of its topics.
-        if cut is None or not catalogue.offers(cut) or (cut.era and checked == (cut.cluster_id, cut.era)):
-            continue
-        checked = cut.cluster_id, cut.era
-        await catalogue.survey.visit(cut)
-        metadata = catalogue.survey.metadata
-        found = metadata.topics.get(topic)
-        if found is None or found.internal or metadata.is_restoring(found.topic_id):
-            continue
-        if found.topic_id == other_than:
+    catalogue = await _Catalogue.read(bucket)
+    async for topic_id, cut, is_last in catalogue.last_cuts_with(topic):
+        if topic_id == other_than:
             continue
         point = await catalogue.describe_one(cut, topic)
-        if cut.number not in era_ends:
+        if not is_last:
             raise DamagedData(
                 f"the last cut with topic {topic!r} has expired or is damaged. The newest one that is left "
                 f"is {point}, which lacks any later records",
@@ -136,12 +127,25 @@ async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b""
     raise catalogue.not_found(f"no point with a topic {topic!r}{await catalogue.describe_oldest()}")
 
 
+async def last_cuts_with(bucket: Bucket, topic: str, first: int) -> dict[bytes, Cut]:
+    """Return the last cut of each topic that has had this name since cut ``first``, by id, oldest first."""
+    catalogue = await _Catalogue.read(bucket)
+    return dict([each[:2] async for each in catalogue.last_cuts_with(topic, first)][::-1])
+
+
+async def first_cut_since(bucket: Bucket, time_ms: int) -> int:
+    """Return a number below which all cuts are from before this time. The newest cut is never below it."""
+    catalogue = await _Catalogue.read(bucket)
+    earlier = await catalogue.numbers_until(time_ms - 1)
+    return min(max(earlier, default=0) + 1, catalogue.numbers[-1])
+
+
 async def mark_before_restore(bucket: Bucket, now_ms: int) -> None:
     """Mark what a restore is replacing. Call this after the takeover, and before any broker starts."""
     catalogue = await _Catalogue.read(bucket)
     if cut := await catalogue.last_saved():
-        expires_ms = now_ms + catalogue.policy.mark_kept_ms
-        await write_mark(bucket, Mark(f"{BEFORE_RESTORE}-{cut.number}", cut.number, expires_ms))
+        name = f"{BEFORE_RESTORE}-{cut.number}"
+        await write_mark_for(bucket, name, cut.number, now_ms, catalogue.policy.mark_kept_ms)
 
 
 async def last_saved_cut(bucket: Bucket) -> Cut | None:
@@ -152,8 +156,13 @@ async def last_saved_cut(bucket: Bucket) -> Cut | None:
 class _Catalogue:
     """The numbers of an archive's cuts and its point settings, from which cuts are read on demand."""
 
-    def __init__(self, bucket: Bucket, numbers: list[int], policy: Policy, marks: list[Mark]) -> None:
-        self.numbers = numbers
+    def __init__(
+        self, bucket: Bucket, stored_ms: dict[int, int], policy: Policy, marks: list[Mark], now_ms: int | None
+    ) -> None:
+        self.numbers = list(stored_ms)
+        self._stored_ms = stored_ms
+        self._now_ms = now_ms
+        self._times: dict[int, int] = {}
         self.policy = policy
         self.survey = CutSurvey(bucket)
         self._bucket = bucket
@@ -164,16 +173,16 @@ class _Catalogue:
         self._newest: Cut | None = None
 
     @classmethod
-    async def read(cls, bucket: Bucket) -> _Catalogue:
-        numbers = [cut_number(each.name) for each in await list_cuts(bucket)]
-        if not numbers:
+    async def read(cls, bucket: Bucket, now_ms: int | None = None) -> _Catalogue:
+        stored_ms = {cut_number(each.name): each.modified_ms for each in await list_cuts(bucket)}
+        if not stored_ms:
             raise DataNotFound(
                 f"there is no cluster in the archive {bucket.url}",
                 path=bucket.url,
                 hint="the last folder is the cluster's name, which is not part of the archive's URL",
             )
-        found = cls(bucket, numbers, await read_policy_or_default(bucket), await read_marks(bucket))
-        found._newest = await found._first_readable(numbers[::-1])
+        found = cls(bucket, stored_ms, await read_policy_or_default(bucket), await read_marks(bucket), now_ms)
+        found._newest = await found._first_readable(found.numbers[::-1])
         return found
 
     async def walk(self, numbers: Sequence[int]) -> AsyncIterator[tuple[int, Cut | None]]:
@@ -194,15 +203,17 @@ class _Catalogue:
                     yield each
             start, count = start + count, min(2 * count, _CONCURRENT_READS)
 
-    async def _first_readable(self, numbers: Sequence[int]) -> Cut | None:
+    async def _first_readable(self, numbers: Sequence[int], *, with_data: bool = False) -> Cut | None:
         for number in numbers:
             with suppress(DamagedData, FileNotFoundError):
-                return await read_cut(self._bucket, cut_name(number))
+                cut = await read_cut(self._bucket, cut_name(number))
+                if cut.tails or not with_data:
+                    return cut
         return None
 
     def offers(self, cut: Cut) -> bool:
         """Return whether the cut has data that no administrator has given up."""
-        is_given_up = cut.wall_ms < self.policy.expired_before_ms and cut.number != self.numbers[-1]
+        is_given_up = self.policy.has_given_up(cut.number, cut.wall_ms) and cut.number != self.numbers[-1]
         return bool(cut.tails) and not is_given_up
 
     def names_of(self, number: int) -> tuple[str, ...]:
@@ -230,6 +241,27 @@ class _Catalogue:
                 return cut
         return None
 
+    async def last_cuts_with(self, topic: str, first: int = 0) -> AsyncIterator[tuple[bytes, Cut, bool]]:
+        """Yield the id and the newest cut of each topic that has had this name, newest first.
+
+        The third value is False if a later cut with that topic has expired or is damaged.
+        """
+        checked, seen, era_ends = None, set[bytes](), {self.numbers[-1]}
+        async for _, cut in self.walk([each for each in reversed(self.numbers) if each >= first]):
+            if cut is not None:
+                era_ends |= {cut.number - 1, cut.era - 1}
+            # No topic is deleted within an era, so the era's last cut has all of its topics.
+            if cut is None or not self.offers(cut) or (cut.era and checked == (cut.cluster_id, cut.era)):
+                continue
+            checked = cut.cluster_id, cut.era
+            await self.survey.visit(cut)
+            found = self.survey.metadata.topics.get(topic)
+            if found is None or found.internal or self.survey.metadata.is_restoring(found.topic_id):
+                continue
+            if found.topic_id not in seen:
+                seen.add(found.topic_id)
+                yield found.topic_id, cut, cut.number in era_ends
+
     async def number_of(self, name: str) -> int:
         numbers = {each.cut for each in self._marks if each.name == name}
         if name == BEFORE_RESTORE:
@@ -256,15 +288,35 @@ class _Catalogue:
             )
         raise self.not_found(f"no cut {number} to restore from")
 
-    async def by_time(self, time_ms: int) -> Cut:
+    def _has_confirmed_time(self, cut: Cut) -> bool:
+        return clocks_agree(cut.wall_ms, self._stored_ms[cut.number])
+
+    async def _read_times(self) -> dict[int, int]:
+        """Return the time of each cut. This reads all cuts, so it is used only if the clocks disagree."""
+        if not self._times:
+            walls = {
+                number: cut.wall_ms async for number, cut in self.walk(self.numbers) if cut and cut.tails
+            }
+            times = corrected_times([*walls.values()], [self._stored_ms[it] for it in walls], self._now_ms)
+            self._times = dict(zip(walls, times, strict=True))
+        return self._times
+
+    async def numbers_until(self, time_ms: int) -> list[int]:
+        """Return the numbers of the cuts at or before a time, newest first."""
         # A takeover counts with the time at which it happened, because from then on the cluster had its data.
         low, high = 0, len(self.numbers)
         while low < high:
             middle = (low + high) // 2
-            cut = await self._first_readable(self.numbers[middle:high])
+            cut = await self._first_readable(self.numbers[middle:high], with_data=True)
+            if cut is not None and not self._has_confirmed_time(cut):
+                times = sorted((at, number) for number, at in (await self._read_times()).items())
+                return [number for at, number in reversed(times) if at <= time_ms]
             low, high = (middle + 1, high) if cut is not None and cut.wall_ms <= time_ms else (low, middle)
-        async for _, cut in self.walk(self.numbers[:low][::-1]):
-            if cut is not None and cut.wall_ms <= time_ms and self.offers(cut):
+        return self.numbers[:low][::-1]
+
+    async def by_time(self, time_ms: int) -> Cut:
+        async for _, cut in self.walk(await self.numbers_until(time_ms)):
+            if cut is not None and self.offers(cut):
                 return cut
         raise self.not_found(f"no point at or before {format_time(time_ms)}{await self.describe_oldest()}")
 
@@ -275,9 +327,9 @@ class _Catalogue:
         return ""
 
     def expiries(self, cuts: Sequence[CutSummary]) -> dict[int, int]:
-        hour_ms = cut_retention.KEPT_MS
+        hour_ms, cuts = cut_retention.KEPT_MS, with_store_times(cuts, self._stored_ms)
         longer = point_expiries(cuts, self.policy, self._marks, hour_ms)
-        return {each.number: max(each.wall_ms + hour_ms, longer.get(each.number, 0)) for each in cuts}
+        return {each.number: max(each.time_ms + hour_ms, longer.get(each.number, 0)) for each in cuts}
 
     async def describe_one(self, cut: Cut, topic: str | None = None) -> Point:
         """Describe a cut with a lower bound for its expiry, which needs only the following cut."""
@@ -289,14 +341,18 @@ class _Catalogue:
 
     async def describe(self, cut: Cut, topic: str | None) -> Point | None:
         """Describe a cut without its expiry. Return None if a topic is given and the cut lacks it."""
+        created_ms = cut.wall_ms
+        if not self._has_confirmed_time(cut):
+            created_ms = (await self._read_times()).get(cut.number, created_ms)
         point = Point(
             cut.number,
-            cut.contents_ms or cut.wall_ms,
+            cut.contents_ms or created_ms,
             "left" if cut.moved_to else _STATES.get(cut.kind, "running"),
             self.names_of(cut.number),
             is_abandoned=self._newest is not None and self._newest.has_abandoned(cut.number),
             missing=cut.missing,
-            created_ms=cut.wall_ms,
+            created_ms=created_ms,
+            precedes=cut.precedes,
         )
         if topic is None and not cut.left_out:
             return point

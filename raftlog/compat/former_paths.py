@@ -25,6 +25,7 @@ def _moved_between(former: str, current: str, names: str) -> dict[str, str]:
 
 MOVED: Final = {
     "raftlog.actors.hands": "raftlog.actors.broker_processes",
+    "raftlog.archive.point_times": "raftlog.util.times",
     "raftlog.broker.founding": "raftlog.broker.bootstrap.founding",
     "raftlog.broker.joining": "raftlog.broker.bootstrap.joining",
     "raftlog.client.connections": "raftlog.client.cluster.connections",

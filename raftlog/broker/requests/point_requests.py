@@ -19,20 +19,20 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import cut_name, newest_cut, read_cut
 from raftlog.archive.point_settings import (
     POINTS_LEVEL,
-    Mark,
     check_name,
     read_marks,
     read_policy,
     read_policy_or_default,
     remove_marks,
-    write_mark,
+    write_mark_for,
     write_policy,
 )
+from raftlog.archive.points import first_cut_since
 from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.archiving.cuts.cut_maker import CutMaker
 from raftlog.broker.hosting.host import CutMakerHost
 from raftlog.broker.requests.replies import fail_reply_on_error, respond_with
-from raftlog.errors import Busy, ConfigError, DamagedData, DataNotFound, NeedsUpgrade
+from raftlog.errors import Busy, ConfigError, DataNotFound, NeedsUpgrade
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Empty, Struct
 from raftlog.net.server import Reply
@@ -164,17 +164,16 @@ class PointRequests:
                 raise ConfigError(f"an archive can have {MARKS_MAX:,} named points: unmark some first")
             with suppress(FileNotFoundError):
                 cut = await read_cut(bucket, cut_name(request.cut))
-            if cut is None or not cut.tails or cut.wall_ms < policy.expired_before_ms:
+            if cut is None or not cut.tails or policy.has_given_up(cut.number, cut.wall_ms):
                 raise DataNotFound(
                     f"the archive {bucket.url} has no cut {request.cut}",
                     path=bucket.url,
                     hint="`raftlog archive cuts` lists the points",
                 )
-            expires_ms = self._broker.wall_ms() + (request.keep_ms or policy.mark_kept_ms)
-            mark = Mark(request.name, cut.number, expires_ms)
-            await write_mark(bucket, mark)
+            keep_ms = request.keep_ms or policy.mark_kept_ms
+            mark = await write_mark_for(bucket, request.name, cut.number, self._broker.wall_ms(), keep_ms)
             await remove_marks(bucket, (each for each in earlier if each != mark))
-        return rpc.MarkPointResponse(cut.contents_ms or cut.wall_ms, expires_ms)
+        return rpc.MarkPointResponse(cut.contents_ms or cut.wall_ms, mark.expires_ms)
 
     async def _unmark(self, request: rpc.UnmarkPointRequest) -> Empty:
         async with self._changing() as bucket:
@@ -193,25 +192,22 @@ class PointRequests:
             policy, newest = await read_policy(bucket), await newest_cut(bucket)
             # Never give up the newest cut, or those that have yet to be taken.
             before_ms = min(request.before_ms, 0 if newest is None else newest.wall_ms)
-            await self._check_no_restore_needs(bucket, before_ms)
-            if before_ms > policy.expired_before_ms:
-                await write_policy(bucket, replace(policy, expired_before_ms=before_ms))
-            for mark in sorted(await read_marks(bucket), key=lambda each: each.cut):
-                with suppress(FileNotFoundError, DamagedData):
-                    if (await read_cut(bucket, cut_name(mark.cut))).wall_ms >= before_ms:
-                        break
-                    await remove_marks(bucket, [mark])
+            limit_ms = max(request.before_ms, 0 if policy.expired_below else policy.expired_before_ms)
+            below = max(await first_cut_since(bucket, limit_ms), policy.expired_below)
+            self._check_no_restore_needs(below)
+            before_ms = max(before_ms, policy.expired_before_ms)
+            await write_policy(bucket, replace(policy, expired_before_ms=before_ms, expired_below=below))
+            await remove_marks(bucket, [each for each in await read_marks(bucket) if each.cut < below])
         return Empty()
 
-    async def _check_no_restore_needs(self, bucket: Bucket, before_ms: int) -> None:
+    def _check_no_restore_needs(self, below: int) -> None:
         """Reject giving up the point of an unfinished restore, which may be the only copy of a state."""
-        for restore in [each for each in self._broker.image.restores.values() if not each.is_complete]:
-            with suppress(FileNotFoundError, DamagedData):
-                if (await read_cut(bucket, cut_name(restore.cut))).wall_ms < before_ms:
-                    raise ConfigError(
-                        f"no point was given up, because an unfinished restore needs cut {restore.cut}",
-                        hint=f"finish it with {restore.command}, or delete its topics",
-                    )
+        for restore in self._broker.image.restores.values():
+            if not restore.is_complete and restore.cut < below:
+                raise ConfigError(
+                    f"no point was given up, because an unfinished restore needs cut {restore.cut}",
+                    hint=f"finish it with {restore.command}, or delete its topics",
+                )
 
 
 def _check_duration(keep_ms: int, min_ms: int) -> None:

@@ -109,8 +109,13 @@ class VolumeReader:
         volumes = self.try_read_bundle(bundle)
         if volumes is None:
             data = await read_volume_chunk(self._disk, replica_id, bundle, 0, bundle.length)
+            path = volume_path(replica_id, bundle)
             try:
-                volumes = decode_bundle(bundle, data, volume_path(replica_id, bundle))
+                if not data:
+                    raise DamagedData(
+                        f"{path} is absent: this replica has yet to fetch it", path=path, position=0
+                    )
+                volumes = decode_bundle(bundle, data, path)
             except DamagedData:
                 self._on_damage(replica_id, bundle)
                 raise

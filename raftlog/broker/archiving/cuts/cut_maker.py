@@ -107,7 +107,6 @@ pause, the next snapshot waits at least this many times as long as the pause too
 """
 _RETRY_S: Final = 1.0
 _RETRY_S_MAX: Final = 30.0
-_CALLER_CHECK_S: Final = 0.25
 _RESPONSE_TIMEOUT_S: Final = 5.0
 _TRY_S: Final = 600.0
 _DEAD_AFTER_TIMEOUTS: Final = 3
@@ -262,13 +261,14 @@ class CutMaker:
             self._waiting_callers -= 1
 
     async def _back_off(self, seconds: float) -> None:
-        """Sleep after a failed attempt, but not while a caller of :meth:`take_cut` is waiting.
+        """Sleep after a failed attempt, but not while a caller or a producer is waiting for a cut.
 
         The caller would otherwise give up before the next attempt, although the archive may work again.
         """
-        until_s = self._loop.time() + seconds
-        while not self._waiting_callers and self._loop.time() < until_s:  # noqa: ASYNC110
-            await asyncio.sleep(_CALLER_CHECK_S)
+        if not self._waiting_callers:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._local_participant.is_wanted.wait()
 
     async def _sleep_between_cuts(self, pause_s: float, min_pause_s: float) -> None:
         """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
@@ -413,6 +413,7 @@ class CutMaker:
             left_out,
             era=number if before is None or had.topics - pieces.topics else before.era or number,
             abandoned=() if before is None else before.abandoned,
+            origins=tuple(sorted({each.cut for each in self._image.restores.values() if not each.undo})),
         )
         term, self._term = self._term, 0
         try:

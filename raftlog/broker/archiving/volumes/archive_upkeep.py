@@ -4,7 +4,7 @@ One listing for all replicas takes one request per thousand volumes, rather than
 
 The replicas then upload what is missing and remove what is no longer needed
 (:mod:`raftlog.broker.archiving.volumes.volume_upkeep`). The volumes of deleted topics are removed here, by
-the leader of the metadata group.
+the leader of the metadata group, and so are those of partitions that a restore of the cluster has removed.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ Requests cost money, so a large archive is scanned less often.
 _REMOVAL_S: Final = 60.0
 _MISSING_LISTED_MAX: Final = 1000
 _TOPIC: Final = re.compile("[0-9a-f]{32}")
+_PARTITION: Final = re.compile(f"{VOLUMES}/({_TOPIC.pattern})/([0-9a-f]{{8}})/")
 _ALL_FILES: Final = "all"
 """The name that a removal marker in the archive uses in place of a volume file, to mean all files of the
 topic.
@@ -96,7 +97,7 @@ class ArchiveUpkeep:
         self._find_cuts = find_cuts
         self._scrub = Scrub[tuple[tuple[bytes, int], Volume]]()
         self._deleted_topics = UnneededObjects(archive)
-        """The deleted topics whose volume files are still in the archive."""
+        """The deleted topics whose files are still in the archive, and the files of removed partitions."""
         self._term = 0
         """The metadata group's Raft term in which ``_deleted_topics`` was filled. The list is discarded when
         the term changes.
@@ -122,7 +123,7 @@ class ArchiveUpkeep:
         requests.
         """
         requests, sizes = 0, Counter[str]()
-        topics: dict[str, set[int]] = {}
+        items: dict[str, set[int]] = {}
         upkeeps = {volumes_folder(*group): upkeep for group, upkeep in self._find_upkeeps().items()}
         listings: dict[str, VolumeListing] = {}
         for folder, upkeep in upkeeps.items():
@@ -132,10 +133,12 @@ class ArchiveUpkeep:
             requests += 1
             for each in part:
                 object_name, number = split_marker(each.name)
-                topic, _, rest = object_name.removeprefix(f"{VOLUMES}/").partition("/")
+                topic = object_name.removeprefix(f"{VOLUMES}/").partition("/")[0]
                 if _TOPIC.fullmatch(topic):  # Other names were not written by raftlog.
-                    topics.setdefault(topic, set()).update([number] if rest == _ALL_FILES else [])
-                    sizes[topic] += each.size
+                    is_stray = self._is_in_removed_partition(object_name)
+                    item = object_name if is_stray else f"{VOLUMES}/{topic}/{_ALL_FILES}"
+                    items.setdefault(item, set()).update([number] if number and item == object_name else [])
+                    sizes[item] += each.size
                 if (folder := each.name.rpartition("/")[0]) in listings:
                     listings[folder].add(each)
         # A listing has no order, so a partition's files are known only when the whole listing has arrived.
@@ -143,9 +146,9 @@ class ArchiveUpkeep:
             with suppress(DamagedData):  # The replica is fetching a bundle, and takes part in the next scan.
                 await upkeep.compare(listings.pop(folder))
             await asyncio.sleep(0)
-        await self._note_deleted_topics(topics)
+        await self._note_deleted_topics(items)
         deleted = () if self._metadata.staged is None else self._deleted_topics.names()
-        self._archive.held_volume_bytes = sum(sizes[name.split("/")[1]] for name in deleted) + sum(
+        self._archive.held_volume_bytes = sum(sizes[name] for name in deleted) + sum(
             each.held_bytes for each in upkeeps.values()
         )
         await self._scrub_volumes()
@@ -168,13 +171,25 @@ class ArchiveUpkeep:
 
     # -- deleted topics --------------------------------------------------------------------------------------
 
-    async def _note_deleted_topics(self, topics: dict[str, set[int]]) -> None:
+    def _is_in_removed_partition(self, name: str) -> bool:
+        """Return whether an object belongs to a partition that its topic no longer has."""
+        found = _PARTITION.match(name)
+        if found is None:
+            return False
+        topic = self._metadata.machine.topic_by_id(bytes.fromhex(found[1]))
+        return topic is not None and int(found[2], 16) >= len(topic.partitions)
+
+    def _is_deleted(self, item: str) -> bool:
+        topic_id = bytes.fromhex(item.split("/")[1])
+        return self._metadata.machine.topic_by_id(topic_id) is None or self._is_in_removed_partition(item)
+
+    async def _note_deleted_topics(self, items: dict[str, set[int]]) -> None:
         """Find the deleted topics that still have files in the archive, and queue those files for removal.
 
         Args:
-            topics: Maps the hexadecimal id of each topic in the archive to the cut numbers in its removal
-                markers. A marker is an empty object that names the first cut (cluster snapshot) which does
-                not need the topic.
+            items: Maps each topic in the archive, and each file of a removed partition, to the cut numbers in
+                its removal markers. A marker is an empty object that names the first cut (cluster snapshot)
+                which does not need the item.
         """
         metadata = self._metadata
         if metadata.staged is None:
@@ -184,11 +199,7 @@ class ArchiveUpkeep:
         if self._term != metadata.node.term:
             self._deleted_topics, self._term = UnneededObjects(self._archive), metadata.node.term
         self._deleted_topics.note(
-            {
-                f"{VOLUMES}/{topic}/{_ALL_FILES}": markers
-                for topic, markers in topics.items()
-                if metadata.machine.topic_by_id(bytes.fromhex(topic)) is None
-            }
+            {item: markers for item, markers in items.items() if self._is_deleted(item)}
         )
 
     async def _remove_deleted_topics(self) -> None:
@@ -203,7 +214,10 @@ class ArchiveUpkeep:
         ):
             return
         await self._deleted_topics.mark(cuts)
-        for name in self._deleted_topics.due(cuts):
+        # A partition that has been added again since the scan looks after its own folder.
+        due = [name for name in self._deleted_topics.due(cuts) if self._is_deleted(name)]
+        await self._deleted_topics.remove(name for name in due if _PARTITION.match(name))
+        for name in (each for each in due if not _PARTITION.match(each)):
             folder = name.removesuffix(f"/{_ALL_FILES}")
             pages = self._archive.bucket.list(folder)
             objects = [

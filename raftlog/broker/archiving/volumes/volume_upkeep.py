@@ -38,6 +38,7 @@ from raftlog.broker.archiving.access.removal import KnownCuts, UnneededObjects, 
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable
 from raftlog.raft.raw_node import RawNode
 from raftlog.record.frame import Buffer
+from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.volume import Volume
 from raftlog.state.partition import PartitionState
 from raftlog.storage.replica_log import ReplicaLog
@@ -412,13 +413,15 @@ class VolumeUpkeep:
 
     async def _note_unneeded(self, listing: VolumeListing) -> None:
         """Find the archived objects that are no longer needed: those deleted by retention, replaced by
-        compaction, or left unused by a previous leader. Only the leader knows which these are.
+        compaction, abandoned by a restore, or left unused by a previous leader. Only the leader knows them.
         """
         machine, archive = self._partition.machine, self._find_archive()
         if self._partition.staged is None or archive is None:
             self.held_bytes = 0
             return
-        end = machine.volumes[-1].end_offset if machine.volumes else machine.log_start
+        # A restore of the cluster moves the log to a new block of offsets. The volumes that it has abandoned
+        # lie below that block, but a quiet partition may never get a volume that ends after them.
+        end = max(self._volumes_end, machine.next_offset // GAP_OFFSETS * GAP_OFFSETS)
         found = dict.fromkeys(each.name for each in listing.objects())
         needed = await self._find_needed_names(found)
         unneeded: dict[str, set[int]] = {}
@@ -491,6 +494,15 @@ class VolumeUpkeep:
             self._stale_markers = []
         if unneeded is None or not unneeded.has_news(cuts):
             return
+        if all((base_offset_in_name(name) or 0) < self._volumes_end for name in unneeded.names()):
+            await self._mark_and_remove(unneeded, cuts)
+        elif not self._compaction.changing.locked():
+            # A file beyond the last volume is either abandoned, or an upload that is about to be proposed.
+            # Uploads hold this lock until they are proposed.
+            async with self._compaction.changing:
+                await self._mark_and_remove(unneeded, cuts)
+
+    async def _mark_and_remove(self, unneeded: UnneededObjects, cuts: KnownCuts) -> None:
         await self._partition.confirm_leadership()
         self._partition.check_serving()
         if self._partition.node.term != self._term:
@@ -508,6 +520,11 @@ class VolumeUpkeep:
                 each for each in self._copied_volumes if self._name_of(each) not in removed
             }
             self._needs_full_check |= self._has_more_expired
+
+    @property
+    def _volumes_end(self) -> int:
+        machine = self._partition.machine
+        return machine.volumes[-1].end_offset if machine.volumes else machine.log_start
 
     @property
     def _group(self) -> tuple[bytes, int]:
