@@ -429,6 +429,14 @@ class ArchiveRefused(RaftlogError, PermissionError):
     hint = "`raftlog archive check URL` says what is missing"
 
 
+class NoRestorePoint(RaftlogError):
+    """A call with ``require_point=True`` has stopped, because no restore point could be taken before it.
+
+    Remedy: ``raftlog health`` says what is wrong with the archive or the partitions. Repair that, or repeat
+    the call without ``require_point`` if you do not need to undo it.
+    """
+
+
 class ArchiveInUse(ArchiveRefused):
     """Another cluster has been restored from this archive and owns it. Nothing was started or changed.
 

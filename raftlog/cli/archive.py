@@ -151,8 +151,9 @@ def _find_unshared_ranges(
     return found
 
 
-for _command in (points.keep, points.mark, points.unmark, points.expire, points.cuts, points.verify):
+for _command in (points.keep, points.mark, points.unmark, points.expire, points.points, points.verify):
     app.command(_command.__name__)(_command)
+app.command("cuts", help="An alias of `archive points`.")(points.points)
 
 
 @app.command("restore")

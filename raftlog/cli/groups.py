@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
@@ -13,7 +13,7 @@ import typer
 from raftlog.cli.completion import complete_group, complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.names import QuietOption, print_names
-from raftlog.cli.restoring import rewind_group
+from raftlog.cli.restoring import is_at_terminal, rewind_group, with_restore_point
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, say_time
@@ -237,7 +237,7 @@ def delete(
         if not yes:
             more = f", with the stages {', '.join(stages)}, their topics and all state" if stages else ""
             typer.confirm(f"Delete group {group} and all offsets it has committed{more}?", abort=True)
-        log.delete_group(group)
+        with_restore_point(partial(log.delete_group, group), asks=not yes)
     console().print(f"group {group} is deleted", markup=False)
 
 
@@ -271,6 +271,9 @@ def reset(
         ),
     ] = None,
     as_json: JsonOption = False,
+    yes: Annotated[
+        bool, flag_option("--yes", "-y", help="Do not ask if no restore point can be taken.")
+    ] = False,
 ) -> None:
     """Change a group's committed offsets for a topic. The group must have no members."""
     target = _target(to, topic, partitions)
@@ -278,12 +281,13 @@ def reset(
         typer.echo(f"resetting to the first records at or after {say_time(target)}", err=True)
     with connected(ctx, cluster) as log:
         try:
-            found = log.reset_offsets(group, topic, target, create=bool(create))
+            change = partial(log.reset_offsets, group, topic, target, create=bool(create))
+            found = with_restore_point(change, asks=not yes and is_at_terminal())
         except UnknownGroup as error:
             if create is not None:
                 raise
             say(f"warning: {error.message}")
-            if _is_at_terminal():
+            if is_at_terminal():
                 typer.confirm("Create it?", abort=True, err=True)
             else:
                 say(
@@ -339,7 +343,7 @@ def rewind(
         pipeline = Rewind(log, group)
         if not yes:
             typer.confirm(f"Delete all state of group {group}, and move its offsets?", abort=True, err=True)
-        found = pipeline.run(target)
+        found = with_restore_point(partial(pipeline.run, target), asks=not yes)
     _print_offsets(found, as_json=False)
 
 
@@ -353,10 +357,6 @@ def _print_offsets(found: dict[TopicPartition, int], as_json: bool) -> None:
     for place, offset in sorted(found.items()):
         rows.add_row(place.topic, str(place.partition), str(offset))
     console().print(rows, markup=False)
-
-
-def _is_at_terminal() -> bool:
-    return sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def _target(text: str, topic: str, partitions: list[int] | None) -> ResetTo:

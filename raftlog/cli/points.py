@@ -54,7 +54,7 @@ def keep(
     cluster: ClusterOption = "default",
     yes: _YesOption = False,
 ) -> None:
-    """Keep a restore point for each hour, and one before each deletion of a topic.
+    """Keep a restore point for each hour, and one before each destructive command.
 
     Deleted records stay in the archive for as long as the points. Shortening the duration asks first.
     """
@@ -131,7 +131,7 @@ def expire(
     say(f"gave up {what}" + "; the archive deletes their files in the background" * bool(points))
 
 
-def cuts(
+def points(
     ctx: typer.Context,
     url: Annotated[
         str | None, typer.Argument(envvar="RAFTLOG_ARCHIVE", metavar="[URL]", help=_URL_HELP)
@@ -139,12 +139,14 @@ def cuts(
     archive: Annotated[str | None, typer.Option(metavar="URL", help="The same as the argument URL.")] = None,
     topic: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="List only the cuts with this topic, with its id and end offsets."),
+        typer.Option(
+            metavar="NAME", help="List only the points with this topic, with its id and end offsets."
+        ),
     ] = None,
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """List the restore points: the cuts (cluster snapshots) that the archive keeps, oldest first."""
+    """List the restore points that the archive keeps, oldest first."""
     import asyncio
 
     import msgspec
@@ -162,7 +164,7 @@ def cuts(
         rows = zip(points, times, strict=True)
         print_json([{"number": each.cut, "time": at, **msgspec.structs.asdict(each)} for each, at in rows])
         return
-    say(f"{'cut':>8}  {'contents as of':23}  {'cluster':7}  {'kept until':23}  notes")
+    say(f"{'point':>8}  {'contents as of':23}  {'cluster':7}  {'kept until':23}  notes")
     for point, at in zip(points, times, strict=True):
         until = format_time(point.expires_ms) if point.expires_ms else ""
         line = f"{point.cut:>8}  {at:23}  {point.state:7}  {until:23}  {_notes(point)}"
@@ -172,6 +174,7 @@ def cuts(
 
 def _notes(point: Point) -> str:
     notes = [*point.names]
+    notes += (f"before {each}" for each in point.precedes)
     if point.is_abandoned:
         notes.append("abandoned by a restore")
     if point.left_out:
@@ -185,7 +188,7 @@ def verify(
     ctx: typer.Context,
     point: Annotated[
         str | None,
-        typer.Argument(metavar="[POINT]", help=f"The point: {POINT_HELP}. The default is the newest cut."),
+        typer.Argument(metavar="[POINT]", help=f"The point: {POINT_HELP}. The default is the newest."),
     ] = None,
     all_data: Annotated[
         bool,

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 import time
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import typer
 
 from raftlog.cli.session import say, waiting_for
 from raftlog.cli.times import say_time
-from raftlog.errors import RaftlogError
+from raftlog.errors import NoRestorePoint, RaftlogError
 from raftlog.util.units import format_setting
 from raftlog.util.visible import shell_command, visible
 
@@ -18,10 +19,11 @@ if TYPE_CHECKING:
     from raftlog.api.log import Log
     from raftlog.restoring.results import RestoredTopic, RewoundGroup
 
+T = TypeVar("T")
 _PROGRESS_S: Final = 3.0
 _LOOKUP_S: Final = 5.0
 _NO_ARCHIVE: Final = "The records cannot be restored, because the cluster has no archive."
-_PLANNING: Final = "the archive's point to be read"
+_PLANNING: Final = "the restore point to be read"
 
 
 class CopyProgress:
@@ -133,6 +135,21 @@ def confirm_deletion(question: str, note: str, *, yes: bool) -> None:
         typer.confirm(question, abort=True)
 
 
+def is_at_terminal() -> bool:
+    """Return whether a command that scripts run without ``--yes`` can ask the user."""
+    return sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def with_restore_point(change: Callable[..., T], *, asks: bool) -> T:
+    """Make a change that takes ``require_point``. If no point can be taken, ask again or else only warn."""
+    try:
+        return change(require_point=asks)
+    except NoRestorePoint as error:
+        say(f"warning: {error.message}")
+        typer.confirm("An undo may lack the newest data. Continue anyway?", abort=True, err=True)
+        return change(require_point=False)
+
+
 def restorable_until(log: Log, topic: str, *, is_whole: bool) -> str:
     """Say whether and until when a topic, or some of its records, can be restored after their deletion."""
     try:
@@ -146,9 +163,9 @@ def restorable_until(log: Log, topic: str, *, is_whole: bool) -> str:
     longer = " Named points may keep the records longer." if points.marks else ""
     if not is_whole:
         command = _command(log, "raftlog topics restore", topic, from_="POINT", as_="NAME")
-        return f"Earlier points keep the records at most {until}, and {command} copies them.{longer}"
+        return f"Restore points keep the records at most {until}, and {command} copies them.{longer}"
     if is_queue:
-        return f"A task queue can be restored only with the whole cluster, {until}.{longer}"
+        return f"The records can be restored {until}, but a task queue only with the whole cluster.{longer}"
     return (
         f"The topic can be restored {until}, with {_command(log, 'raftlog topics restore', topic)}.{longer}"
     )

@@ -97,7 +97,9 @@ class Rewind:
         # The offsets of a deleted topic would skip records of its successor.
         return {place: each.offset if each.topic_id in ids else 0 for place, each in inputs.items()}
 
-    def run(self, to: ResetTo | Literal["current"]) -> dict[TopicPartition, int]:
+    def run(
+        self, to: ResetTo | Literal["current"], *, require_point: bool = False
+    ) -> dict[TopicPartition, int]:
         """Rewind the pipeline, and return its new offsets in its original sources.
 
         The offsets move first, which fails if a worker is running. If the command is interrupted after that,
@@ -121,7 +123,7 @@ class Rewind:
                 starts = [each.start_offset for each in log.describe_topic(topic).partitions]
                 counts[group] = max(counts.get(group, 0), len(starts))
                 target = to if to != "current" else _current(offsets, topic, starts)
-                found |= log.reset_offsets(group, topic, target, create=True)
+                found |= log.reset_offsets(group, topic, target, create=True, require_point=require_point)
         for topic in emptied:
             readers = [
                 group for group, read in self._offsets.items() if any(each.topic == topic for each in read)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import typer
@@ -13,7 +14,13 @@ from raftlog.cli.completion import complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.health import DESCRIBE_TIMEOUT_S, WAITING_FOR_BROKERS
 from raftlog.cli.names import QuietOption, print_names
-from raftlog.cli.restoring import confirm_deletion, restorable_until, restore_topic
+from raftlog.cli.restoring import (
+    confirm_deletion,
+    is_at_terminal,
+    restorable_until,
+    restore_topic,
+    with_restore_point,
+)
 from raftlog.cli.session import (
     ClusterOption,
     JsonOption,
@@ -243,6 +250,9 @@ def alter(
             "pipeline with state, although this makes results wrong or stops the pipeline.",
         ),
     ] = False,
+    yes: Annotated[
+        bool, flag_option("--yes", "-y", help="Do not ask if no restore point can be taken.")
+    ] = False,
 ) -> None:
     """Add partitions to a topic, or change its replication factor or settings. The topic can stay in use."""
     factor = None if replication_factor is None else _parse_replication_factor(replication_factor)
@@ -259,7 +269,7 @@ def alter(
                 "--replication-factor"
             )
         if settings:
-            log.alter_topic(topic, settings)
+            with_restore_point(partial(log.alter_topic, topic, settings), asks=not yes and is_at_terminal())
             console().print(f"topic {topic} has its new settings")
         if partitions is not None:
             there = len(log.describe_topic(topic).partitions)
@@ -329,7 +339,7 @@ def delete_records(
         log.describe_topic(topic)  # Raise UnknownTopic before prompting the user.
         note = restorable_until(log, topic, is_whole=False)
         confirm_deletion(f"Delete {what} in topic {topic}?", note, yes=yes)
-        found = log.delete_records(topic, target)
+        found = with_restore_point(partial(log.delete_records, topic, target), asks=not yes)
     rows = Table("partition", "begins at", right=frozenset({"partition", "begins at"}))
     for place, offset in sorted(found.items()):
         rows.add_row(str(place.partition), str(offset))
@@ -366,7 +376,7 @@ def delete(
         log.describe_topic(topic)  # Raise UnknownTopic before prompting the user.
         note = restorable_until(log, topic, is_whole=True)
         confirm_deletion(f"Delete topic {topic} and every record in it?", note, yes=yes)
-        log.delete_topic(topic)
+        with_restore_point(partial(log.delete_topic, topic), asks=not yes)
     console().print(f"topic {topic} is deleted")
 
 

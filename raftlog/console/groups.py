@@ -217,6 +217,8 @@ class ResetRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     topic: str
     offsets: dict[Annotated[int, Meta(ge=0)], Annotated[int, Meta(ge=0, le=OFFSET_MAX)]]
     """Maps each partition to the offset of the next record that the group should read."""
+    without_point: bool = False
+    """Whether the user has agreed to continue although no restore point can be taken."""
 
 
 class PreviewRow(msgspec.Struct, frozen=True):
@@ -283,6 +285,8 @@ async def reset(request: web.Request) -> web.Response:
     """Reset the group to the offsets that were shown in the preview."""
     body = await decode_body(request, ResetRequest)
     offsets = {(body.topic, partition): offset for partition, offset in body.offsets.items()}
-    done = await request.app[SITE].log.reset_offsets(body.group, body.topic, offsets)
+    done = await request.app[SITE].log.reset_offsets(
+        body.group, body.topic, offsets, require_point=not body.without_point
+    )
     await request.app[SITE].refresh_after_change()
     return json_response({"partitions": len(done)})

@@ -11,8 +11,9 @@ from uuid import UUID
 from kio.schema.errors import ErrorCode
 
 from raftlog.broker.coordinators.classic_group_coordinator import MemberName
-from raftlog.broker.coordinators.group_offsets import OFFSET_METADATA_MAX, check_epoch
+from raftlog.broker.coordinators.group_offsets import OFFSET_METADATA_MAX, check_epoch, is_reset
 from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.broker.requests.save_point import save_point
 from raftlog.errors import (
     ConcurrentTransactions,
     GroupNotEmpty,
@@ -30,7 +31,8 @@ from raftlog.kafka.permissions import topic_denials
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_queues import reject_if_share_group
 from raftlog.kafka.transaction_errors import rejected_offsets_error
-from raftlog.net.rpc import LEAVE_EPOCH, DeleteOffsetsRequest, GroupOffset
+from raftlog.net.rpc import LEAVE_EPOCH, POINT_IF_POSSIBLE, DeleteOffsetsRequest, GroupOffset
+from raftlog.net.rpc_points import SavePointRequest
 from raftlog.net.rpc_transactions import KafkaTransaction
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.groups import Key, Offset
@@ -48,6 +50,13 @@ async def offset_commit(session: Session, request: Any) -> Any:
 
     async def commit(group: GroupReplica, name: MemberName, offsets: Sequence[GroupOffset]) -> None:
         reject_if_share_group(group, request.group_id, "group_id_not_found")
+        if (
+            generation < 0
+            and session.image.archive
+            and is_reset(group.check_serving(), request.group_id, offsets)
+        ):
+            saving = SavePointRequest(f"resetting group {request.group_id!r}")
+            await save_point(session.router, saving, POINT_IF_POSSIBLE)
         await group.classic.commit(request.group_id, name, generation, offsets)
 
     refusal = session.refusal(Operation.READ, Resource.GROUP, request.group_id)
@@ -270,7 +279,9 @@ async def offset_delete(session: Session, request: Any) -> Any:
             codes = {each.partition_index: missing for each in topic.partitions}
             if refusal is None and known is not None:
                 there = [(known.topic_id, each) for each in codes if 0 <= each < len(known.partitions)]
-                wanted = DeleteOffsetsRequest(spec.topic_id, spec.partition, request.group_id, there)
+                wanted = DeleteOffsetsRequest(
+                    spec.topic_id, spec.partition, request.group_id, there, POINT_IF_POSSIBLE
+                )
                 code = ErrorCode.none
                 try:
                     await session.call(wanted)

@@ -68,6 +68,8 @@ REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
         rpc_points.UnmarkPointRequest,
         rpc_points.KeepPointsRequest,
         rpc_points.ExpirePointsRequest,
+        rpc_points.SavePointRequest,
+        rpc_points.CloseTopicRequest,
         rpc_cluster.ImageRequest,
         rpc_cluster.AlterTopicRequest,
         rpc_cluster.ConfigureTopicRequest,

@@ -45,6 +45,21 @@ class Empty(Struct, frozen=True):
     """A response without content."""
 
 
+class PointWanted(Struct, frozen=True):
+    """Says how a request that deletes something waits for a restore point, if the cluster has an archive."""
+
+    wait_ms: int = 6000
+    """The longest wait. With 0, no restore point is taken. The default is also the maximum."""
+    is_required: bool = False
+    """If True and the wait ends without a restore point, the request fails with NoRestorePoint."""
+    is_always_new: bool = False
+    """If True, deleting records takes a restore point even if the topic was trimmed within the last hour."""
+
+
+NO_POINT: Final = PointWanted(0)
+POINT_IF_POSSIBLE: Final = PointWanted()
+
+
 class WireError(Struct, frozen=True):
     """An error inside a response (see ``raftlog.errors.from_wire``)."""
 
@@ -408,6 +423,7 @@ class DeleteTopicRequest(Request[DeleteTopicResponse], frozen=True):
     """The id of the topic to delete, so that a delayed request cannot delete a newer topic of the same name.
     If it is empty, any topic of that name is deleted.
     """
+    point: PointWanted = POINT_IF_POSSIBLE
 
     api = 15
     response = DeleteTopicResponse
@@ -775,6 +791,8 @@ class OffsetCommitRequest(Request[Empty], frozen=True):
     After a reconnect, a resent older commit may arrive after a newer one. The number lets the coordinator
     tell such a stale commit from a deliberate rewind.
     """
+    point: PointWanted = NO_POINT
+    """Only a commit that resets the group asks for a restore point."""
 
     api = 41
     response = Empty
@@ -853,6 +871,7 @@ class DeleteGroupRequest(Request[Empty], frozen=True):
     topic_id: bytes
     partition: int
     group_id: str
+    point: PointWanted = POINT_IF_POSSIBLE
 
     api = 44
     response = Empty
@@ -893,6 +912,7 @@ class DeleteOffsetsRequest(Request[Empty], frozen=True):
     partition: int
     group_id: str
     partitions: list[tuple[bytes, int]]
+    point: PointWanted = NO_POINT
 
     api = 46
     response = Empty

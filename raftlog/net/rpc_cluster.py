@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.net.rpc import BrokerRow, FormerDataRow, Request, Struct
+from raftlog.net.rpc import POINT_IF_POSSIBLE, BrokerRow, FormerDataRow, PointWanted, Request, Struct
 
 
 class ImageResponse(Struct, frozen=True):
@@ -88,6 +88,7 @@ class ConfigureTopicRequest(Request[ConfigureTopicResponse], frozen=True):
     """The new values by setting name. A value of None resets the setting to its default."""
     replace: bool = False
     """If True, settings that are not listed are reset to their defaults, except for immutable ones."""
+    point: PointWanted = POINT_IF_POSSIBLE
 
     api = 25
     response = ConfigureTopicResponse
@@ -109,6 +110,7 @@ class DeleteRecordsRequest(Request[DeleteRecordsResponse], frozen=True):
     topic_id: bytes
     partition: int
     offset: int
+    point: PointWanted = POINT_IF_POSSIBLE
 
     api = 26
     response = DeleteRecordsResponse

@@ -89,3 +89,36 @@ class ExpirePointsRequest(Request[Empty], frozen=True):
 
     api = 95
     response = Empty
+
+
+class SavePointRequest(Request[Empty], frozen=True):
+    """Requests a restore point before a destructive request. Only brokers send this, from release 1.4 on."""
+
+    action: str
+    """What is about to happen, such as "deleting topic 'orders'"."""
+    topic_id: bytes = b""
+    """The topic of which the point must have all partitions, if any."""
+    closes: bool = False
+    """Whether that topic is about to be deleted, and must accept no records after the point."""
+    is_hourly: bool = False
+    """Whether the point of another such request for that topic is enough, if it is less than an hour old."""
+    wait_ms: int = 0
+
+    api = 96
+    response = Empty
+
+
+class CloseTopicResponse(Struct, frozen=True):
+    ends: dict[int, int]
+    """The end offset of each partition that the broker leads, unless batches are still in flight there."""
+    has_transactions: bool
+    """Whether a transaction is open in one of the partitions that the broker leads."""
+
+
+class CloseTopicRequest(Request[CloseTopicResponse], frozen=True):
+    """Makes a broker reject a topic's records for a few seconds. The metadata leader sends this."""
+
+    topic_id: bytes
+
+    api = 97
+    response = CloseTopicResponse

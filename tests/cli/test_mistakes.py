@@ -25,7 +25,7 @@ def test_resetting_a_mistyped_group_warns(run, cluster, monkeypatch, caplog):
     refused = run(*mistyped, "--no-create")
     assert (refused.exit_code, "did you mean 'billing'?" in refused.stderr) == (1, True)
     with monkeypatch.context() as patch:
-        patch.setattr(groups, "_is_at_terminal", lambda: True)
+        patch.setattr(groups, "is_at_terminal", lambda: True)
         assert run(*mistyped, input="\n").exit_code == 1
     with pytest.raises(UnknownGroup):
         log.reset_offsets("biling", "bills", "earliest", create=False)

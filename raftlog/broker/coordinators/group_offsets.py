@@ -138,6 +138,17 @@ def put(
     return tuple(commands)
 
 
+def is_reset(staged: GroupsState, group_id: str, offsets: Iterable[GroupOffset]) -> bool:
+    """Return whether a Kafka client's commit from outside a group resets that group.
+
+    Kafka's tools reset a group with the same request with which a consumer that assigns its own partitions
+    commits. Only a reset replaces offsets that a member or raftlog's own client has committed.
+    """
+    known = staged.offsets.get(group_id, {})
+    replaced = (known.get((each.topic_id, each.partition)) for each in offsets)
+    return not staged.members(group_id) and any(it and (it.member_epoch >= 0 or it.order) for it in replaced)
+
+
 def stage(staged: GroupsState, request: StageOffsetsRequest) -> Decision[Empty]:
     """Store offsets that take effect when the transaction commits.
 

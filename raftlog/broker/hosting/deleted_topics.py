@@ -23,9 +23,9 @@ before its last start.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.broker.replication.peers import Peers
@@ -36,6 +36,8 @@ from raftlog.state.image import Partition, Topic
 from raftlog.state.metadata import METADATA_TOPIC_ID, MetadataState
 from raftlog.storage.replica_log import ReplicaLog
 
+CLOSED_S: Final = 3.0
+"""How long one request closes a topic that is about to be deleted (``archiving/cuts/wanted_points.py``)."""
 _ASSUME_DEAD_AFTER_S: Final = 90.0
 _FROZEN_AFTER_S: Final = 60.0
 """A broker that was frozen for this time does not trust its metadata until it has caught up. This must be
@@ -75,6 +77,7 @@ class Host(Protocol):
 
     @property
     def router(self) -> LeaderRouter: ...
+    def spawn(self, work: Coroutine[Any, Any, None], /) -> asyncio.Task[None]: ...
 
 
 class DeletedTopics:
@@ -97,6 +100,8 @@ class DeletedTopics:
         self._loop = asyncio.get_running_loop()
         self._metadata_trusted_until_s = 0.0
         self._deletion_revision = 0
+        self._closed: dict[bytes, asyncio.Task[None]] = {}
+        """The task that will reopen each closed topic, by topic id."""
         self._applied_indexes: dict[int, int] = {}
         """Maps a broker id to the metadata index that the broker has reported as applied."""
         self._found_down_at_index: dict[int, int] = {}
@@ -135,6 +140,24 @@ class DeletedTopics:
         topic_id = replica.log.spec.topic_id
         if topic_id != METADATA_TOPIC_ID and self._host.image.topic_by_id(topic_id) is None:
             replica.retire(UnknownReplica(f"{replica.name} is not on this broker any more"))
+
+    def close(self, topic_id: bytes, catch_up: Callable[[], Awaitable[None]]) -> None:
+        """Reject a topic's records for the next ``CLOSED_S``, and then until ``catch_up`` has returned."""
+
+        async def reopen() -> None:
+            await asyncio.sleep(CLOSED_S)
+            await catch_up()  # The deletion may be committed, although this broker has not applied it yet.
+            del self._closed[topic_id]
+
+        if topic_id in self._closed:
+            self._closed[topic_id].cancel()
+        self._closed[topic_id] = self._host.spawn(reopen())
+
+    def check_writable(self, topic_id: bytes) -> None:
+        """Raise Busy if the topic is about to be deleted, or may have been deleted already."""
+        if topic_id in self._closed:
+            raise Busy("the topic accepts no records now, because it is about to be deleted")
+        self.check_current()
 
     def check_current(self) -> None:
         """Raise Busy if this broker may have missed topic deletions, because it has just started or was

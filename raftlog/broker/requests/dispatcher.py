@@ -21,6 +21,7 @@ from raftlog.broker.replication.message_codec import decode_messages
 from raftlog.broker.requests.admin_requests import AdminRequests
 from raftlog.broker.requests.controller_requests import ControllerRequests
 from raftlog.broker.requests.coordinator_requests import CoordinatorRequests
+from raftlog.broker.requests.destructive_requests import DestructiveRequests
 from raftlog.broker.requests.fetch_sessions import FetchSessions
 from raftlog.broker.requests.loss_requests import LossRequests
 from raftlog.broker.requests.offsets import list_offsets
@@ -134,8 +135,8 @@ class RequestDispatcher:
         self._handlers |= RestoreRequests(broker).handlers
         self._handlers |= QueueRequests(broker).handlers
         self._handlers |= ProcessorRequests(broker).handlers
-        self._points = PointRequests(broker)
-        self._handlers |= self._points.handlers
+        self._handlers |= PointRequests(broker).handlers
+        self._handlers |= DestructiveRequests(broker, self._handlers).handlers
         self._losses = LossRequests(broker)
         self._handlers |= self._losses.handlers
         self._handlers |= ScheduleRequests(
@@ -471,9 +472,7 @@ class RequestDispatcher:
 
     def _delete_topic(self, request: rpc.DeleteTopicRequest, payload: memoryview, reply: Reply) -> None:
         done = partial(self._respond_after_deletion_completes, request.name, reply)
-        self._points.save_and_delete(
-            request.name, partial(self._broker.metadata.delete_topic, request, done), reply
-        )
+        self._broker.metadata.delete_topic(request, done)
 
     def _respond_after_deletion_completes(
         self, name: str, reply: Reply, result: Any, error: RaftlogError | None

@@ -788,6 +788,8 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     archive.WriteTailRequest: TrustedOnly(),
     archive.ArchivedRequest: TrustedOnly(),
     archive.WantCutRequest: TrustedOnly(),
+    points.SavePointRequest: TrustedOnly(),
+    points.CloseTopicRequest: TrustedOnly(),
     txn.WriteMarkersRequest: TrustedOnly(),
     txn.OutcomesRequest: TrustedOnly(),
     txn.FindTransactionNumberRequest: TrustedOnly(),

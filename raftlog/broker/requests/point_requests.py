@@ -6,7 +6,6 @@ marking.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -31,14 +30,12 @@ from raftlog.archive.points import first_cut_since
 from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.archiving.cuts.cut_maker import CutMaker
 from raftlog.broker.hosting.host import CutMakerHost
-from raftlog.broker.requests.replies import fail_reply_on_error, respond_with
+from raftlog.broker.requests.replies import respond_with
 from raftlog.errors import Busy, ConfigError, DataNotFound, NeedsUpgrade
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Empty, Struct
 from raftlog.net.server import Reply
 from raftlog.util.units import format_duration
-
-logger = logging.getLogger("raftlog.broker")
 
 CUT_WAIT_S: Final = 3.0
 """How long one request waits for a cut. A client closes a connection that is silent for ten seconds."""
@@ -71,24 +68,6 @@ class PointRequests:
             rpc.KeepPointsRequest: partial(self._serve, self._keep),
             rpc.ExpirePointsRequest: partial(self._serve, self._expire),
         }
-
-    def save_and_delete(self, topic: str, delete: Callable[[], None], reply: Reply) -> None:
-        """Call ``delete`` once a cut has the topic's last records, so that a restore brings all of them back.
-
-        A failing archive only delays the deletion, because deleting a topic may be the way to free a disk.
-        """
-        broker, cut_maker = self._broker, self._broker.cut_maker
-        if cut_maker is None or topic not in broker.metadata.replica.check_leading().topics:
-            delete()
-            return
-
-        async def work() -> None:
-            if await cut_maker.take_cut(cut_maker.attempt, CUT_WAIT_S) is None:
-                logger.warning("deleting topic %s, although the archive may lack its last records", topic)
-            with fail_reply_on_error(reply):
-                delete()
-
-        broker.spawn(work())
 
     def _serve(
         self, work: Callable[[Any], Coroutine[Any, Any, Struct]], request: Any, _: memoryview, reply: Reply

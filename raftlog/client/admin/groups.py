@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from math import inf
 from typing import ClassVar, Literal, TypeAlias, TypeVar
 
@@ -64,6 +65,7 @@ from raftlog.errors import (
 from raftlog.net.rpc import (
     LEAVE_EPOCH,
     NO_MEMBER,
+    NO_POINT,
     OFFSET_EARLIEST,
     OFFSET_LATEST,
     DeleteGroupRequest,
@@ -72,6 +74,7 @@ from raftlog.net.rpc import (
     GroupRow,
     OffsetCommitRequest,
     OffsetFetchRequest,
+    PointWanted,
     Request,
 )
 from raftlog.record.batch import BatchHeader
@@ -242,16 +245,29 @@ class GroupMethods(ClusterMethods):
             start = batch.next_offset
         return start >= end
 
-    async def delete_group(self, group: str, timeout: float = CALL_TIMEOUT_S) -> None:
+    async def delete_group(
+        self, group: str, timeout: float = CALL_TIMEOUT_S, *, require_point: bool = False
+    ) -> None:
         """Delete a group and its committed offsets.
 
         If the group is a pipeline with :func:`raftlog.regroup`, its earlier stages are deleted too, with
         their internal topics and the state of the whole pipeline.
 
+        Args:
+            group: The group's name.
+            timeout: The timeout in seconds.
+            require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
+                but cannot take a restore point first.
+
         Raises:
             UnknownGroup, GroupNotEmpty, UnstableOffsets, ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
+        await self._with_point(
+            partial(self._delete_pipeline, group, timeout), timeout, is_required=require_point
+        )
+
+    async def _delete_pipeline(self, group: str, timeout: float, point: PointWanted) -> None:
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
         names = {row.name for row in topics}
         if f"{group}{REGROUPED_SUFFIX}" in names:
@@ -266,32 +282,34 @@ class GroupMethods(ClusterMethods):
                     members=sorted(each.member_id for each in described.members),
                 )
         try:
-            await self._delete_group(group, timeout)
+            await self._delete_group(group, timeout, point)
         except UnknownGroup:
             if not stages:  # otherwise an earlier call was interrupted, or the last stage has never started
                 raise
         if has_used_stages and (state := name_with_suffix(group, STATE_SUFFIX)) in names:
             try:  # the state cannot continue without the internal topics
-                await remove_topic(self._cluster, state, timeout)
+                await remove_topic(self._cluster, state, timeout, point)
             except PermissionDenied as error:
                 log.warning("delete %r before you use the group %r again: %s", state, group, error)
         for stage in stages:
-            await self._delete_stage(stage, timeout)
+            await self._delete_stage(stage, timeout, point)
 
-    async def _delete_stage(self, stage: str, timeout: float, *, keeps_records: bool = False) -> None:
+    async def _delete_stage(
+        self, stage: str, timeout: float, point: PointWanted = NO_POINT, *, keeps_records: bool = False
+    ) -> None:
         """Delete an earlier stage of a pipeline. Its internal topic identifies it, and so goes last."""
         with suppress(UnknownGroup):
-            await self._delete_group(stage, timeout)
+            await self._delete_group(stage, timeout, point)
         for suffix in (STATE_SUFFIX,) if keeps_records else (STATE_SUFFIX, REGROUPED_SUFFIX):
             with suppress(UnknownTopic):
-                await remove_topic(self._cluster, stage + suffix, timeout)
+                await remove_topic(self._cluster, stage + suffix, timeout, point)
 
-    async def _delete_group(self, group: str, timeout: float) -> None:
+    async def _delete_group(self, group: str, timeout: float, point: PointWanted) -> None:
         attempts = UncertainAttempts()
         try:
             await self._call(
                 group,
-                lambda topic, index: DeleteGroupRequest(topic, index, group),
+                lambda topic, index: DeleteGroupRequest(topic, index, group, point),
                 timeout=timeout,
                 retriable=attempts.retriable,
             )
@@ -327,16 +345,26 @@ class GroupMethods(ClusterMethods):
         if is_new and (remark := await self._similar_name_hint(group)):
             log.warning("creating the new group %r%s", group, remark)
 
-    async def _commit(self, group: str, offsets: Mapping[PartitionName, Offset], timeout: float) -> None:
+    async def _commit(
+        self,
+        group: str,
+        offsets: Mapping[PartitionName, Offset],
+        timeout: float,
+        point: PointWanted = NO_POINT,
+    ) -> None:
         rows = [
             row_of(await self._partition(place), offset) for place, offset in checked_offsets(offsets).items()
         ]
-        await self._commit_rows(group, rows, timeout)
+        await self._commit_rows(group, rows, timeout, point)
 
-    async def _commit_rows(self, group: str, rows: list[GroupOffset], timeout: float) -> None:
+    async def _commit_rows(
+        self, group: str, rows: list[GroupOffset], timeout: float, point: PointWanted
+    ) -> None:
         await self._call(
             group,
-            lambda topic, index: OffsetCommitRequest(topic, index, group, NO_MEMBER, LEAVE_EPOCH, rows),
+            lambda topic, index: OffsetCommitRequest(
+                topic, index, group, NO_MEMBER, LEAVE_EPOCH, rows, point=point
+            ),
             timeout=timeout,
         )
 
@@ -359,6 +387,7 @@ class GroupMethods(ClusterMethods):
         timeout: float = CALL_TIMEOUT_S,
         *,
         create: bool | None = None,
+        require_point: bool = False,
     ) -> dict[TopicPartition, int]:
         """Reset a group's committed offsets in a topic. The group must have no members.
 
@@ -370,6 +399,8 @@ class GroupMethods(ClusterMethods):
             timeout: The timeout in seconds.
             create: Whether to create the group if it does not exist. With None, the group is created and a
                 warning is logged.
+            require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
+                but cannot take a restore point first.
 
         Returns:
             The new offsets.
@@ -390,7 +421,9 @@ class GroupMethods(ClusterMethods):
                 raise unknown
             log.warning("%s (creating it; pass create=True to silence this warning)", unknown.message)
         named: dict[PartitionName, Offset] = dict(offsets.items())
-        await self._commit(group, named, timeout)
+        await self._with_point(
+            partial(self._commit, group, named, timeout), timeout, is_required=require_point
+        )
         return {name: offset if isinstance(offset, int) else offset[0] for name, offset in offsets.items()}
 
     async def _is_missing(self, group: str, timeout: float) -> bool:
@@ -483,6 +516,7 @@ class GroupAdmin(GroupMethods, OfCluster):
     """
 
     _describes_status = False
+    _takes_points = False
 
     async def describe_all(
         self, topics: Sequence[TopicDescription], nothing_left: dict[Span, bool] | None = None
@@ -589,7 +623,7 @@ class GroupAdmin(GroupMethods, OfCluster):
 
     async def commit_rows(self, group: str, rows: list[GroupOffset]) -> None:
         """Commit offsets like :meth:`commit_offsets`, but in topics that are given by their ids."""
-        await self._commit_rows(group, rows, CALL_TIMEOUT_S)
+        await self._commit_rows(group, rows, CALL_TIMEOUT_S, NO_POINT)
 
     async def targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
         """Return the offsets to which :meth:`reset_offsets` would set a group, without changing anything."""

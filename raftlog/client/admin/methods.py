@@ -6,21 +6,46 @@ wrappers around them (``sync_methods.py``).
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import ClassVar, Final, TypeVar
 
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.errors import NoRestorePoint
+from raftlog.net.rpc import NO_POINT, POINT_IF_POSSIBLE, PointWanted
 
+log = logging.getLogger("raftlog.client")
+
+T = TypeVar("T")
 CALL_TIMEOUT_S: Final = 30.0
 
 
 class ClusterMethods(ABC):
     """Base class for mixins whose methods send requests to a cluster."""
 
+    _takes_points: ClassVar[bool] = True
+    """False for raftlog's own housekeeping, which nobody needs to undo."""
+
     @property
     @abstractmethod
     def _cluster(self) -> ClusterClient:
         """The cluster client that belongs to the running event loop."""
+
+    async def _with_point(
+        self, change: Callable[[PointWanted], Awaitable[T]], timeout: float, *, is_required: bool
+    ) -> T:
+        """Make a destructive change after a restore point, or else with a warning unless one is required."""
+        if not self._takes_points:
+            return await change(NO_POINT)
+        wait_ms = max(int(min(POINT_IF_POSSIBLE.wait_ms, timeout * 1000 / 2)), 1)
+        try:
+            return await change(PointWanted(wait_ms, is_required=True, is_always_new=is_required))
+        except NoRestorePoint as error:
+            if is_required:
+                raise
+            log.warning("%s. Continuing without one, so an undo may lack the newest data", error.message)
+        return await change(NO_POINT)
 
 
 class OfCluster(ClusterMethods):

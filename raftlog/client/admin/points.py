@@ -86,7 +86,7 @@ class PointMethods(ClusterMethods):
         return (await resolve_point(await open_archive(cluster), point, cluster.runtime.wall_ms()))[0]
 
     async def keep_points(self, duration: Span, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Keep a restore point for each hour, and one before each deletion of a topic.
+        """Keep a restore point for each hour, and one before each destructive command.
 
         Args:
             duration: How long each point is kept, such as "7d", or in seconds. The minimum is "1h".

@@ -99,16 +99,24 @@ class BlockingMethods(ABC):
         """
         return self._call(self._admin().describe_topic(name))
 
-    def delete_topic(self, name: str, timeout: float = CALL_TIMEOUT_S) -> None:
+    def delete_topic(
+        self, name: str, timeout: float = CALL_TIMEOUT_S, *, require_point: bool = False
+    ) -> None:
         """Delete a topic and all of its records. Once this method returns, no broker accepts records for the
         topic.
+
+        Args:
+            name: The topic's name.
+            timeout: The timeout in seconds.
+            require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
+                but cannot take a restore point first.
 
         Raises:
             UnknownTopic: The topic does not exist.
             ConnectionLost, RequestTimeout: The topic may have been deleted. If it was, the message says so
                 and lists the brokers that may not know yet.
         """
-        self._call(self._admin().delete_topic(name, timeout))
+        self._call(self._admin().delete_topic(name, timeout, require_point=require_point))
 
     def add_partitions(
         self,
@@ -164,7 +172,12 @@ class BlockingMethods(ABC):
         self._call(self._admin().set_replication(name, replication_factor, timeout))
 
     def alter_topic(
-        self, name: str, config: Mapping[str, Any] | TopicConfig, timeout: float = CALL_TIMEOUT_S
+        self,
+        name: str,
+        config: Mapping[str, Any] | TopicConfig,
+        timeout: float = CALL_TIMEOUT_S,
+        *,
+        require_point: bool = False,
     ) -> dict[str, Any]:
         """Change a topic's settings. The topic stays available for reads and writes.
 
@@ -178,6 +191,8 @@ class BlockingMethods(ABC):
             config: The settings to change. A value of None resets a setting to its default. See
                 :class:`raftlog.config.TopicConfig`.
             timeout: The timeout in seconds.
+            require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
+                but cannot take a restore point before a change that deletes records.
 
         Returns:
             All of the topic's non-default settings after the change.
@@ -187,10 +202,10 @@ class BlockingMethods(ABC):
             NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
             ConnectionLost, RequestTimeout: The settings may have been changed.
         """
-        return self._call(self._admin().alter_topic(name, config, timeout))
+        return self._call(self._admin().alter_topic(name, config, timeout, require_point=require_point))
 
     def delete_records(
-        self, topic: str, before: Before, timeout: float = CALL_TIMEOUT_S
+        self, topic: str, before: Before, timeout: float = CALL_TIMEOUT_S, *, require_point: bool = False
     ) -> dict[TopicPartition, int]:
         """Delete the oldest records of a topic.
 
@@ -203,6 +218,9 @@ class BlockingMethods(ABC):
                 or milliseconds since the epoch) deletes everything before the first record at or after that
                 time. A mapping {(topic, partition): offset} deletes the records below these offsets.
             timeout: The timeout in seconds.
+            require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
+                but cannot take a restore point first. Without this, the calls for one topic take at most one
+                restore point an hour.
 
         Returns:
             The first readable offset of each affected partition.
@@ -213,7 +231,7 @@ class BlockingMethods(ABC):
             UnknownTopic, UnknownPartition, InvalidTopic, ConfigError: Nothing was deleted.
             ConnectionLost, RequestTimeout: Records may have been deleted.
         """
-        return self._call(self._admin().delete_records(topic, before, timeout))
+        return self._call(self._admin().delete_records(topic, before, timeout, require_point=require_point))
 
     def drain(self, brokers: Sequence[int], undo: bool = False, timeout: float = CALL_TIMEOUT_S) -> None:
         """Move all leaders, and then all replicas, away from brokers that will be removed.
@@ -296,16 +314,24 @@ class BlockingMethods(ABC):
         """
         return self._call(self._admin().describe_group(group))
 
-    def delete_group(self, group: str, timeout: float = CALL_TIMEOUT_S) -> None:
+    def delete_group(
+        self, group: str, timeout: float = CALL_TIMEOUT_S, *, require_point: bool = False
+    ) -> None:
         """Delete a group and its committed offsets.
 
         If the group is a pipeline with :func:`raftlog.regroup`, its earlier stages are deleted too, with
         their internal topics and the state of the whole pipeline.
 
+        Args:
+            group: The group's name.
+            timeout: The timeout in seconds.
+            require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
+                but cannot take a restore point first.
+
         Raises:
             UnknownGroup, GroupNotEmpty, UnstableOffsets, ConnectionLost, RequestTimeout.
         """
-        self._call(self._admin().delete_group(group, timeout))
+        self._call(self._admin().delete_group(group, timeout, require_point=require_point))
 
     def commit_offsets(
         self, group: str, offsets: Mapping[PartitionName, Offset], timeout: float = CALL_TIMEOUT_S
@@ -333,6 +359,7 @@ class BlockingMethods(ABC):
         timeout: float = CALL_TIMEOUT_S,
         *,
         create: bool | None = None,
+        require_point: bool = False,
     ) -> dict[TopicPartition, int]:
         """Reset a group's committed offsets in a topic. The group must have no members.
 
@@ -344,6 +371,8 @@ class BlockingMethods(ABC):
             timeout: The timeout in seconds.
             create: Whether to create the group if it does not exist. With None, the group is created and a
                 warning is logged.
+            require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
+                but cannot take a restore point first.
 
         Returns:
             The new offsets.
@@ -354,7 +383,9 @@ class BlockingMethods(ABC):
             OffsetOutOfRange: An offset is outside its partition's range. Nothing was changed.
             UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
         """
-        return self._call(self._admin().reset_offsets(group, topic, to, timeout, create=create))
+        return self._call(
+            self._admin().reset_offsets(group, topic, to, timeout, create=create, require_point=require_point)
+        )
 
     def describe_queues(self, topic: str | None = None) -> list[QueueDescription]:
         """Describe all queues, sorted by topic and group.
@@ -693,7 +724,7 @@ class BlockingMethods(ABC):
         return self._call(self._admin().find_point(point))
 
     def keep_points(self, duration: Span, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Keep a restore point for each hour, and one before each deletion of a topic.
+        """Keep a restore point for each hour, and one before each destructive command.
 
         Args:
             duration: How long each point is kept, such as "7d", or in seconds. The minimum is "1h".

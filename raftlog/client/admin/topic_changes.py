@@ -15,6 +15,7 @@ from raftlog.errors import (
 )
 from raftlog.net.rpc import (
     DeleteTopicRequest,
+    PointWanted,
     Request,
 )
 from raftlog.util.names import validate_topic_name
@@ -41,14 +42,14 @@ async def change_topic(
     return answer
 
 
-async def remove_topic(cluster: ClusterClient, name: str, timeout: float) -> None:
+async def remove_topic(cluster: ClusterClient, name: str, timeout: float, point: PointWanted) -> None:
     """Delete a topic. See :meth:`raftlog.Log.delete_topic`."""
     await cluster.metadata([validate_topic_name(name)], timeout=timeout)
     topic = await cluster.topic(name, timeout=timeout)
     attempts = UncertainAttempts()
     try:
         version = (
-            await change_topic(cluster, DeleteTopicRequest(name, topic.topic_id), timeout, attempts)
+            await change_topic(cluster, DeleteTopicRequest(name, topic.topic_id, point), timeout, attempts)
         ).version
     except UnknownTopic as error:
         if not attempts.has_any:

@@ -11,6 +11,7 @@ import contextlib
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
@@ -58,6 +59,7 @@ from raftlog.net.rpc import (
     BrokerStatusRequest,
     BrokerStatusResponse,
     CreateTopicRequest,
+    PointWanted,
     TopicRow,
     UpgradeRequest,
 )
@@ -65,6 +67,7 @@ from raftlog.net.rpc_cluster import (
     UNCHANGED,
     AlterTopicRequest,
     ConfigureTopicRequest,
+    ConfigureTopicResponse,
     DeleteRecordsRequest,
     DrainRequest,
 )
@@ -199,9 +202,17 @@ class TopicMethods(ClusterMethods):
         statuses = await self._statuses(brokers, [name], [row])
         return describe_topics([row], statuses)[0]
 
-    async def delete_topic(self, name: str, timeout: float = CALL_TIMEOUT_S) -> None:
+    async def delete_topic(
+        self, name: str, timeout: float = CALL_TIMEOUT_S, *, require_point: bool = False
+    ) -> None:
         """Delete a topic and all of its records. Once this method returns, no broker accepts records for the
         topic.
+
+        Args:
+            name: The topic's name.
+            timeout: The timeout in seconds.
+            require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
+                but cannot take a restore point first.
 
         Raises:
             UnknownTopic: The topic does not exist.
@@ -209,7 +220,9 @@ class TopicMethods(ClusterMethods):
                 and lists the brokers that may not know yet.
         """
         check_timeout(timeout)
-        await remove_topic(self._cluster, name, timeout)
+        await self._with_point(
+            partial(remove_topic, self._cluster, name, timeout), timeout, is_required=require_point
+        )
 
     async def add_partitions(
         self,
@@ -299,7 +312,12 @@ class TopicMethods(ClusterMethods):
         return answer.partitions
 
     async def alter_topic(
-        self, name: str, config: Mapping[str, Any] | TopicConfig, timeout: float = CALL_TIMEOUT_S
+        self,
+        name: str,
+        config: Mapping[str, Any] | TopicConfig,
+        timeout: float = CALL_TIMEOUT_S,
+        *,
+        require_point: bool = False,
     ) -> dict[str, Any]:
         """Change a topic's settings. The topic stays available for reads and writes.
 
@@ -313,6 +331,8 @@ class TopicMethods(ClusterMethods):
             config: The settings to change. A value of None resets a setting to its default. See
                 :class:`raftlog.config.TopicConfig`.
             timeout: The timeout in seconds.
+            require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
+                but cannot take a restore point before a change that deletes records.
 
         Returns:
             All of the topic's non-default settings after the change.
@@ -332,15 +352,19 @@ class TopicMethods(ClusterMethods):
         changes: dict[str, Any] = dict.fromkeys(TopicConfig.names_of(map(str, config)))
         given = {name: value for name, value in config.items() if value is not None}
         changes |= _validate_topic_config(name, given).model_dump(exclude_unset=True)
-        request = ConfigureTopicRequest(validate_topic_name(name), changes)
+
+        async def configure(point: PointWanted) -> ConfigureTopicResponse:
+            request = ConfigureTopicRequest(validate_topic_name(name), changes, point=point)
+            return (await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout))[0]
+
         async with self._cluster.suggesting_topic(name):
-            answer, _ = await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
+            answer = await self._with_point(configure, timeout, is_required=require_point)
         cache = self._cluster.cache
         cache.version = max(cache.version, answer.version)  # never accept metadata from before this change
         return answer.config
 
     async def delete_records(
-        self, topic: str, before: Before, timeout: float = CALL_TIMEOUT_S
+        self, topic: str, before: Before, timeout: float = CALL_TIMEOUT_S, *, require_point: bool = False
     ) -> dict[TopicPartition, int]:
         """Delete the oldest records of a topic.
 
@@ -353,6 +377,9 @@ class TopicMethods(ClusterMethods):
                 or milliseconds since the epoch) deletes everything before the first record at or after that
                 time. A mapping {(topic, partition): offset} deletes the records below these offsets.
             timeout: The timeout in seconds.
+            require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
+                but cannot take a restore point first. Without this, the calls for one topic take at most one
+                restore point an hour.
 
         Returns:
             The first readable offset of each affected partition.
@@ -367,12 +394,15 @@ class TopicMethods(ClusterMethods):
         views = (await self._cluster.topic(validate_topic_name(topic), timeout=timeout)).partitions
         offsets = await self._resolve_deletion_offsets(topic, views, before, timeout)
 
-        async def delete(name: TopicPartition, offset: int) -> int:
-            request = DeleteRecordsRequest(views[name.partition].topic_id, name.partition, offset)
+        async def delete(name: TopicPartition, offset: int, point: PointWanted) -> int:
+            request = DeleteRecordsRequest(views[name.partition].topic_id, name.partition, offset, point)
             answer, _ = await self._cluster.call_leader(views[name.partition], request, timeout=timeout)
             return answer.log_start
 
-        starts = await asyncio.gather(*(delete(name, offset) for name, offset in offsets.items()))
+        async def delete_all(point: PointWanted) -> list[int]:
+            return await asyncio.gather(*(delete(name, offset, point) for name, offset in offsets.items()))
+
+        starts = await self._with_point(delete_all, timeout, is_required=require_point)
         return dict(zip(offsets, starts, strict=True))
 
     async def _resolve_deletion_offsets(
@@ -554,6 +584,8 @@ class TopicMethods(ClusterMethods):
 
 class Admin(TopicMethods, OfCluster):
     """Administers topics through one given cluster client, for raftlog's internal use."""
+
+    _takes_points = False
 
     def _warn_of_differences(self, asked: CreateTopicRequest, found: TopicRow) -> None:
         """Skip the warning that an existing topic differs from the requested one.

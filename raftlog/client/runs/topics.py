@@ -22,7 +22,7 @@ from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.config import DAY_MS
 from raftlog.errors import RaftlogError, UnknownTopic
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, DeleteTopicRequest
+from raftlog.net.rpc import NO_POINT, OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, DeleteTopicRequest
 from raftlog.net.rpc_cluster import DeleteRecordsRequest
 
 log = logging.getLogger("raftlog.client")
@@ -80,13 +80,13 @@ async def delete_before(cluster: ClusterClient, topic: TopicView, offset: int) -
     """Delete the records below ``offset``. The topic is addressed by id, so a recreated topic is not
     affected.
     """
-    request = DeleteRecordsRequest(topic.topic_id, 0, offset)
+    request = DeleteRecordsRequest(topic.topic_id, 0, offset, NO_POINT)
     await cluster.call_leader(topic.partitions[0], request, timeout=CALL_TIMEOUT_S)
 
 
 async def delete(cluster: ClusterClient, topic: TopicView) -> None:
     """Delete the topic if it still exists. It is addressed by id, so a recreated topic is not affected."""
-    request = DeleteTopicRequest(topic.name, topic.topic_id)
+    request = DeleteTopicRequest(topic.name, topic.topic_id, NO_POINT)
     try:
         answer, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=CALL_TIMEOUT_S)
         version = answer.version

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -14,6 +13,7 @@ from raftlog.config import TopicConfig
 from raftlog.console.actions.action import Action, Plan, format_count
 from raftlog.console.listing import parse_number
 from raftlog.errors import ConfigError, RaftlogError, TopicExists, UnknownTopic
+from raftlog.record.retention_changes import deleting_settings
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import format_setting
 
@@ -84,6 +84,8 @@ class AlterTopic(_TopicForm, frozen=True):
 
     force: bool = False
     """Whether to add partitions even if that makes results wrong."""
+    without_point: bool = False
+    """Whether the user has agreed to continue although no restore point can be taken."""
 
     async def plan(self, site: Site) -> Plan:
         if not (self.settings or self.partition_count or self.replication_factor):
@@ -138,7 +140,11 @@ class AlterTopic(_TopicForm, frozen=True):
         log, done = site.log, []
         try:
             if self.settings:
-                await log.alter_topic(self.topic, dict.fromkeys(self.settings) | self.explicit_settings)
+                await log.alter_topic(
+                    self.topic,
+                    dict.fromkeys(self.settings) | self.explicit_settings,
+                    require_point=not self.without_point,
+                )
                 done.append("has its new settings")
             if self.partition_count is not None:
                 more = self.partition_count - len((await log.describe_topic(self.topic)).partitions)
@@ -161,32 +167,27 @@ _KEY_REORDER_WARNING = (
     "most keys will map to different partitions, so their new records will not be ordered with their old "
     "ones. The number of partitions can never be reduced again"
 )
-_RETENTION_WARNINGS = {
+_DELETION_WARNINGS = {
     "retention_ms": "records older than {} will be permanently deleted",
     "retention_bytes": "the oldest records of any partition larger than {} will be permanently deleted",
+    "cleanup_policy": "compaction will permanently delete all but the newest record of each key",
+    "min_compaction_lag_ms": "compaction will permanently delete the older records of each key sooner than "
+    "it does now",
 }
 
 
 def _data_loss_warnings(before: TopicConfig, after: TopicConfig) -> Iterator[str]:
     """Yield a warning for each way in which the new config deletes records that the current config keeps."""
-    for name, text in _RETENTION_WARNINGS.items():
-        if _retention_limit(after, name) < _retention_limit(before, name):
-            yield text.format(format_setting(name, getattr(after, name)))
-    if after.is_compacted and not before.is_compacted:
-        yield "compaction will permanently delete all but the newest record of each key"
-    elif after.is_compacted and after.min_compaction_lag_ms < before.min_compaction_lag_ms:
-        yield "compaction will permanently delete the older records of each key sooner than it does now"
-
-
-def _retention_limit(config: TopicConfig, name: str) -> float:
-    limit: int | None = getattr(config, name)
-    return limit if limit is not None and config.has_retention else math.inf
+    for name in deleting_settings(before, after):
+        yield _DELETION_WARNINGS[name].format(format_setting(name, getattr(after, name)))
 
 
 class DeleteTopic(Action, frozen=True):
     """Deletes a topic, like ``raftlog topics delete``."""
 
     topic: str
+    without_point: bool = False
+    """Whether the user has agreed to continue although no restore point can be taken."""
 
     async def plan(self, site: Site) -> Plan:
         found, sample = await site.log.describe_topic(self.topic), await site.latest_sample()
@@ -201,5 +202,5 @@ class DeleteTopic(Action, frozen=True):
         return Plan(command, says, destroys=True, asks=self.topic, subject=found.topic_id)
 
     async def run(self, site: Site) -> str:
-        await site.log.delete_topic(self.topic)
+        await site.log.delete_topic(self.topic, require_point=not self.without_point)
         return f"Topic {self.topic} was deleted."

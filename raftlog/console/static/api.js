@@ -71,5 +71,10 @@ async function request(path, { query = {}, body, signal } = {}) {
   }
   if (response.ok) return response;
   const isJson = response.headers.get("Content-Type")?.startsWith("application/json");
-  throw new Failure(response.status, isJson ? (await response.json()).message : response.statusText);
+  const { error, message } = isJson ? await response.json() : { message: response.statusText };
+  // A destructive action stops if it cannot take a restore point first. The user may then insist.
+  if (error === "NoRestorePoint" && confirm(`Warning: ${message}.\n\nAn undo may lack the newest data. Continue anyway?`)) {
+    return request(path, { query, body: { ...body, without_point: true }, signal });
+  }
+  throw new Failure(response.status, message);
 }

@@ -28,6 +28,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from secrets import token_bytes
 from typing import Any, Final, TypeAlias
 
@@ -105,6 +106,7 @@ _RUN_TO_PAUSE_RATIO: Final = 20
 """Limits the share of time for which cluster snapshots pause the group and transaction coordinators. After a
 pause, the next snapshot waits at least this many times as long as the pause took.
 """
+_ACTIONS_PER_CUT_MAX: Final = 10
 _RETRY_S: Final = 1.0
 _RETRY_S_MAX: Final = 30.0
 _RESPONSE_TIMEOUT_S: Final = 5.0
@@ -116,6 +118,21 @@ _Leaders: TypeAlias = dict[Group, tuple[int, MarkedGroup]]
 """Maps each Raft group to the broker id of its leader and the log position (mark) that the leader recorded
 for the cut.
 """
+
+
+@dataclass(eq=False, slots=True)
+class WantedPoint:
+    """A restore point that a destructive request is waiting for. Its times are those of the event loop."""
+
+    action: str
+    urgent_s: float
+    """From this time on, the cut leaves out unavailable partitions instead of waiting for them."""
+    until_s: float
+    """Cuts that begin after this time have nothing to do with the request."""
+    closed: bytes = b""
+    """The id of the topic that accepts no records until then, if any."""
+    cut: Cut | None = None
+    """The restore point, once it is in the archive."""
 
 
 class CutMaker:
@@ -182,6 +199,12 @@ class CutMaker:
         self._has_new_cut = asyncio.Event()
         self._waiting_callers = 0
         """The number of calls of :meth:`take_cut` that are in progress."""
+        self._wanted_points: dict[WantedPoint, int] = {}
+        """The last attempt that had begun when each point was requested."""
+        self._served_points: list[WantedPoint] = []
+        """The points that had been requested when the current attempt began."""
+        self._kept_cut = 0
+        """The number of a cut that has to end its era, so that the policy keeps it."""
         self._lost_tails: set[Tail] = set()
         """The damaged or missing files among the newest cut's tails, which are its archived log files."""
         self._tails_to_rewrite: set[Tail] = set()
@@ -260,6 +283,16 @@ class CutMaker:
         finally:
             self._waiting_callers -= 1
 
+    async def take_point(self, wanted: WantedPoint, until_s: float) -> None:
+        """Request a restore point, and wait until ``wanted.cut`` is set or the time is ``until_s``."""
+        if wanted.cut is None:
+            after = self._wanted_points.setdefault(wanted, self._attempt)
+            await self.take_cut(after, until_s - self._loop.time())
+
+    def keep_newest_cut(self) -> None:
+        """Make the newest cut a restore point, because a destructive request has not got a better one."""
+        self._kept_cut = 0 if self._newest_cut is None else self._newest_cut.number
+
     async def _back_off(self, seconds: float) -> None:
         """Sleep after a failed attempt, but not while a caller or a producer is waiting for a cut.
 
@@ -318,6 +351,8 @@ class CutMaker:
         self._attempt += 1
         self._is_writing = False
         brokers, began_s, wall_ms = self._participants(), self._loop.time(), self._host.wall_ms()
+        self._wanted_points = {each: at for each, at in self._wanted_points.items() if began_s < each.until_s}
+        self._served_points = list(self._wanted_points)
         leaders, needed, left_out = await self._mark_log_positions(brokers, term)
         marks = {group: mark for group, (_, mark) in leaders.items()}
         pieces, is_idle = self._cut_index.copy(), marks == self._marks
@@ -350,6 +385,8 @@ class CutMaker:
         archive.losses.written([tail.name for tail in self._tails_to_rewrite])
         self._tails_to_rewrite.clear()
         await self._notify(brokers, self._build_archived_request(newest, len(left_out)))
+        for point in self._served_points:
+            point.cut = point.cut or newest
         self._last_success = self._attempt, newest
         self._has_new_cut.set()
         if self._loop.time() >= self._last_scan_s + SCAN_INTERVAL_S * self._scan_intervals:
@@ -401,6 +438,8 @@ class CutMaker:
         """
         host, number = self._host, 1 if self._newest_cut is None else self._newest_cut.number + 1
         before, had = self._newest_cut, self._cut_index or pieces
+        begins_era = had.topics - pieces.topics or number - 1 == self._kept_cut
+        actions = {each.action for each in self._served_points if each.cut is None}
         cut = Cut(
             number,
             token_bytes(16),
@@ -411,8 +450,10 @@ class CutMaker:
             pieces.tails,
             int(IDLE_CUT_INTERVAL_S + host.config.archive_interval_ms / 1000),
             left_out,
-            era=number if before is None or had.topics - pieces.topics else before.era or number,
+            era=number if before is None or begins_era else before.era or number,
             abandoned=() if before is None else before.abandoned,
+            precedes=tuple(sorted(actions)[:_ACTIONS_PER_CUT_MAX]),
+            closed=tuple(each.closed for each in self._served_points if each.closed),
             origins=tuple(sorted({each.cut for each in self._image.restores.values() if not each.undo})),
         )
         term, self._term = self._term, 0
@@ -566,7 +607,8 @@ class CutMaker:
         """Return the unavailable partitions, after checking that the archive cut may omit their newest
         records.
 
-        A partition may be omitted only after it has been unavailable for a long time.
+        A partition may be omitted only after it has been unavailable for a long time, or if a destructive
+        request would otherwise proceed without any restore point.
 
         Args:
             lacking: The partitions that have no leader or have a damaged log.
@@ -581,9 +623,11 @@ class CutMaker:
         known = {each: since.get(each, now_s) for each in lacking}
         since.clear()
         since.update(known)
+        is_urgent = any(each.cut is None and now_s >= each.urgent_s for each in self._served_points)
+        patience_s = 0.0 if is_urgent else OMIT_PARTITION_AFTER_S
         for (topic_id, partition), since_s in since.items():
             topic = self._host.image.topic_by_id(topic_id)
-            if topic is None or topic.internal or now_s - since_s < OMIT_PARTITION_AFTER_S:
+            if topic is None or topic.internal or now_s - since_s < patience_s:
                 name = "__metadata" if topic is None else topic.name
                 raise Busy(f"cannot take a cut (cluster snapshot) yet: partition {name}/{partition} {why}")
         return lacking

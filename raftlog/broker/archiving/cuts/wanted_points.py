@@ -1,0 +1,116 @@
+"""Takes the restore points that destructive requests wait for, on the leader of the metadata group.
+
+Before a topic is deleted, it is *closed*: its brokers reject new records, so that the point has every record
+that was acknowledged. A topic stays closed only while this module keeps renewing that. It therefore reopens
+by itself if the deletion fails or this broker dies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftlog.archive import cut_retention
+from raftlog.broker.archiving.cuts.cut_maker import CutMaker, WantedPoint
+from raftlog.broker.hosting.deleted_topics import CLOSED_S
+from raftlog.broker.hosting.host import CutMakerHost
+from raftlog.errors import NoRestorePoint, RaftlogError
+from raftlog.net.rpc_points import CloseTopicRequest, CloseTopicResponse, SavePointRequest
+from raftlog.state.image import Topic
+
+_RENEWAL_S: Final = CLOSED_S / 4
+_POLL_S: Final = 0.02
+_TRANSACTION_WAIT_S: Final = 1.0
+"""How long the deletion of a topic waits for open transactions to end."""
+_OTHER_PARTITIONS_S: Final = 0.1
+"""Each partition is trimmed by a request of its own. Their common point waits this long for all to arrive."""
+
+
+class WantedPoints:
+    """Serves SavePointRequest."""
+
+    def __init__(self, host: CutMakerHost) -> None:
+        self._host = host
+        self._trims: dict[bytes, WantedPoint] = {}
+        """The point of each topic that was trimmed within the last hour, by topic id."""
+
+    async def save(self, maker: CutMaker, request: SavePointRequest) -> None:
+        """Return once the archive has a restore point for this request.
+
+        Raises:
+            NoRestorePoint: No point was saved in time, or it may lack records of the request's topic.
+        """
+        now_s, topic = asyncio.get_running_loop().time(), self._host.image.topic_by_id(request.topic_id)
+        wanted = WantedPoint(request.action, now_s + request.wait_ms / 2000, now_s + request.wait_ms / 1000)
+        if request.closes and topic is not None:
+            wanted = await self._save_closed(maker, wanted, topic)
+        else:
+            if request.is_hourly:
+                wanted = self._share_with_other_trims(request.topic_id, wanted, now_s)
+                if wanted.cut is None:
+                    await asyncio.sleep(_OTHER_PARTITIONS_S)
+            await maker.take_point(wanted, now_s + request.wait_ms / 1000)
+        if wanted.cut is None:
+            maker.keep_newest_cut()
+            raise NoRestorePoint(maker.last_failure or "the upload to the archive has not finished")
+        for topic_id, index in wanted.cut.left_out:
+            if topic is not None and topic_id == topic.topic_id:
+                raise NoRestorePoint(f"partition {index} of topic {topic.name!r} is unavailable")
+        if request.closes and topic is not None and not wanted.closed:
+            raise NoRestorePoint(
+                f"not all brokers have confirmed that they reject records for {topic.name!r}"
+            )
+
+    def _share_with_other_trims(self, topic_id: bytes, wanted: WantedPoint, now_s: float) -> WantedPoint:
+        """Return this topic's point of the last hour, which may still be pending, or else ``wanted``."""
+        hour_s = cut_retention.KEPT_MS / 1000
+        self._trims = {
+            key: each
+            for key, each in self._trims.items()
+            if now_s < each.until_s + (hour_s if each.cut else 0)
+        }
+        return self._trims.setdefault(topic_id, wanted)
+
+    async def _save_closed(self, maker: CutMaker, wanted: WantedPoint, topic: Topic) -> WantedPoint:
+        """Close a topic, and take a point after which the topic's end offsets have not moved."""
+        clock = asyncio.get_running_loop().time
+        patience_s = min(clock() + _TRANSACTION_WAIT_S, wanted.urgent_s)
+        ends, has_transactions = await self._close(topic)
+        while (ends is None and clock() < wanted.urgent_s) or (has_transactions and clock() < patience_s):
+            await asyncio.sleep(_POLL_S)
+            ends, has_transactions = await self._close(topic)
+        while wanted.cut is None and clock() < wanted.until_s:
+            wanted.closed = b"" if ends is None else topic.topic_id
+            await maker.take_point(wanted, min(clock() + _RENEWAL_S, wanted.until_s))
+            before, (ends, _) = ends, await self._close(topic)
+            if self._host.image.topic_by_id(topic.topic_id) is None:
+                break  # A concurrent request has deleted the topic.
+            if ends != before:  # A transaction has ended, or a partition's new leader was not closed yet.
+                wanted.closed = b""
+                wanted = WantedPoint(wanted.action, wanted.urgent_s, wanted.until_s)
+        if wanted.cut is None:
+            wanted.closed = b""  # The topic may reopen before a cut that is in flight reaches the archive.
+        # A periodic cut may still come before the deletion. That cut has all records too.
+        wanted.until_s = clock() + CLOSED_S - _RENEWAL_S
+        return wanted
+
+    async def _close(self, topic: Topic) -> tuple[dict[int, int] | None, bool]:
+        """Close a topic, or keep it closed.
+
+        Returns:
+            The end offset of each partition, or None unless all are final; and whether a transaction is open.
+        """
+        host, responses = self._host, list[CloseTopicResponse]()
+
+        async def close(broker_id: int) -> None:
+            if broker_id == host.broker_id or host.liveness.is_heard(broker_id):
+                with suppress(RaftlogError):
+                    request = CloseTopicRequest(topic.topic_id)
+                    responses.append(await host.router.send_to_broker(broker_id, request, timeout=_RENEWAL_S))
+
+        brokers = {broker_id for each in topic.partitions for _, broker_id in each.members}
+        await asyncio.gather(*map(close, sorted(brokers)))
+        ends = dict(sorted(end for each in responses for end in each.ends.items()))
+        is_complete = len(ends) == len(topic.partitions)
+        return ends if is_complete else None, any(each.has_transactions for each in responses)

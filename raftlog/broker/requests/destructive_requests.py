@@ -1,0 +1,144 @@
+"""Takes a restore point before each request that deletes a topic, records or a group's offsets.
+
+The handlers here wrap those that do the work. A request that deletes nothing, or that will obviously be
+rejected, passes straight through.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, TypeAlias
+
+from msgspec.structs import replace
+
+from raftlog.broker.archiving.cuts.wanted_points import WantedPoints
+from raftlog.broker.broker import Broker
+from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.broker.metadata.topic_config import changed_config
+from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.requests.replies import fail_reply_on_error, respond_with
+from raftlog.broker.requests.save_point import save_point
+from raftlog.config import TopicConfig
+from raftlog.errors import Busy
+from raftlog.net import rpc
+from raftlog.net.rpc_cluster import OFFSET_END, ConfigureTopicRequest, DeleteRecordsRequest
+from raftlog.net.rpc_points import CloseTopicRequest, CloseTopicResponse, SavePointRequest
+from raftlog.net.server import Reply
+from raftlog.record.retention_changes import deleting_settings
+from raftlog.record.state_records import STATE_SUFFIX
+from raftlog.util.names import name_with_suffix
+
+Handler: TypeAlias = Callable[[Any, memoryview, Reply], None]
+_Plan: TypeAlias = tuple[SavePointRequest, rpc.Request[Any]] | None
+"""The point to take and the request to serve after it, or None if no point is needed."""
+
+
+class DestructiveRequests:
+    """Handlers that take a restore point, and then call the handlers in ``inner``.
+
+    Attributes:
+        handlers: The handler for each request type.
+    """
+
+    def __init__(self, broker: Broker, inner: Mapping[type[Any], Handler]) -> None:
+        self._broker = broker
+        self._points = WantedPoints(broker)
+        plans: dict[type[Any], Callable[[Any], _Plan]] = {
+            rpc.DeleteTopicRequest: self._plan_topic_deletion,
+            DeleteRecordsRequest: self._plan_trim,
+            ConfigureTopicRequest: self._plan_settings,
+            rpc.DeleteGroupRequest: partial(self._plan_group_change, "deleting"),
+            rpc.DeleteOffsetsRequest: partial(self._plan_group_change, "deleting offsets of"),
+            rpc.OffsetCommitRequest: partial(self._plan_group_change, "resetting"),
+        }
+        self.handlers: dict[type[Any], Handler] = {
+            kind: partial(self._serve, plan, inner[kind]) for kind, plan in plans.items()
+        }
+        self.handlers |= {SavePointRequest: self._save, CloseTopicRequest: self._close}
+
+    def _serve(
+        self, plan: Callable[[Any], _Plan], handle: Handler, request: Any, payload: memoryview, reply: Reply
+    ) -> None:
+        planned = plan(request) if request.point.wait_ms > 0 and self._broker.image.archive else None
+        if planned is None:
+            handle(request, payload, reply)
+            return
+        saving, change = planned
+
+        async def save_and_handle() -> None:
+            with fail_reply_on_error(reply):
+                await save_point(self._broker.router, saving, request.point)
+                handle(change, payload, reply)
+
+        self._broker.spawn(save_and_handle())
+
+    def _plan_topic_deletion(self, request: rpc.DeleteTopicRequest) -> _Plan:
+        staged = self._broker.metadata.replica.check_leading()
+        topic = staged.topics.get(request.name)
+        if topic is None or request.topic_id not in (b"", topic.topic_id):
+            return None
+        if topic.internal or staged.is_restoring(topic.topic_id):
+            return None
+        saving = SavePointRequest(f"deleting topic {topic.name!r}", topic.topic_id, closes=True)
+        return saving, replace(request, topic_id=topic.topic_id)
+
+    def _plan_trim(self, request: DeleteRecordsRequest) -> _Plan:
+        replica = self._broker.replicas.partition(request.topic_id, request.partition)
+        start, end = replica.check_leading().log_start, replica.committed_offset
+        # Fix the offset now, so that records which arrive after the point are not deleted.
+        offset = end if request.offset == OFFSET_END else request.offset
+        if not (start < offset <= end and replica.settings.has_retention):
+            return None
+        action = f"deleting records of topic {replica.log.spec.topic!r}"
+        saving = SavePointRequest(action, request.topic_id, is_hourly=not request.point.is_always_new)
+        return saving, replace(request, offset=offset)
+
+    def _plan_settings(self, request: ConfigureTopicRequest) -> _Plan:
+        topic = self._broker.metadata.replica.check_serving().topics.get(request.name)
+        if topic is None or topic.internal:
+            return None
+        after = TopicConfig.model_validate(changed_config(topic, request.config, request.replace))
+        if not (names := deleting_settings(TopicConfig.model_validate(topic.config), after)):
+            return None
+        return SavePointRequest(f"changing {names[0]} of topic {topic.name!r}", topic.topic_id), request
+
+    def _plan_group_change(
+        self, verb: str, request: rpc.DeleteGroupRequest | rpc.DeleteOffsetsRequest | rpc.OffsetCommitRequest
+    ) -> _Plan:
+        replica, group = self._broker.replicas.find(request.topic_id, request.partition), request.group_id
+        if not isinstance(replica, GroupReplica) or not (staged := replica.check_serving()).offsets.get(
+            group
+        ):
+            return None
+        if staged.members(group) and not isinstance(request, rpc.DeleteOffsetsRequest):
+            return None
+        state = self._broker.image.topics.get(name_with_suffix(group, STATE_SUFFIX))
+        return SavePointRequest(f"{verb} group {group!r}", b"" if state is None else state.topic_id), request
+
+    # -- requests between brokers ----------------------------------------------------------------------------
+
+    def _save(self, request: SavePointRequest, payload: memoryview, reply: Reply) -> None:
+        self._broker.metadata.replica.check_leading()
+        self._broker.check_archive_is_mine()
+        if (maker := self._broker.cut_maker) is None:
+            raise Busy(f"broker {self._broker.broker_id} has not begun to use the archive yet")
+
+        async def save() -> rpc.Empty:
+            await self._points.save(maker, request)
+            return rpc.Empty()
+
+        self._broker.spawn(respond_with(reply, save))
+
+    def _close(self, request: CloseTopicRequest, payload: memoryview, reply: Reply) -> None:
+        broker, topic = self._broker, self._broker.image.topic_by_id(request.topic_id)
+        broker.deleted_topics.close(request.topic_id, broker.metadata.catch_up)
+        ends, has_transactions = {}, False
+        for index in range(0 if topic is None else len(topic.partitions)):
+            replica = broker.replicas.by_partition.get((request.topic_id, index))
+            if isinstance(replica, PartitionReplica) and (staged := replica.staged) is not None:
+                has_transactions |= bool(staged.open)
+                # A cut has only applied entries, and batches that are in flight will still be acknowledged.
+                if staged.next_offset == replica.machine.next_offset:
+                    ends[index] = staged.next_offset
+        reply.ok(CloseTopicResponse(ends, has_transactions))

@@ -1,0 +1,38 @@
+"""Requests a restore point from the metadata leader, for a destructive request of either protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftlog.broker.replication.leader_router import METADATA_LOG, LeaderRouter, is_retriable
+from raftlog.errors import NoRestorePoint, RaftlogError
+from raftlog.net.rpc import POINT_IF_POSSIBLE, PointWanted
+from raftlog.net.rpc_points import SavePointRequest
+
+logger = logging.getLogger("raftlog.broker")
+
+_RESPONSE_S: Final = 1.0
+"""The time that the leader gets to respond after its own wait has ended."""
+
+
+async def save_point(router: LeaderRouter, request: SavePointRequest, wanted: PointWanted) -> None:
+    """Wait for a restore point. The wait is bounded, because a deletion may be the way to free a disk.
+
+    Raises:
+        NoRestorePoint: No point was saved, and the client requires one.
+    """
+    request = replace(request, wait_ms=min(wanted.wait_ms, POINT_IF_POSSIBLE.wait_ms))
+    limit_s = request.wait_ms / 1000 + _RESPONSE_S
+    try:
+        async with asyncio.timeout(limit_s):
+            await router.send_to_leader(METADATA_LOG, request, retry_for_s=limit_s, should_retry=is_retriable)
+    except (RaftlogError, TimeoutError) as error:
+        why = error.message if isinstance(error, RaftlogError) else "the metadata leader has not responded"
+        message = f"no complete restore point could be taken before {request.action}: {why}"
+        logger.warning("%s", message)
+        if wanted.is_required:
+            raise NoRestorePoint(message) from error
