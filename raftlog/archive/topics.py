@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftlog.archive.bucket import Bucket
@@ -63,10 +63,20 @@ class ArchivedPartition:
     """The volume files that hold all records from ``start`` up to the records in ``newest``."""
     newest: NewestRecords | None = None
     """The records after the last volume file, or None if there are none, as after a clean shutdown."""
-    queues: tuple[str, ...] = ()
-    """The groups that read the partition as a task queue."""
+    queues: Mapping[str, int] = field(default_factory=dict)
+    """The groups that read the partition as a task queue, each with its first unfinished offset."""
     removed_tombstones_end: int = 0
     """The offset after the newest tombstone that compaction has removed."""
+    has_tasks: bool = False
+    """Whether one of the queues has stored settings, as those of ``log.queue`` do, unlike a processor's."""
+    schedules: tuple[str, ...] = ()
+    """The names of the partition's schedules."""
+
+    @property
+    def size(self) -> int:
+        """The approximate size of the records in bytes."""
+        places = () if self.newest is None else self.newest.places
+        return sum(each.length for each in self.volumes) + sum(each.size for each in places)
 
     @property
     def undecided_from(self) -> int:
@@ -201,9 +211,21 @@ class ArchivedTopics:
             newest = NewestRecords(self._pieces.entry_places(topic_id, index), aborted)
             end = last
         volumes = await unbundle_all(self._bucket, topic_id, index, state.volumes, start)
-        queues = tuple(state.queues.by_group)
+        queues = {group: each.start for group, each in state.queues.by_group.items()}
         removed = 0 if state.compacted is None else state.compacted.removed_tombstones_end
-        return ArchivedPartition(topic.name, topic_id, index, start, end, volumes, newest, queues, removed)
+        return ArchivedPartition(
+            topic.name,
+            topic_id,
+            index,
+            start,
+            end,
+            volumes,
+            newest,
+            queues,
+            removed,
+            has_tasks=any(each.settings is not None for each in state.queues.by_group.values()),
+            schedules=tuple(state.schedules.by_name),
+        )
 
     async def _aborted_in(
         self, state: PartitionState, start: int, end: int

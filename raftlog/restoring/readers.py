@@ -6,6 +6,8 @@ a processor without state  continues at its latest offsets, so that it writes no
 a pipeline with state      continues only if it has not moved since the point. Otherwise its state includes
                            records that the copy may lack, and its workers stop until it is rewound.
 =========================  ==================================================================================
+
+If the point has every record that the topic ever had, all of them continue at their latest offsets.
 """
 
 from __future__ import annotations
@@ -22,8 +24,15 @@ from raftlog.archive.topics import ArchivedTopics
 from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.config import ProducerConfig
-from raftlog.errors import DamagedData, DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
-from raftlog.net.rpc import GroupOffset
+from raftlog.errors import (
+    DamagedData,
+    DataNotFound,
+    GroupNotEmpty,
+    OffsetOutOfRange,
+    StateMismatch,
+    UnknownTopic,
+)
+from raftlog.net.rpc import GroupOffset, MemberRow
 from raftlog.processing.state.layout import PROGRESS_KEY, Progress
 from raftlog.record.state_records import pipeline_of_stage
 from raftlog.record.table_findings import TABLES_PREFIX
@@ -66,32 +75,69 @@ class Readers:
         self._lineage = Lineage(target)
         self._readers: dict[str, _Reader] = {}
         self._is_abandoned = False
+        self._has_all_records = False
         self._translations: dict[int, dict[int, int]] = {}
         self.offsets: dict[str, dict[int, int]] = {}
         self.to_rewind: set[str] = set()
         self.warnings: list[str] = []
 
-    async def find(self, *, is_abandoned: bool) -> None:
+    async def find(self, *, is_abandoned: bool, has_all_records: bool) -> None:
         """Decide for each group, without changing anything.
 
         Args:
             is_abandoned: Whether the cluster has since been restored to an earlier point. The groups'
                 present offsets then count other records than the point has.
+            has_all_records: Whether the topic received no record after the point.
 
         Raises:
-            GroupNotEmpty: A pipeline with state is still running.
+            GroupNotEmpty: A pipeline with state or a Kafka consumer is still running.
         """
-        self._is_abandoned = is_abandoned
+        self._is_abandoned, self._has_all_records = is_abandoned, has_all_records
         if is_abandoned:
             self.warnings.append(
                 "a restore of the cluster has abandoned this point, so all groups get their offsets of the "
                 "point, newer groups get none, and their outputs may lack or repeat records"
             )
         groups = await self._archived.coordinators.groups()
-        for name in sorted({*groups, *await self._target.admin.groups()}):
+        present = await self._target.admin.groups()
+        if self._copy.name not in self._target.topics:  # Later members wait for the restored offsets.
+            await self._check_no_kafka_members(present, groups)
+        if self._target.serves_kafka:
+            self.warnings.append(
+                "Kafka consumers without a group, or that assign their own partitions, must be restarted, "
+                "because they keep their old offsets: stop them before the restore, and start them after it"
+            )
+        for name in sorted({*groups, *present}):
             await self._consider(name, groups.get(name))
         self.offsets = {name: {} for name in self._readers}
         await in_parallel(self._translate, self._copy.partitions)
+
+    async def _check_no_kafka_members(self, names: list[str], groups: dict[str, ArchivedGroup]) -> None:
+        """Raise GroupNotEmpty if Kafka consumers would apply their positions in the original to the copy.
+
+        They track positions by the topic's name. With the classic protocol, nothing shows whether a member
+        has dropped its positions. With the newer protocol, it has once it has released the deleted topic.
+        """
+        topic, found = self._copy.name, list[tuple[str, MemberRow]]()
+        existing = {each.topic_id for each in self._target.topics.values()}
+        for row in filter(None, await in_parallel(self._target.describe, names)):
+            offsets = groups[row.group_id].offsets.values() if row.group_id in groups else ()
+            may_be_kafka = self._target.serves_kafka and not (offsets and all(it.order for it in offsets))
+            for member in (each for each in row.members if topic in each.topics):
+                holds_deleted = member.state == "unrevoked" or not existing.issuperset(member.assigned)
+                if row.protocol == "classic" or (may_be_kafka and holds_deleted):
+                    found.append((row.group_id, member))
+        if found:
+            listed = sorted(
+                {f"{each.client_id!r} on {each.host} in group {group!r}" for group, each in found}
+            )
+            raise GroupNotEmpty(
+                f"cannot restore topic {topic!r} while these Kafka consumers are running, because they would "
+                f"skip or repeat records: {', '.join(listed)}",
+                members=[each.member_id for _, each in found],
+                hint="stop them, repeat the command, and then start them again. A consumer that was killed "
+                "remains a member until its session has timed out",
+            )
 
     async def _consider(self, name: str, group: ArchivedGroup | None) -> None:
         topic = self._copy.source
@@ -108,6 +154,8 @@ class Readers:
             reader.offsets |= {key[1]: each for key, each in (await self._target.offsets(name, keys)).items()}
             if not has_state:
                 await self._follow_deleted_copy(name, group, reader)
+        elif self._has_all_records:
+            reader.offsets |= {key[1]: each for key, each in (await self._target.offsets(name, keys)).items()}
         if not reader.offsets:
             return
         pipeline = pipeline_of_stage(name) or name
@@ -129,7 +177,7 @@ class Readers:
         moved = [
             at for at, each in reader.offsets.items() if at not in then or then[at].offset != each.offset
         ]
-        if moved and is_processor and not has_tables:
+        if moved and is_processor and not has_tables and not self._has_all_records:
             self.warnings.append(
                 f"group {name!r} has committed since this point, and continues after the records that it has "
                 f"processed; to take it back to the point, run {rewind}"
@@ -184,7 +232,7 @@ class Readers:
             return False
         if not any(copy.name in each.inputs for each in (*then.values(), *now.values())):
             return True  # the state does not depend on this topic
-        if then.keys() != now.keys():
+        if then.keys() - now.keys() or (now.keys() - then.keys() and not self._has_all_records):
             return False
         for index, progress in now.items():
             own = progress.inputs.get(copy.name)
@@ -192,9 +240,9 @@ class Readers:
                 continue  # an interrupted restore has already rewritten this record
             if own is None or own.topic_id != copy.source.topic_id.hex():
                 return False
-            if own.offset > copy.partitions[index].source.end or not await self._is_at(
-                index, progress, then[index]
-            ):
+            if own.offset > copy.partitions[index].source.end:
+                return False
+            if not self._has_all_records and not await self._is_at(index, progress, then[index]):
                 return False
             reader.progress[index] = progress
         return True
@@ -222,6 +270,13 @@ class Readers:
         self._translations[index] = new
         for name, each in old.items():
             self.offsets[name][index] = new[each.offset]
+            if each.metadata.startswith(TABLES_PREFIX) and max(offsets_in(each)) > partition.source.end:
+                warning = (
+                    f"the tables of group {name!r} have rows from after this point; to remove them, roll the "
+                    "tables back to any snapshot from before the point"
+                )
+                if warning not in self.warnings:
+                    self.warnings.append(warning)
             if has_missed_records(each, partition.source):
                 self.warnings.append(
                     f"records or tombstones of {partition.source} were removed before group {name!r} had "

@@ -55,6 +55,7 @@ class Target:
         self.topics: dict[str, rpc.TopicRow] = {}
         self.restores: dict[str, Restore] = {}
         self.brokers = 0
+        self.serves_kafka = False
 
     @classmethod
     async def open(cls, cluster: ClusterClient) -> Self:
@@ -89,6 +90,7 @@ class Target:
         metadata = await cluster.metadata(None, timeout=CALL_TIMEOUT_S)
         self.topics = {row.name: row for row in metadata.topics}
         self.restores, self.brokers = response.restores, len(metadata.brokers)
+        self.serves_kafka = any(each.kafka for each in metadata.brokers)
 
     def unfinished(self, name: str) -> Restore | None:
         """Return the origin of a topic if it is incomplete, and otherwise None."""
@@ -143,15 +145,18 @@ class Target:
         request = make(view.topic_id, view.index, *fields)
         return (await self.cluster.call_leader(view, request, timeout=_TRANSACTION_WAIT_S))[0]
 
+    async def describe(self, group: str) -> rpc.GroupRow | None:
+        """Return a group's members and offsets, or None if it does not exist."""
+        return next(iter((await self._call_group(group, rpc.DescribeGroupsRequest, [group])).groups), None)
+
     async def check_stopped(self, group: str) -> None:
         """Raise GroupNotEmpty if the group has members."""
-        for row in (await self._call_group(group, rpc.DescribeGroupsRequest, [group])).groups:
-            if row.members:
-                raise GroupNotEmpty(
-                    f"group {group!r} has members",
-                    members=[each.member_id for each in row.members],
-                    hint="stop its workers or its deployment, and repeat the command",
-                )
+        if (row := await self.describe(group)) is not None and row.members:
+            raise GroupNotEmpty(
+                f"group {group!r} has members",
+                members=[each.member_id for each in row.members],
+                hint="stop its workers or its deployment, and repeat the command",
+            )
 
     async def offsets(
         self, group: str, keys: Sequence[tuple[bytes, int]] | None = None
@@ -162,8 +167,8 @@ class Target:
 
     async def recent_offsets(self, group: str) -> dict[tuple[bytes, int], int]:
         """Return the offsets of a group that may be running, without waiting for its transactions."""
-        rows = (await self._call_group(group, rpc.DescribeGroupsRequest, [group])).groups
-        return {(each.topic_id, each.partition): each.offset for row in rows for each in row.offsets}
+        row = await self.describe(group)
+        return {} if row is None else {(each.topic_id, each.partition): each.offset for each in row.offsets}
 
     async def restore_offsets(self, group: str, offsets: list[rpc.GroupOffset], *, is_native: bool) -> None:
         """Commit offsets in an incomplete topic."""

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Final
 
 from raftlog.archive.cuts import Cut
 from raftlog.archive.point import Point, PointName
-from raftlog.archive.points import last_point_with, resolve_point
+from raftlog.archive.points import last_cuts_with, last_point_with, resolve_point
 from raftlog.archive.topics import ArchivedTopics
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ConfigError, DamagedData, DataNotFound, InvalidTopic, TopicExists
 from raftlog.record.restores import Restore
 from raftlog.record.state_records import pipeline_of, pipeline_of_stage
+from raftlog.restoring import omissions
 from raftlog.restoring.copies import TopicCopy, copy_records
 from raftlog.restoring.positions import state_topic_of
 from raftlog.restoring.readers import Readers
@@ -19,6 +21,9 @@ from raftlog.restoring.results import OnProgress, RestoredTopic
 from raftlog.restoring.target import Target
 from raftlog.restoring.writers import missing_outputs
 from raftlog.util.names import validate_topic_name
+from raftlog.util.times import format_time
+
+_COPY_HINT: Final = "to look at its records, restore a copy with --as (new_name=)"
 
 
 class TopicRestore:
@@ -53,11 +58,47 @@ class TopicRestore:
         if at is None and begun is None:
             await self._check_default_point()
         await self._copy.load()
-        if name == source and not self._is_complete:
-            await self._check_stands_alone()
-            await self._readers.find(is_abandoned=point.is_abandoned)
-            self._warnings += await missing_outputs(target, self._archived, name)
+        if not self._is_complete:
+            await self._find_consequences()
         return self
+
+    async def _find_consequences(self) -> None:
+        target, copy, point = self._target, self._copy, self._point
+        later: dict[bytes, Cut] = {}
+        try:
+            later = await last_cuts_with(target.bucket, copy.source.name, point.cut)
+        except DamagedData as error:  # Damage in a later point must not prevent the restore of this one.
+            self._warnings.append(f"it is unknown which records came after this point: {error.message}")
+        has_all_records = self._check_last_records(later.pop(copy.source.topic_id, None))
+        if copy.name == copy.source.name:
+            await self._check_stands_alone()
+            await self._readers.find(is_abandoned=point.is_abandoned, has_all_records=has_all_records)
+            self._check_is_not_only_queue()
+            if later or not has_all_records:
+                self._warnings += await missing_outputs(target, self._archived, copy.name)
+            self._warnings += await omissions.later_topics(target, copy.name, later)
+            self._warnings += await omissions.partition_state(target, copy)
+        self._warnings += await omissions.retention(target, copy)
+
+    def _check_last_records(self, last: Cut | None) -> bool:
+        """Return whether the point has all records of a deleted topic. Warn if its last point lacks some."""
+        copy, cut = self._copy, self._archived.cut
+        exists = any(each.topic_id == copy.source.topic_id for each in self._target.topics.values())
+        if exists or last is None or last.number != cut.number or self._point.is_abandoned:
+            return False
+        if copy.source.topic_id not in cut.closed:
+            self._warnings.append(
+                "no complete restore point was taken when the topic was deleted, so it lacks any records "
+                f"that were acknowledged after {format_time(self._point.time_ms)}"
+            )
+            return False
+        if any(each.source.undecided_from < each.source.end for each in copy.partitions):
+            self._warnings.append(
+                "a transaction was open when the topic was deleted; the topic lacks its records, even if it "
+                "was committed afterwards"
+            )
+            return False
+        return not copy.defects
 
     def _check_name(self, begun: Restore | None) -> None:
         target, name, source = self._target, self._copy.name, self._copy.source
@@ -77,6 +118,8 @@ class TopicRestore:
             )
         if name in target.topics:
             origin = target.restores.get(name)
+            if origin is None and name == source.name and target.topics[name].topic_id != source.topic_id:
+                raise self._recreated_error()
             again = self._command()
             if target.topics[name].topic_id == source.topic_id:  # the default point would be the present
                 again = target.command("raftlog topics restore", name, from_="POINT")
@@ -86,6 +129,23 @@ class TopicRestore:
                 topic=name,
                 hint=f"choose another name with --as (new_name=), or delete the topic and run {again}",
             )
+
+    def _recreated_error(self) -> TopicExists:
+        target, name = self._target, self._copy.name
+        side = omissions.side_name(name, target.topics[name].topic_id)
+        steps = (
+            target.command("raftlog topics delete", name),
+            target.command("raftlog topics restore", name, as_=side),
+            self._command(),
+            omissions.append_command(target, side, name),
+        )
+        return TopicExists(
+            f"topic {name!r} already exists: it was created again after its deletion, perhaps by a running "
+            "Kafka producer",
+            topic=name,
+            hint="to end with the records of both topics, first stop the topic's producers and consumers. "
+            f"Then run {', '.join(steps)}, and start them again",
+        )
 
     async def _check_default_point(self) -> None:
         """Reject or report a default point that may not be the one which the user means."""
@@ -115,13 +175,7 @@ class TopicRestore:
 
     async def _check_stands_alone(self) -> None:
         """Reject a topic whose records would give wrong results without other things of the same point."""
-        name, copy_hint = self._copy.name, "to look at its records, restore a copy with --as (new_name=)"
-        if queues := self._copy.queues:
-            raise ConfigError(
-                f"cannot restore topic {name!r}, because group {queues[0]!r} reads it as a task queue, and "
-                "its finished tasks would run again",
-                hint=copy_hint,
-            )
+        name = self._copy.name
         owner = pipeline_of(name)
         for group, each in (await self._archived.coordinators.groups()).items():
             if each.is_processor and state_topic_of(group) == name:
@@ -130,7 +184,19 @@ class TopicRestore:
             rewind = self._target.command("raftlog groups rewind", owner, to_point=self._point.cut)
             raise ConfigError(
                 f"topic {name!r} belongs to the pipeline {owner!r}, and must match its offsets",
-                hint=f"run {rewind}; {copy_hint}",
+                hint=f"run {rewind}; {_COPY_HINT}",
+            )
+
+    def _check_is_not_only_queue(self) -> None:
+        """Reject a task queue, unless other groups need its records."""
+        copy, readers = self._copy, self._readers
+        if any(each.source.has_tasks for each in copy.partitions) and not (
+            readers.offsets or readers.to_rewind
+        ):
+            raise ConfigError(
+                f"cannot restore topic {copy.name!r}, because group {copy.queues[0]!r} reads it as a task "
+                "queue, and its finished tasks would run again",
+                hint=_COPY_HINT,
             )
 
     def describe(self) -> RestoredTopic:

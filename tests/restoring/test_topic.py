@@ -308,7 +308,8 @@ def test_topics_that_cannot_be_restored_alone_are_rejected():
         await create_topics(log)
         await write(log, "in", [1])
         await total(log)
-        await log.process("out", None, "tasks", lambda _: None, order="none", until="end").wait()
+        async with log.queue("out") as queue:
+            await queue.create()
         for topic, reason in (("out", "task queue"), ("sum.state", "groups rewind sum --to-point")):
             await log.delete_topic(topic)
             with pytest.raises(ConfigError, match=reason):

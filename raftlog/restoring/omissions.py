@@ -1,0 +1,104 @@
+"""Describes what the restore of a topic does not bring back, and what the user can do about it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import aclosing
+from typing import Final
+
+from raftlog.archive.cuts import Cut
+from raftlog.archive.records import read_batches
+from raftlog.archive.topics import ArchivedTopics
+from raftlog.config import TopicConfig
+from raftlog.restoring.copies import TopicCopy
+from raftlog.restoring.target import Target
+from raftlog.util.names import name_with_suffix
+from raftlog.util.units import format_setting
+
+_SHORT_RETENTION_MS: Final = 86_400_000
+
+
+def side_name(topic: str, topic_id: bytes) -> str:
+    """Return a name for the copy of a topic that had replaced a deleted one."""
+    return name_with_suffix(topic, f".{topic_id.hex()[:6]}")
+
+
+def append_command(target: Target, source: str, topic: str) -> str:
+    """Format the command that appends all records of ``source`` to ``topic``."""
+    read = target.command("raftlog consume --json", source)
+    write = target.command("raftlog produce --json --by-key", topic)
+    return f"{read.removesuffix('`')} | {write.removeprefix('`')}"
+
+
+async def later_topics(target: Target, name: str, last_cuts: Mapping[bytes, Cut]) -> list[str]:
+    """Return a warning for each of these later topics of the same name that has received records."""
+    copies = {each.source_id: topic for topic, each in target.restores.items() if each.is_complete}
+    warnings = []
+    for topic_id, cut in last_cuts.items():
+        archived, side = await ArchivedTopics.read(target.bucket, cut), side_name(name, topic_id)
+        if archived.origin_of(topic_id) is not None:
+            continue  # The user has undone an earlier restore.
+        later = TopicCopy(target.bucket, archived, name, side)
+        await later.load()
+        if later.records:
+            restore = target.command("raftlog topics restore", name, from_=cut.number, as_=side)
+            remedy = f"To append them, run {restore} and {append_command(target, side, name)}"
+            if topic_id in copies:
+                remedy = f"They are in topic {copies[topic_id]!r}"
+            warnings.append(
+                f"the topic lacks the {later.records:,} record(s) of a later topic of that name. {remedy}. "
+                "Readers of that later topic get them a second time once they are appended"
+            )
+    return warnings
+
+
+async def partition_state(target: Target, copy: TopicCopy) -> list[str]:
+    """Return a warning for each queue and each schedule, because a copy has only records."""
+    warnings = []
+    for group in copy.queues:
+        resets = []
+        for each in copy.partitions:
+            if start := each.source.queues.get(group):
+                offset, index = (await each.translate([start]))[start], each.source.index
+                words = "raftlog groups reset --create"
+                resets.append(target.command(words, group, copy.name, to=offset, partition=index))
+        remedy = (
+            ". If it is a processor, it can continue at its first unfinished record instead: keep it stopped "
+            f"until you have run {', '.join(resets)}"
+        )
+        warnings.append(
+            f"group {group!r} does not return, because it read the topic as a task queue, so it gets all "
+            f"records again{remedy if resets else ''}"
+        )
+    schedules = sorted({name for each in copy.partitions for name in each.source.schedules})
+    return warnings + [f"schedule {name!r} does not return, so set it again" for name in schedules]
+
+
+async def retention(target: Target, copy: TopicCopy) -> list[str]:
+    """Return a warning for each restored setting that would delete the records again."""
+    config, warnings = TopicConfig.model_validate(copy.source.config), []
+    if not config.has_retention or not copy.records:
+        return []
+    size, age_ms = config.retention_bytes, config.retention_ms
+    if size is not None and any(each.source.size > size for each in copy.partitions):
+        warnings.append(
+            f"the restored retention_bytes={format_setting('retention_bytes', size)} deletes the oldest "
+            "records again within seconds; if that setting was the mistake, choose the point before it from "
+            + target.command("raftlog archive points", topic=copy.source.name)
+        )
+    if age_ms is not None and (age_ms < _SHORT_RETENTION_MS or await _has_older(target, copy, age_ms)):
+        warnings.append(
+            f"the restored retention_ms deletes the records again {format_setting('retention_ms', age_ms)} "
+            "after the restore; to keep them, run "
+            + target.command("raftlog topics alter", copy.name, reset="retention_ms")
+        )
+    return warnings
+
+
+async def _has_older(target: Target, copy: TopicCopy, age_ms: int) -> bool:
+    for each in copy.partitions:
+        async with aclosing(read_batches(target.bucket, each.source)) as batches:
+            first = await anext(batches, None)
+        if first is not None and first.header.max_timestamp < target.cluster.runtime.wall_ms() - age_ms:
+            return True
+    return False
