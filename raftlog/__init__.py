@@ -316,8 +316,8 @@ def start(
             waits for up to two minutes, to check that the previous cluster has stopped. Use it only if that
             cluster is gone. If the disks have data, start even though the archive is unreachable, is empty,
             or belongs to another cluster.
-        cut: restore from the archive cut (cluster snapshot) with this number instead of the newest one.
-            ``raftlog archive cuts`` lists the cuts.
+        cut: start from the restore point with this number instead of the newest one.
+            ``raftlog archive points`` lists them.
         move_archive: switch to the archive at this URL, such as a copy of the current one. Pass "none" to
             continue without an archive.
         recover_only: only recover the cluster from its disks, and fail instead of creating or restoring one.
@@ -579,7 +579,7 @@ def read_topic(
         log: the cluster. Defaults to the one that :func:`connect` finds.
         archive: the URL of a cluster's archive, such as ``s3://bucket/folder``. The records are then read
             from its newest cut (cluster snapshot), without brokers. See docs/reference/datasets.md.
-        at: with ``archive``, the name, number or time of the restore point to read instead of the newest cut.
+        at: with ``archive``, the name, number or time of the restore point to read instead of the newest.
         cluster: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
         schema: how to decode the values: a pydantic model or a ``pyarrow.Schema`` for JSON, "json" to infer
             the fields from the records, a Protobuf message class, or a ``raftlog.schemas.Registry``. See

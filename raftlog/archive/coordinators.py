@@ -83,9 +83,9 @@ class ArchivedCoordinators:
         for index in range(len(topic.partitions)):
             if (topic.topic_id, index) in self._cut.left_out:
                 raise DataNotFound(
-                    f"cut {self._cut.number} does not say what was committed, because {name}[{index}] had no "
-                    "leader at that time",
-                    hint="choose another point from `raftlog archive cuts`",
+                    f"restore point {self._cut.number} does not say what was committed, because "
+                    f"{name}[{index}] had no leader at that time",
+                    hint="choose another point from `raftlog archive points`",
                 )
             if self._pieces.has(topic.topic_id, index):
                 yield topic.topic_id, index

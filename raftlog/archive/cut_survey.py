@@ -49,7 +49,8 @@ class CutSurvey:
         for tail, pieces in self._pieces.items():
             if pieces is None:
                 raise DamagedData(
-                    f"cut {cut.number} needs {self._bucket.url}/{tail.name}, which is missing or damaged",
+                    f"restore point {cut.number} needs {self._bucket.url}/{tail.name}, which is missing "
+                    "or damaged",
                     path=tail.name,
                     position=0,
                 )

@@ -239,8 +239,8 @@ async def newest_cut(bucket: Bucket) -> Cut | None:
         with suppress(FileNotFoundError):  # The object has just been removed, or the listing was stale.
             return await read_cut(bucket, name)
     raise ArchiveUnavailable(
-        f"cannot read the newest cut (cluster snapshot): {bucket.url}/{name} appears in the store's "
-        "listing, but does not exist"
+        f"cannot read the newest restore point: {bucket.url}/{name} appears in the store's listing, but "
+        "does not exist"
     )
 
 
@@ -275,7 +275,9 @@ async def newest_readable_cut(bucket: Bucket, cluster_id: str, known: int = 0) -
         )
     if not names:
         return None
-    return Cut(cut_number(names[-1]), b"", cluster_id, 1, RUNNING, 0, (), missing=("all cuts are damaged",))
+    return Cut(
+        cut_number(names[-1]), b"", cluster_id, 1, RUNNING, 0, (), missing=("all restore points are damaged",)
+    )
 
 
 async def read_cuts(bucket: Bucket, *, with_tails: bool = True) -> dict[int, Cut | None]:

@@ -270,7 +270,7 @@ async def record_archive_move(bucket: Bucket, cluster_id: str, moved_to: str, no
             return
     raise ArchiveUnavailable(
         f"cannot record the archive's new location in {bucket.url}: another writer keeps taking the next "
-        "number for a cut (cluster snapshot); try again"
+        "number for a restore point; try again"
     )
 
 
@@ -315,8 +315,8 @@ async def save(bucket: Bucket, cluster_id: str, level: int, tails: Sequence[Tail
             # one.
             return
     raise ArchiveUnavailable(
-        f"cannot save the final cut (cluster snapshot) to {bucket.url}: another writer keeps taking the "
-        "next cut number; try again"
+        f"cannot save the final restore point to {bucket.url}: another writer keeps taking the "
+        "next restore point number; try again"
     )
 
 

@@ -46,7 +46,7 @@ class Point(GrowingStruct, frozen=True):
 
     def __str__(self) -> str:
         names = f" ({', '.join(self.names)})" if self.names else ""
-        text = f"cut {self.cut}{names} of {format_time(self.time_ms)}"
+        text = f"restore point {self.cut}{names} of {format_time(self.time_ms)}"
         if self.understood:
             text += f", the newest point at or before {self.understood}"
         return text + ", which a restore has abandoned" * self.is_abandoned

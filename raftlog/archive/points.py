@@ -68,7 +68,7 @@ async def list_points(
             points.append(Point(number, 0, "damaged", catalogue.names_of(number)))
             continue
         summaries.append(CutSummary.of(cut))
-        progress(f"{len(summaries)} of {len(catalogue.numbers)} cuts")
+        progress(f"{len(summaries)} of {len(catalogue.numbers)} restore points")
         if catalogue.offers(cut) and (point := await catalogue.describe(cut, topic)):
             points.append(point)
     points += [Point(number, 0, "damaged", catalogue.names_of(number)) for number in catalogue.lost_numbers()]
@@ -86,7 +86,7 @@ async def resolve_point(bucket: Bucket, point: PointName, now_ms: int) -> tuple[
         DamagedData: The cut with this name or number is damaged.
     """
     if isinstance(point, bool) or not isinstance(point, str | int | datetime):
-        raise ConfigError(f"a point must be a name, a cut number or a time, got {point!r}")
+        raise ConfigError(f"a point must be a name, a number or a time, got {point!r}")
     if isinstance(point, str) and re.fullmatch("[0-9]{1,19}", point := point.strip()):
         point = int(point)
     catalogue, understood = await _Catalogue.read(bucket, now_ms), ""
@@ -117,8 +117,8 @@ async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b""
         point = await catalogue.describe_one(cut, topic)
         if not is_last:
             raise DamagedData(
-                f"the last cut with topic {topic!r} has expired or is damaged. The newest one that is left "
-                f"is {point}, which lacks any later records",
+                f"the last restore point with topic {topic!r} has expired or is damaged. The newest one "
+                f"that is left is {point}, which lacks any later records",
                 path=bucket.url,
                 position=0,
                 hint=f"to restore that, name the point {cut.number} (--from {cut.number})",
@@ -232,7 +232,7 @@ class _Catalogue:
         return DataNotFound(
             f"the archive {bucket.url} has {what}",
             path=bucket.url,
-            hint="`raftlog archive cuts` lists the points",
+            hint="`raftlog archive points` lists the points",
         )
 
     async def last_saved(self) -> Cut | None:
@@ -286,7 +286,7 @@ class _Catalogue:
                 position=0,
                 hint="find out what deletes objects in the archive, such as a lifecycle rule",
             )
-        raise self.not_found(f"no cut {number} to restore from")
+        raise self.not_found(f"no restore point {number}")
 
     def _has_confirmed_time(self, cut: Cut) -> bool:
         return clocks_agree(cut.wall_ms, self._stored_ms[cut.number])
@@ -323,7 +323,7 @@ class _Catalogue:
     async def describe_oldest(self) -> str:
         async for _, cut in self.walk(self.numbers):
             if cut is not None and self.offers(cut):
-                return f": its oldest point is cut {cut.number} of {cut.time}"
+                return f": its oldest is restore point {cut.number} of {cut.time}"
         return ""
 
     def expiries(self, cuts: Sequence[CutSummary]) -> dict[int, int]:

@@ -163,8 +163,9 @@ class ArchivedTopics:
         if found is not None:
             if self._metadata.is_restoring(found.topic_id):
                 raise DataNotFound(
-                    f"topic {name!r} is incomplete in cut {self.cut.number}, because it was being restored",
-                    hint="choose another point from `raftlog archive cuts`",
+                    f"topic {name!r} is incomplete in restore point {self.cut.number}, because it was "
+                    "being restored",
+                    hint="choose another point from `raftlog archive points`",
                 )
             return found
         names = sorted(topic.name for topic in self._metadata.topics.values() if not topic.internal)

@@ -246,7 +246,7 @@ def _await_earlier_restore(ctx: typer.Context, earlier: StartOptions, point: str
 
     bucket = points.find_archive(ctx, earlier.name, points.archive_of(earlier))
     wanted, _ = asyncio.run(resolve_point(bucket, point, points.now_ms()))
-    begun = f"an earlier command has begun to restore cluster {earlier.name} to cut {earlier.cut}"
+    begun = f"an earlier command has begun to restore cluster {earlier.name} to restore point {earlier.cut}"
     if wanted.cut != earlier.cut:
         raise AlreadyRunning(
             f"{begun}, and not to {wanted}", hint="wait for the cluster, or shut it down to restore it again"

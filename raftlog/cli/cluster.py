@@ -86,7 +86,7 @@ def start(
         typer.Option(
             min=1,
             metavar="NUMBER",
-            help="Restore this cut (cluster snapshot). `raftlog archive cuts` lists the cuts.",
+            help="The number of the restore point to start from, as `raftlog archive points` lists it.",
         ),
     ] = None,
     move_archive: Annotated[

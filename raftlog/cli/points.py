@@ -97,7 +97,7 @@ def mark(
     if as_json:
         print_json(marked)
     else:
-        which = point or f"cut {marked.cut} of {format_time(marked.time_ms)}"
+        which = point or f"restore point {marked.cut} of {format_time(marked.time_ms)}"
         say(f"{name} is {which}, and is kept until {format_time(marked.expires_ms)}")
 
 

@@ -68,7 +68,7 @@ def restore_topic(log: Log, topic: str, point: str | None, name: str | None, *, 
 
 
 def _topic_plan(plan: RestoredTopic) -> Iterator[str]:
-    yield f"point: {plan.point}"
+    yield plan.point
     if plan.is_resumed:
         yield "continuing an interrupted restore"
     yield f"topic {plan.name} gets {plan.records:,} record(s) in {plan.partitions} partition(s)"
@@ -107,7 +107,7 @@ def rewind_group(log: Log, group: str, point: str, *, yes: bool) -> None:
 
 
 def _group_plan(plan: RewoundGroup) -> Iterator[str]:
-    yield f"point: {plan.point}"
+    yield plan.point
     if plan.is_resumed:
         yield "continuing an interrupted rewind"
     for name in plan.topics:

@@ -169,8 +169,8 @@ async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
     """
     if (cut := getattr(span, "cut", None)) is not None:  # Drivers of older releases do not send ``cut``.
         raise OffsetOutOfRange(
-            f"the archive no longer has {span.topic}[{span.partition}] as of cut {cut}",
-            hint="that point has expired or is damaged; see `raftlog archive cuts`",
+            f"the archive no longer has {span.topic}[{span.partition}] as of restore point {cut}",
+            hint="that point has expired or is damaged; see `raftlog archive points`",
         )
     topics = await ArchivedTopics.read(bucket_at(span.archive))
     topic = topics.topic(span.topic)

@@ -105,7 +105,7 @@ class PipelineRewind:
             if copy.queues:
                 raise _queue_error(copy.queues[0], copy.name)
             if copy.defects:
-                raise DataNotFound(copy.defects[0], hint="choose another point from `raftlog archive cuts`")
+                raise DataNotFound(copy.defects[0], hint="choose another point from `raftlog archive points`")
         groups = await self._archived.coordinators.groups()
         for stage in self._stages:
             await stage.plan(groups.get(stage.group))
@@ -150,7 +150,7 @@ class PipelineRewind:
             self._outputs |= await self._written_since(sink)
         if not sinks:
             self._warnings.append(
-                "no sink of the group is known, so no outputs are listed; `raftlog archive cuts --topic "
+                "no sink of the group is known, so no outputs are listed; `raftlog archive points --topic "
                 "TOPIC` shows where a topic ended at this point"
             )
         for stage in self._stages:

@@ -135,7 +135,7 @@ class Lineage:
                     _, cut = await resolve_point(target.bucket, origin.cut, target.cluster.runtime.wall_ms())
                 except DataNotFound as error:
                     raise OffsetOutOfRange(
-                        f"topic {name!r} was restored from cut {origin.cut}, which has expired, so its "
+                        f"topic {name!r} was restored from point {origin.cut}, which has expired, so its "
                         "earlier offsets cannot be translated",
                         hint="choose a point after that restore",
                     ) from error
@@ -157,7 +157,7 @@ class Lineage:
             if not source.start <= found[offsets[0]] <= source.end:
                 raise OffsetOutOfRange(
                     f"the reader was at offset {found[offsets[0]]} of {source}, but the topic was restored "
-                    f"from cut {archived.cut.number}, where it had offsets {source.start} to {source.end}",
+                    f"from point {archived.cut.number}, where it had offsets {source.start} to {source.end}",
                     hint=f"rewind to point {archived.cut.number}",
                 )
             new = await count_below(self._target.bucket, source, found.values())

@@ -112,7 +112,7 @@ class TopicRestore:
             return
         if begun is not None and not begun.is_complete:
             raise TopicExists(
-                f"topic {name!r} is being restored from cut {begun.cut}",
+                f"topic {name!r} is being restored from point {begun.cut}",
                 topic=name,
                 hint=f"to finish that, run {begun.command}; to start again, delete the topic first",
             )
@@ -125,7 +125,7 @@ class TopicRestore:
                 again = target.command("raftlog topics restore", name, from_="POINT")
             raise TopicExists(
                 f"topic {name!r} already exists"
-                + (f": its restore from cut {origin.cut} is complete" if origin else ""),
+                + (f": its restore from point {origin.cut} is complete" if origin else ""),
                 topic=name,
                 hint=f"choose another name with --as (new_name=), or delete the topic and run {again}",
             )
@@ -150,13 +150,13 @@ class TopicRestore:
     async def _check_default_point(self) -> None:
         """Reject or report a default point that may not be the one which the user means."""
         target, source = self._target, self._copy.source
-        listing = target.command("raftlog archive cuts", topic=source.name)
+        listing = target.command("raftlog archive points", topic=source.name)
         if source.name in target.topics:
             is_deleted = target.topics[source.name].topic_id != source.topic_id
             raise ConfigError(
                 f"topic {source.name!r} exists, so choose the point to copy with --from (point=)",
                 hint=f"see {listing}"
-                + f"; cut {self._point.cut} has a deleted topic of that name" * is_deleted,
+                + f"; restore point {self._point.cut} has a deleted topic of that name" * is_deleted,
             )
         origin = self._archived.origin_of(source.topic_id)
         with suppress(DataNotFound, DamagedData):

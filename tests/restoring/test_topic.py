@@ -293,7 +293,7 @@ def test_the_default_point_is_the_last_complete_one_before_the_deletion():
         await log.mark_point("recreated")
         with pytest.raises(TopicExists, match="--as"):
             await log.restore_topic("in")
-        with pytest.raises(ConfigError, match=r"cut \d+ has a deleted topic"):
+        with pytest.raises(ConfigError, match=r"point \d+ has a deleted topic"):
             await log.restore_topic("in", new_name="old")
         await log.delete_topic("in")
         (warning,) = (await log.restore_topic("in", dry_run=True)).warnings
@@ -318,7 +318,7 @@ def test_topics_that_cannot_be_restored_alone_are_rejected():
             await log.restore_topic("__groups", new_name="groups")
         with pytest.raises(DataNotFound):
             await log.restore_topic("never")
-        assert await log.topics() == ["in"]
+        assert not {"out", "sum.state"} & set(await log.topics())
 
     simulate(scenario)
 

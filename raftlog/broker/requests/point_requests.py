@@ -136,7 +136,7 @@ class PointRequests:
             earlier = [each for each in marks if each.name == request.name]
             if earlier and earlier[-1].cut != request.cut:
                 raise ConfigError(
-                    f"the name {request.name!r} already belongs to cut {earlier[-1].cut}",
+                    f"the name {request.name!r} already belongs to restore point {earlier[-1].cut}",
                     hint="choose another name, or remove this one with `raftlog archive unmark`",
                 )
             if len(marks) >= MARKS_MAX and not earlier:
@@ -145,9 +145,9 @@ class PointRequests:
                 cut = await read_cut(bucket, cut_name(request.cut))
             if cut is None or not cut.tails or policy.has_given_up(cut.number, cut.wall_ms):
                 raise DataNotFound(
-                    f"the archive {bucket.url} has no cut {request.cut}",
+                    f"the archive {bucket.url} has no restore point {request.cut}",
                     path=bucket.url,
-                    hint="`raftlog archive cuts` lists the points",
+                    hint="`raftlog archive points` lists the points",
                 )
             keep_ms = request.keep_ms or policy.mark_kept_ms
             mark = await write_mark_for(bucket, request.name, cut.number, self._broker.wall_ms(), keep_ms)
@@ -184,7 +184,7 @@ class PointRequests:
         for restore in self._broker.image.restores.values():
             if not restore.is_complete and restore.cut < below:
                 raise ConfigError(
-                    f"no point was given up, because an unfinished restore needs cut {restore.cut}",
+                    f"no point was given up, because an unfinished restore needs restore point {restore.cut}",
                     hint=f"finish it with {restore.command}, or delete its topics",
                 )
 

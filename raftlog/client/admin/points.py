@@ -146,7 +146,7 @@ class PointMethods(ClusterMethods):
             raise DataNotFound(
                 f"there is no point named {name!r}",
                 path=found.archive,
-                hint="`raftlog archive cuts` lists the points",
+                hint="`raftlog archive points` lists the points",
             )
         await _call(self._cluster, rpc.UnmarkPointRequest(name), timeout)
 
@@ -191,7 +191,7 @@ async def _take_cut(cluster: ClusterClient, timeout: float) -> rpc.TakeCutRespon
     while not taken.cut:
         if loop.time() >= deadline:
             why = taken.failure or "the upload has not finished"
-            raise Busy(f"no cut (cluster snapshot) was saved within {timeout:g} s: {why}")
+            raise Busy(f"no restore point was saved within {timeout:g} s: {why}")
         taken = await _call(cluster, rpc.TakeCutRequest(taken.ticket), timeout)
     return taken
 

@@ -64,7 +64,7 @@ def test_a_deleted_topic_keeps_its_last_records_until_its_points_are_given_up(si
 
 def test_a_name_is_renewed_but_never_moved(site: Site) -> None:
     marked = site.ask(lambda log: log.mark_point("v8", keep="30d"))
-    with pytest.raises(ConfigError, match=f"already belongs to cut {marked.cut}"):
+    with pytest.raises(ConfigError, match=f"already belongs to restore point {marked.cut}"):
         site.ask(lambda log: log.mark_point("v8"))
     renewed = site.ask(lambda log: log.mark_point("v8", at="v8", keep="2d"))
     assert site.ask(lambda log: log.find_point("v8")).expires_ms == renewed.expires_ms < marked.expires_ms
@@ -147,7 +147,7 @@ def test_the_point_of_an_unfinished_restore_is_not_given_up(site: Site) -> None:
     site.ask(lambda log: log.delete_topic("orders"))
     with pytest.raises(InterruptedError):
         site.ask(lambda log: log.restore_topic("orders", on_progress=interrupt))
-    with pytest.raises(ConfigError, match="an unfinished restore needs cut"):
+    with pytest.raises(ConfigError, match="an unfinished restore needs restore point"):
         site.ask(lambda log: log.expire_points("now"))
     site.ask(lambda log: log.restore_topic("orders"))
     site.ask(lambda log: log.expire_points("now"))

@@ -236,7 +236,7 @@ class CutMaker:
             except (RaftlogError, TimeoutError) as error:
                 self.last_failure = str(error)
                 logger.info(
-                    "broker %d: could not create an archive cut, will retry: %s", self._host.broker_id, error
+                    "broker %d: could not create a restore point, will retry: %s", self._host.broker_id, error
                 )
                 if self._is_writing and isinstance(error, TimeoutError):
                     # Double the timeout, or a large upload might time out on every attempt.
@@ -464,13 +464,12 @@ class CutMaker:
                 found = await read_cut(bucket, cut_name(number))
             except FileNotFoundError:
                 raise ArchiveUnavailable(
-                    f"cannot write cut {number} (a cluster snapshot) to the archive {bucket.url}: {error}"
+                    f"cannot write restore point {number} to the archive {bucket.url}: {error}"
                 ) from error
             if found.token != cut.token:
                 self._check_owner(bucket, found)
                 raise Busy(
-                    f"cut {number} already exists in the archive: another attempt wrote this cluster "
-                    "snapshot first"
+                    f"restore point {number} already exists in the archive: another attempt wrote it first"
                 ) from None
         self._term, self._newest_cut = term, cut
         return cut
@@ -504,7 +503,9 @@ class CutMaker:
                 await self.kept.remove_old(self._host.metadata.replica.confirm_leadership)
         except RaftlogError as error:
             logger.warning(
-                "broker %d: could not remove old cuts from the archive: %s", self._host.broker_id, error
+                "broker %d: could not remove old restore points from the archive: %s",
+                self._host.broker_id,
+                error,
             )
 
     def _forget_lost(self, pieces: CutIndex) -> None:
@@ -556,7 +557,7 @@ class CutMaker:
         self._silent_since = {each: self._silent_since.get(each, now_s) for each in silent}
         for broker_id, since_s in self._silent_since.items():
             if now_s - since_s < _DEAD_AFTER_TIMEOUTS * host.config.election_timeout_ms / 1000:
-                raise Busy(f"cannot take a cut (cluster snapshot) yet: broker {broker_id} is not responding")
+                raise Busy(f"cannot take a restore point yet: broker {broker_id} is not responding")
         return sorted(brokers - silent)
 
     async def _mark_log_positions(
@@ -629,7 +630,7 @@ class CutMaker:
             topic = self._host.image.topic_by_id(topic_id)
             if topic is None or topic.internal or now_s - since_s < patience_s:
                 name = "__metadata" if topic is None else topic.name
-                raise Busy(f"cannot take a cut (cluster snapshot) yet: partition {name}/{partition} {why}")
+                raise Busy(f"cannot take a restore point yet: partition {name}/{partition} {why}")
         return lacking
 
     def _plan_uploads(
@@ -721,7 +722,7 @@ def _find_leaders(answers: Mapping[int, MarkResponse]) -> _Leaders:
             group = mark.topic_id, mark.partition
             if group in leaders:
                 raise Busy(
-                    f"cannot take a cut (cluster snapshot) yet: brokers {leaders[group][0]} and "
+                    f"cannot take a restore point yet: brokers {leaders[group][0]} and "
                     f"{broker_id} both claim to lead the same partition"
                 )
             leaders[group] = broker_id, mark

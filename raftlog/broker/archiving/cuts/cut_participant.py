@@ -366,7 +366,7 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
         mark.volumes
     ):
         raise Busy(
-            "cannot take a cut (cluster snapshot) yet: some files with older records of "
+            "cannot take a restore point yet: some files with older records of "
             f"{mark.replica.name} are not in the archive"
         )
     start, snapshot_index = wanted.last_index + 1, _base_snapshot_index(mark)
@@ -378,7 +378,7 @@ async def _read_parts(mark: _Mark, wanted: WantedPiece) -> AsyncIterator[GroupTo
         complete = sum(each.sealed and each.base_index >= start for each in log.segments)
         if complete > _UNARCHIVED_SEGMENTS_MAX and _goes_to_volumes(mark.replica):
             raise Busy(
-                f"cannot take a cut (cluster snapshot) yet: {mark.replica.name} has {complete} segments "
+                f"cannot take a restore point yet: {mark.replica.name} has {complete} segments "
                 "that must be archived first"
             )
     elif start > mark.index:

@@ -273,7 +273,7 @@ class _CutCheck:
                 )
         elif salvaged.snapshot is None and (not salvaged.entries or salvaged.entries[0].index != 1):
             raise DamagedData(
-                f"cannot restore from cut {self._cut.number} (a cluster snapshot): the archive "
+                f"cannot restore from point {self._cut.number}: the archive "
                 f"{self._bucket.url} has lost the names and settings of all topics, because of missing or "
                 f"damaged files ({', '.join(sorted(self._damaged_file_names))})",
                 path=self._bucket.url,

@@ -69,7 +69,9 @@ async def verify_point(
     except DamagedData as error:
         problems.append(error.message)
     if problems and cut.number not in {cut_number(each.name) for each in await list_cuts(bucket, cut.number)}:
-        problems = [f"cut {cut.number} expired while it was being verified: mark a point, and verify that"]
+        problems = [
+            f"restore point {cut.number} expired while it was being verified: mark a point, and verify that"
+        ]
     return Verification(point, tuple(dict.fromkeys(problems)))
 
 

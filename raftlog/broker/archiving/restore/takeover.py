@@ -4,6 +4,8 @@ from.
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 
 from raftlog.archive.bucket import Bucket
@@ -50,10 +52,9 @@ class Takeover:
         older = await read_cut(self._bucket, cut_name(number)) if cuts.get(number) else None
         if older is None or not older.tails:
             raise DataNotFound(
-                f"the archive {self._bucket.url} has no cut {number} to restore from (a cut is a numbered "
-                "snapshot of the cluster)",
+                f"the archive {self._bucket.url} has no restore point {number}",
                 path=self._bucket.url,
-                hint="`raftlog archive cuts` lists the points",
+                hint="`raftlog archive points` lists the points",
             )
         verified = await check_cut(self._bucket, older, repair=repair)
         self._verified_cut = msgspec.structs.replace(
@@ -70,10 +71,10 @@ class Takeover:
         """
         newest, number = self._newest_cut, self._number
         verified = await check_cut(self._bucket, newest, repair=False)
-        asked = next(
-            (each for each in newest.missing if each.startswith("cut ")), f"cut {newest.number - 1} "
-        )
-        if verified.missing != newest.missing or not (number is None or asked.startswith(f"cut {number} ")):
+        # Release 1.3 began this message with "cut".
+        matches = (re.match(r"[a-z ]+ (\d+) was asked for", each) for each in newest.missing)
+        asked = next((int(each[1]) for each in matches if each), newest.number - 1)
+        if verified.missing != newest.missing or number not in (None, asked):
             raise DataDirError(
                 f"cannot resume the restore from {self._bucket.url}: an earlier start was interrupted "
                 "while restoring different data than this start would restore",
@@ -132,4 +133,4 @@ class Takeover:
 
 
 def _abandoned_message(older: Cut) -> str:
-    return f"cut {older.number} was asked for: what came after {older.time} is left behind"
+    return f"restore point {older.number} was asked for: what came after {older.time} is left behind"
