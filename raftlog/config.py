@@ -962,7 +962,7 @@ class BrokerConfig(Settings):
     records acknowledged since the last snapshot are lost.
     """
     archive_linger_ms: Annotated[int, Field(ge=10)] = 250
-    """How soon the next archive cut (cluster snapshot) is taken while writes to a topic with
+    """How soon the next restore point is taken while writes to a topic with
     ``flush="archive"`` are waiting for it.
     """
     archive_cache_bytes: Annotated[int, Field(ge=16 * MIB)] = 256 * MIB
