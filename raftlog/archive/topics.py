@@ -67,8 +67,8 @@ class ArchivedPartition:
     """The groups that read the partition as a task queue, each with its first unfinished offset."""
     removed_tombstones_end: int = 0
     """The offset after the newest tombstone that compaction has removed."""
-    has_tasks: bool = False
-    """Whether one of the queues has stored settings, as those of ``log.queue`` do, unlike a processor's."""
+    discards_results: bool = False
+    """Whether one of the queues has ``results="none"``."""
     schedules: tuple[str, ...] = ()
     """The names of the partition's schedules."""
 
@@ -224,7 +224,9 @@ class ArchivedTopics:
             newest,
             queues,
             removed,
-            has_tasks=any(each.settings is not None for each in state.queues.by_group.values()),
+            discards_results=any(
+                each.settings and each.settings.results == "none" for each in state.queues.by_group.values()
+            ),
             schedules=tuple(state.schedules.by_name),
         )
 

@@ -13,6 +13,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ConfigError, DamagedData, DataNotFound, InvalidTopic, TopicExists
 from raftlog.record.restores import Restore
 from raftlog.record.state_records import pipeline_of, pipeline_of_stage
+from raftlog.record.task_records import RESULTS_SUFFIX
 from raftlog.restoring import omissions
 from raftlog.restoring.copies import TopicCopy, copy_records
 from raftlog.restoring.positions import state_topic_of
@@ -20,7 +21,7 @@ from raftlog.restoring.readers import Readers
 from raftlog.restoring.results import OnProgress, RestoredTopic
 from raftlog.restoring.target import Target
 from raftlog.restoring.writers import missing_outputs
-from raftlog.util.names import validate_topic_name
+from raftlog.util.names import name_with_suffix, validate_topic_name
 from raftlog.util.times import format_time
 
 _COPY_HINT: Final = "to look at its records, restore a copy with --as (new_name=)"
@@ -190,9 +191,10 @@ class TopicRestore:
     def _check_is_not_only_queue(self) -> None:
         """Reject a task queue, unless other groups need its records."""
         copy, readers = self._copy, self._readers
-        if any(each.source.has_tasks for each in copy.partitions) and not (
-            readers.offsets or readers.to_rewind
-        ):
+        # A processor with order="key" also has a queue, but normally neither keeps nor discards results.
+        has_results = name_with_suffix(copy.name, RESULTS_SUFFIX) in self._archived.topics
+        has_tasks = has_results or any(each.source.discards_results for each in copy.partitions)
+        if copy.queues and has_tasks and not (readers.offsets or readers.to_rewind):
             raise ConfigError(
                 f"cannot restore topic {copy.name!r}, because group {copy.queues[0]!r} reads it as a task "
                 "queue, and its finished tasks would run again",
