@@ -92,7 +92,7 @@ def test_a_time_selects_the_newest_readable_cut_at_or_before_it(make):
         3,
         3,
     ]
-    with pytest.raises(DataNotFound, match="its oldest point is cut 1 of"):
+    with pytest.raises(DataNotFound, match="its oldest is restore point 1 of"):
         resolve(archive, "106m")
     archive.run(archive.bucket.put(cut_name(5), b"damaged"))
     assert [resolve(archive, each) for each in ("30m", "45m")] == [6, 4]

@@ -161,7 +161,7 @@ def test_cuts_are_listed_and_one_is_chosen(saved: str) -> None:
     number, _, _, _, state, *_ = listed.stdout.splitlines()[-1].split()
     assert state == "stopped"
     assert restore("--archive", saved, "--cut", number).exit_code == 0
-    assert "has no cut 99 to restore from" in restore("--archive", saved, "--cut", "99").stderr
+    assert "has no restore point 99" in restore("--archive", saved, "--cut", "99").stderr
     assert "there is no cluster in" in CliRunner().invoke(app, ["archive", "cuts", saved]).stderr
 
 

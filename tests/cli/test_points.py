@@ -50,7 +50,7 @@ def test_points_are_kept_named_listed_and_given_up(tmp_path):
         run("archive mark v9")
         assert "the newest point at or before" in run("archive mark copy --at now")
         run("archive unmark copy")
-        assert "v8; topic id" in run("archive cuts --topic orders")
+        assert "v8; topic id" in run("archive points --topic orders")
         assert json.loads(run("archive cuts --topic orders --json"))[-1]["end_offsets"] == [2]
         assert "nothing is missing" in run("archive verify v8")
         plan = run("archive restore --to v8")

@@ -19,8 +19,14 @@ from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.founding import choose_plan
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
+from raftlog.errors import NoRestorePoint
 from raftlog.storage.real_disk import RealDisk
 from raftlog.testing import LocalCluster
+
+
+async def fail_to_save(*_: object) -> None:
+    """Replaces ``WantedPoints.save``, so that a test need not wait through an outage of the store."""
+    raise NoRestorePoint("the store is away")
 
 
 class LocalSite:

@@ -301,6 +301,8 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
     rpc_archive.WriteTailRequest: [
         Row(lambda ids: rpc_archive.WriteTailRequest(1, 1, (), is_cut=False), None)
     ],
+    rpc_points.SavePointRequest: [Row(lambda ids: rpc_points.SavePointRequest("a"), None)],
+    rpc_points.CloseTopicRequest: [Row(lambda ids: rpc_points.CloseTopicRequest(b""), None)],
     rpc_archive.WantCutRequest: [Row(lambda ids: rpc_archive.WantCutRequest(), None)],
     rpc_archive.ArchivedRequest: [Row(lambda ids: rpc_archive.ArchivedRequest(1, 1, 1, 1), None)],
     rpc_cluster.ImageRequest: [Row(lambda ids: rpc_cluster.ImageRequest(0), None)],

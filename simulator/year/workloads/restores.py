@@ -1,4 +1,4 @@
-"""An operator who makes two mistakes every month, and undoes them from the archive's points."""
+"""An operator who makes three mistakes every month, and undoes them from the archive's points."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _miscount(record: Record[bytes], state: Any) -> None:
 
 
 class Restores(Workload):
-    """A bad version spoils a counter's state, and then its source is deleted. The count must stay exact."""
+    """A counter's state is spoiled, and its source and its group are deleted. The count must stay exact."""
 
     name = "restores"
 
@@ -67,3 +67,6 @@ class Restores(Workload):
         await log.restore_topic(_LEDGER)
         await log.rewind_group(_GROUP, point.name)
         await process(_count)
+        await log.delete_group(_GROUP, require_point=True)
+        *_, before = (each for each in await log.points() if f"deleting group {_GROUP!r}" in each.precedes)
+        await log.rewind_group(_GROUP, before.cut)

@@ -19,7 +19,7 @@ from raftlog.broker.archiving.volumes.archive_upkeep import SCAN_INTERVAL_S
 from raftlog.broker.archiving.volumes.bundling import choose_bundles
 from raftlog.client.admin import volume_lists
 from raftlog.client.admin.health import judge
-from raftlog.errors import CorruptBatch
+from raftlog.errors import CorruptBatch, DamagedData
 from raftlog.record.volume import Volume
 from raftlog.state.metadata import MetadataState
 from raftlog.storage.config import StorageConfig
@@ -189,6 +189,13 @@ def test_a_bundle_that_is_damaged_on_every_disk_is_fetched_from_the_archive(brok
         host.cluster.disks[broker_id].flip(volume_path(host.replica(broker_id).replica_id, bundle), 30)
         host.restart(broker_id)
     host.check()
+
+
+def test_an_absent_bundle_is_not_described_as_damaged():
+    host = Bundled()
+    absent = msgspec.structs.replace(host.bundles[0], sha256=bytes(32))
+    with pytest.raises(DamagedData, match="is absent"):
+        host.cluster.run(host.leader.log.volumes.unbundle(absent))
 
 
 def test_a_topic_with_bundles_can_become_compacted():

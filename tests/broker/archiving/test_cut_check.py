@@ -238,9 +238,9 @@ def test_an_older_cut_is_restored_on_request() -> None:
     (highest,) = second.write("orders", [40])
     second.save()
     third = second.next()
-    with pytest.raises(DataNotFound, match="no cut 999"):
+    with pytest.raises(DataNotFound, match="no restore point 999"):
         third.restore(999)
-    assert third.restore(older)[0].startswith(f"cut {older} was asked for")
+    assert third.restore(older)[0].startswith(f"restore point {older} was asked for")
     assert third.read("orders") == (list(range(30)), [])
     assert third.write("orders", [41])[0] > highest
 

@@ -188,3 +188,11 @@ def test_a_topic_that_is_deleted_right_after_an_outage_keeps_its_records(site: S
     site.ask(lambda log: log.delete_topic("orders"))
     point, _ = site.run(last_point_with(site.bucket, "orders"))
     assert point.end_offsets == (6,)
+
+
+def test_a_producer_that_waits_for_the_archive_ends_the_backoff(site: Site, monkeypatch) -> None:
+    site.create("payments", flush="archive")
+    end_an_outage_just_after_a_failed_cut(site, monkeypatch)
+    ended_s = site.cluster.loop.time()
+    site.write("payments", [1])
+    assert site.cluster.loop.time() - ended_s < 3

@@ -252,6 +252,8 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
     rpc_points.MarkPointRequest: st.builds(rpc_points.MarkPointRequest, names, numbers, st.none() | numbers),
     rpc_points.UnmarkPointRequest: st.builds(rpc_points.UnmarkPointRequest, names),
     rpc_points.KeepPointsRequest: st.builds(rpc_points.KeepPointsRequest, numbers),
+    rpc_points.SavePointRequest: st.builds(rpc_points.SavePointRequest, names, wait_ms=numbers),
+    rpc_points.CloseTopicRequest: st.builds(rpc_points.CloseTopicRequest, st.binary(max_size=16)),
     rpc_points.ExpirePointsRequest: st.builds(rpc_points.ExpirePointsRequest, numbers),
     StoreLossRequest: st.builds(StoreLossRequest, names, st.just("skipped") | names, numbers),
     AcknowledgeLossesRequest: st.builds(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -11,6 +12,7 @@ pytest.importorskip("selenium", reason="Selenium is not installed: pip install s
 from selenium.webdriver.common.keys import Keys
 
 import raftlog
+from raftlog.broker.archiving.cuts.wanted_points import WantedPoints
 from raftlog.console.server import Console
 from raftlog.errors import ConfigError
 from raftlog.security.acl_syntax import OPERATIONS, describe_acl, parse_operations, parse_resource
@@ -18,6 +20,7 @@ from raftlog.testing import LocalCluster
 from raftlog.util.units import format_rounded_duration, format_rounded_size
 from tests.console.browser.pages import Pages
 from tests.console.console_kit import make_dead_letters
+from tests.restoring.local_site import LocalSite, fail_to_save
 
 pytestmark = pytest.mark.slow
 
@@ -90,6 +93,25 @@ def test_a_topic_is_created_changed_and_deleted(
     pages.wait_for("Topic orders was deleted", "#told")
     pages.wait_for("Topics", "h1")
     assert "orders" not in cluster.log.topics()
+
+
+def test_a_deletion_asks_again_if_no_restore_point_can_be_taken(pages: Pages, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(WantedPoints, "save", fail_to_save)
+    with closing(LocalSite(tmp_path)) as site, raftlog.console(site.log, write=True) as console:
+        site.log.create_topic("orders")
+        pages.open(console, "/topics/orders", "Delete…")
+        # The first question is declined, and the second is accepted.
+        pages.driver.execute_script("window.asked = []; window.confirm = (text) => asked.push(text) > 1")
+        pages.press("Delete…")
+        pages.wait_for("to confirm", "dialog")
+        pages.type("orders", Keys.ENTER)
+        pages.wait_for("the store is away", "dialog")
+        assert site.log.topics() == ["orders"]
+        pages.type(Keys.ENTER)
+        pages.wait_for("Topic orders was deleted", "#told")
+        assert "no complete restore point" in pages.driver.execute_script("return asked[1]")
+        pages.driver.get("about:blank")
+        assert sum("/api/do/" in each["message"] for each in pages.errors()) == 2
 
 
 def test_a_record_is_sent_resent_and_edited(cluster: LocalCluster, pages: Pages, console: Console) -> None:
