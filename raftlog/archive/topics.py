@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -63,8 +63,8 @@ class ArchivedPartition:
     """The volume files that hold all records from ``start`` up to the records in ``newest``."""
     newest: NewestRecords | None = None
     """The records after the last volume file, or None if there are none, as after a clean shutdown."""
-    queues: Mapping[str, int] = field(default_factory=dict)
-    """The groups that read the partition as a task queue, each with its first unfinished offset."""
+    queues: Mapping[str, Sequence[tuple[int, int]]] = field(default_factory=dict)
+    """The groups that read the partition as a task queue, each with its ranges of finished offsets."""
     removed_tombstones_end: int = 0
     """The offset after the newest tombstone that compaction has removed."""
     discards_results: bool = False
@@ -212,7 +212,7 @@ class ArchivedTopics:
             newest = NewestRecords(self._pieces.entry_places(topic_id, index), aborted)
             end = last
         volumes = await unbundle_all(self._bucket, topic_id, index, state.volumes, start)
-        queues = {group: each.start for group, each in state.queues.by_group.items()}
+        queues = {group: [(0, each.start), *each.done] for group, each in state.queues.by_group.items()}
         removed = 0 if state.compacted is None else state.compacted.removed_tombstones_end
         return ArchivedPartition(
             topic.name,

@@ -10,7 +10,7 @@ from raftlog.archive.cuts import Cut
 from raftlog.archive.records import read_batches
 from raftlog.archive.topics import ArchivedTopics
 from raftlog.config import TopicConfig
-from raftlog.restoring.copies import TopicCopy
+from raftlog.restoring.copies import PartitionCopy, TopicCopy
 from raftlog.restoring.target import Target
 from raftlog.util.names import name_with_suffix
 from raftlog.util.units import format_setting
@@ -58,13 +58,12 @@ async def partition_state(target: Target, copy: TopicCopy) -> list[str]:
     for group in copy.queues:
         resets = []
         for each in copy.partitions:
-            if start := each.source.queues.get(group):
-                offset, index = (await each.translate([start]))[start], each.source.index
+            if offset := await _first_unfinished(each, group):
                 words = "raftlog groups reset --create"
-                resets.append(target.command(words, group, copy.name, to=offset, partition=index))
+                resets.append(target.command(words, group, copy.name, to=offset, partition=each.source.index))
         remedy = (
-            ". If it is a processor, it can continue at its first unfinished record instead: keep it stopped "
-            f"until you have run {', '.join(resets)}"
+            ". If it is a processor, it can continue at the first record that was unfinished at this "
+            f"point instead: keep it stopped until you have run {', '.join(resets)}"
         )
         warnings.append(
             f"group {group!r} does not return, because it read the topic as a task queue, so it gets all "
@@ -72,6 +71,15 @@ async def partition_state(target: Target, copy: TopicCopy) -> list[str]:
         )
     schedules = sorted({name for each in copy.partitions for name in each.source.schedules})
     return warnings + [f"schedule {name!r} does not return, so set it again" for name in schedules]
+
+
+async def _first_unfinished(partition: PartitionCopy, group: str) -> int:
+    """Return the offset in the copy of a queue's first unfinished record."""
+    finished, offset = partition.source.queues.get(group, ()), 0
+    new = await partition.translate(at for each in finished for at in each)
+    for start, end in finished:  # Ranges that only transaction markers separate are adjacent in the copy.
+        offset = new[end] if new[start] <= offset else offset
+    return offset
 
 
 async def retention(target: Target, copy: TopicCopy) -> list[str]:

@@ -29,6 +29,7 @@ ONLINE = {
     "archive check {archive}": "",
     "archive cuts {archive} --cluster local": "[].state",
     "archive mark point": "",
+    "archive points {archive} --cluster local": "[].state",
     "archive status": "",
     "archive verify point": "",
     "consume orders": "",

@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 from waiting import until
 
 import raftlog
+import raftlog.client.admin.health  # Commands import this in a thread, where pytest cannot rewrite it.
 from raftlog.archive.open_bucket import open_cluster_folder
 from raftlog.archive.ownership import find_cut
 from raftlog.broker.archiving.restore.archive_restore import finish_restore, restore_broker

@@ -106,7 +106,10 @@ class Operator:
     def do(self, command: str) -> str:
         """Run a command, and do whatever its error or its plan advises."""
         first, _, second = command.partition(" | ")
-        result = self.site.run(second, self.site.run(first).stdout) if second else self.site.run(first, "y\n")
+        if second:
+            result = self.site.run(second, self.site.run(first).stdout)
+        else:  # Confirm the command, but never continue without a restore point.
+            result = self.site.run(first, "n\n" if re.search(" (alter|reset) ", first) else "y\nn\n")
         said = " ".join(result.output.split())
         print(f"$ {command}\n{result.output}")
         if result.exit_code == 0:
@@ -118,7 +121,7 @@ class Operator:
                 self.do(step)
         else:
             groups = re.findall("group '(.+?)'", said)
-            assert "already exists" in said or (groups and re.search("stop (them|its workers)", said)), said
+            assert re.search("stop them|stop its workers|no complete restore point", said), said
             self.stop(*groups)
             return self.do(command)
         return said
@@ -226,6 +229,8 @@ class Operator:
 @pytest.mark.parametrize(("client", "seed"), [("confluent", 1), ("confluent", 2), ("java", 3)])
 def test_every_reader_has_each_acknowledged_record_once(client, seed, tmp_path, monkeypatch):
     monkeypatch.setattr(streaming, "dataset_of", LocalDataset.reading)
+    for module in ("groups", "topics"):
+        monkeypatch.setattr(f"raftlog.cli.{module}.is_at_terminal", lambda: True)
     if client == "java":
         programs.build("java")
     with closing(Operator(tmp_path, seed, getattr(programs, f"{client}_client"))) as operator:

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from msgspec.structs import replace
 
 from raftlog.broker.archiving.cuts.wanted_points import WantedPoints
-from raftlog.broker.broker import Broker
 from raftlog.broker.coordinators.group_replica import GroupReplica
+from raftlog.broker.hosting.deleted_topics import DeletedTopics
+from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.metadata.topic_config import changed_config
 from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.requests.point_requests import PointHost
 from raftlog.broker.requests.replies import fail_reply_on_error, respond_with
 from raftlog.broker.requests.save_point import save_point
 from raftlog.config import TopicConfig
@@ -34,6 +36,15 @@ _Plan: TypeAlias = tuple[SavePointRequest, rpc.Request[Any]] | None
 """The point to take and the request to serve after it, or None if no point is needed."""
 
 
+class DestructiveHost(PointHost, Protocol):
+    """The parts of the broker that these handlers need."""
+
+    @property
+    def replicas(self) -> ReplicaTable: ...
+    @property
+    def deleted_topics(self) -> DeletedTopics: ...
+
+
 class DestructiveRequests:
     """Handlers that take a restore point, and then call the handlers in ``inner``.
 
@@ -41,7 +52,7 @@ class DestructiveRequests:
         handlers: The handler for each request type.
     """
 
-    def __init__(self, broker: Broker, inner: Mapping[type[Any], Handler]) -> None:
+    def __init__(self, broker: DestructiveHost, inner: Mapping[type[Any], Handler]) -> None:
         self._broker = broker
         self._points = WantedPoints(broker)
         plans: dict[type[Any], Callable[[Any], _Plan]] = {

@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 
 from raftlog.broker.archiving.cuts.cut_maker import CutMaker
+from raftlog.broker.archiving.cuts.cut_participant import CutParticipant
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.topics import Admin
 from raftlog.errors import GroupNotEmpty, NoRestorePoint, UnknownTopic
@@ -135,6 +136,23 @@ def test_without_a_point_a_call_stops_or_warns(mistake, caplog):
             (warning,) = (await log.restore_topic("in")).warnings
             assert "lacks any records that were acknowledged after" in warning
 
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_brokers_that_respond_slowly_still_take_a_point_in_time(monkeypatch):
+    async def serve_slowly(participant, request):
+        await asyncio.sleep(0.3)
+        return await serve(participant, request)
+
+    async def scenario(log, site):
+        await prepare(log)
+        monkeypatch.setattr(CutParticipant, "serve", serve_slowly)
+        for mistake in ("group", "topic"):
+            await MISTAKES[mistake](log, require_point=True)
+        assert len(await requested_points(log)) == 2
+
+    serve = CutParticipant.serve
     simulate(scenario)
 
 

@@ -121,10 +121,14 @@ def test_a_table_that_has_read_a_recreated_topic_continues_in_the_restored_one(f
     assert load(feed) == list(range(5))
 
 
-@kinds("iceberg", "delta", "parquet")
-def test_an_undone_cluster_restore_stops_the_writer_with_advice_that_works(feed, site):
+@pytest.mark.parametrize(
+    ("feed", "rolls_back"),
+    [("iceberg", True), ("delta", True), ("iceberg", False), ("delta", False), ("parquet", False)],
+    indirect=["feed"],
+)
+def test_an_undone_cluster_restore_stops_the_writer_with_advice_that_works(feed, rolls_back, site):
     load(feed, range(3))
-    version = None if feed.lake.kind == "parquet" else feed.lake.version()
+    version = feed.lake.version() if rolls_back else None
     early = site.log.mark_point("early")
     send(feed, [3, 4])
     present = site.log.mark_point("present")

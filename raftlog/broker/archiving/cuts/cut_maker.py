@@ -289,6 +289,10 @@ class CutMaker:
             after = self._wanted_points.setdefault(wanted, self._attempt)
             await self.take_cut(after, until_s - self._loop.time())
 
+    @property
+    def _is_point_awaited(self) -> bool:
+        return any(each.cut is None and self._loop.time() < each.until_s for each in self._wanted_points)
+
     def keep_newest_cut(self) -> None:
         """Make the newest cut a restore point, because a destructive request has not got a better one."""
         self._kept_cut = 0 if self._newest_cut is None else self._newest_cut.number
@@ -305,7 +309,11 @@ class CutMaker:
 
     async def _sleep_between_cuts(self, pause_s: float, min_pause_s: float) -> None:
         """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
-        await asyncio.sleep(min_pause_s)
+        until_s = self._loop.time() + min_pause_s
+        await asyncio.sleep(min(min_pause_s, _RETRY_S))
+        # After a slow cut, the minimum pause is longer than a destructive request waits.
+        while (left_s := until_s - self._loop.time()) > 0.001 and not self._is_point_awaited:  # noqa: ASYNC110
+            await asyncio.sleep(min(left_s, _RETRY_S))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(pause_s - min_pause_s):
                 await self._local_participant.is_wanted.wait()
@@ -574,6 +582,8 @@ class CutMaker:
         """
         attempt, began_s = self._attempt, self._loop.time()
         hold_ms = min(max(int(2000 * self._held_s), HOLD_MS), _HOLD_MS_MAX)
+        if self._is_point_awaited:  # On busy brokers, there is no time to find the right limit by doubling.
+            hold_ms = _HOLD_MS_MAX
         try:
             await self._ask(dict.fromkeys(brokers, HoldRequest(term, attempt, hold_ms)))
             metadata_index = self._host.metadata.replica.machine.applied_index

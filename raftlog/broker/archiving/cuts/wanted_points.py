@@ -104,13 +104,12 @@ class WantedPoints:
         host, responses = self._host, list[CloseTopicResponse]()
 
         async def close(broker_id: int) -> None:
-            if broker_id == host.broker_id or host.liveness.is_heard(broker_id):
-                with suppress(RaftlogError):
-                    request = CloseTopicRequest(topic.topic_id)
-                    responses.append(await host.router.send_to_broker(broker_id, request, timeout=_RENEWAL_S))
+            with suppress(RaftlogError):
+                request = CloseTopicRequest(topic.topic_id)
+                responses.append(await host.router.send_to_broker(broker_id, request, timeout=_RENEWAL_S))
 
         brokers = {broker_id for each in topic.partitions for _, broker_id in each.members}
-        await asyncio.gather(*map(close, sorted(brokers)))
+        await asyncio.gather(*map(close, sorted(brokers & host.alive_brokers())))
         ends = dict(sorted(end for each in responses for end in each.ends.items()))
         is_complete = len(ends) == len(topic.partitions)
         return ends if is_complete else None, any(each.has_transactions for each in responses)
