@@ -19,7 +19,7 @@ from tests.kafka.other_languages import build
 from tests.restoring.local_site import LocalSite
 
 SOURCE, SINK = "orders", "counted"
-_PACE_S = 0.05
+_PACE_S = 0.1
 _first_numbers = itertools.count(0, 10**6)
 
 
@@ -140,7 +140,9 @@ def pipeline(program: Program, step: int) -> None:
 
 
 def table_writer(program: Program, topic: str, lake: Lake) -> None:
-    stream = raftlog.stream(topic, group=program.name, schema="json", record_columns=[], log=program.log)
+    stream = raftlog.stream(
+        topic, group=program.name, schema="json", record_columns=[], max_seconds=3, log=program.log
+    )
     threading.Thread(target=lambda: program.stopping.wait() and stream.stop()).start()
     for batch in stream:
         lake.write(batch, commit=(program.name, raftlog.offsets_of(batch)), create=True, log=program.log)

@@ -88,7 +88,7 @@ class Operator:
                     each.start()
             return is_done()
 
-        until(what, check, every_s=0.3)
+        until(what, check, every_s=1)
 
     def catch_up(self) -> None:
         wanted = self.acknowledged()
@@ -121,7 +121,7 @@ class Operator:
                 self.do(step)
         else:
             groups = re.findall("group '(.+?)'", said)
-            assert re.search("stop them|stop its workers|no complete restore point", said), said
+            assert re.search("stop them|stop its workers|no (complete )?restore point", said), said
             self.stop(*groups)
             return self.do(command)
         return said

@@ -291,7 +291,8 @@ class CutMaker:
 
     @property
     def _is_point_awaited(self) -> bool:
-        return any(each.cut is None and self._loop.time() < each.until_s for each in self._wanted_points)
+        """Whether :meth:`take_cut` has requested a cut that has not been created yet."""
+        return self._last_success[0] <= self._wanted_after
 
     def keep_newest_cut(self) -> None:
         """Make the newest cut a restore point, because a destructive request has not got a better one."""
@@ -367,10 +368,7 @@ class CutMaker:
         if is_idle:
             assert self._newest_cut is not None, "unchanged marks imply that there is a previous cut"
             await self._notify(brokers, self._build_archived_request(self._newest_cut, len(left_out)))
-            if (
-                began_s < self._last_cut_s + IDLE_CUT_INTERVAL_S
-                and self._last_success[0] > self._wanted_after
-            ):
+            if began_s < self._last_cut_s + IDLE_CUT_INTERVAL_S and not self._is_point_awaited:
                 return
         else:
             archived_tails = set(pieces.tails)

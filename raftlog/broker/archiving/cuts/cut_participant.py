@@ -176,7 +176,7 @@ class CutParticipant:
         """
         if (request.term, request.attempt) <= self._current_attempt:
             raise NotLeader(
-                "this cut (cluster snapshot) has been superseded by a newer attempt",
+                "this attempt at a restore point has been superseded by a newer one",
                 leader=None,
                 term=self._current_attempt[0],
             )
@@ -195,7 +195,7 @@ class CutParticipant:
         """
         self._check_coordinators_paused(request.term, request.attempt)
         if self._host.metadata.replica.machine.applied_index > request.metadata_index:
-            raise Busy("the metadata changed while the cut (cluster snapshot) was being taken")
+            raise Busy("the metadata changed while the restore point was being taken")
         self._positions_recorded_s = self._loop.time()
         for replica in self._replicas:
             if replica.staged is not None and replica.node.role is Role.LEADER:
@@ -239,8 +239,8 @@ class CutParticipant:
             if mark is None:
                 raise Busy(
                     f"broker {self._host.broker_id} cannot upload partition {wanted.partition} of a "
-                    "requested topic: it did not record the partition's log position when the cut "
-                    "(cluster snapshot) began"
+                    "requested topic: it did not record the partition's log position when the "
+                    "attempt at a restore point began"
                 )
             try:
                 async for part in _read_parts(mark, wanted):
@@ -250,7 +250,7 @@ class CutParticipant:
                         written.append(await self._write(archive, parts))
                         parts, size = [], 0
                         if (request.term, request.attempt) != self._current_attempt or not self._marks:
-                            raise Busy("the cut (cluster snapshot) has been aborted")
+                            raise Busy("the attempt at a restore point has been aborted")
             except DamagedData as error:
                 logger.warning("%s cannot be archived completely: %s", mark.replica.name, error)
                 unreadable.append((wanted.topic_id, wanted.partition))
@@ -301,7 +301,7 @@ class CutParticipant:
     def _check_coordinators_paused(self, term: int, attempt: int) -> None:
         if not self.is_held or (term, attempt) != self._current_attempt:
             raise Busy(
-                f"the cut (cluster snapshot) cannot continue: broker {self._host.broker_id} has already "
+                f"cannot take a restore point yet: broker {self._host.broker_id} has already "
                 "resumed its coordinators, which must stay paused for this step"
             )
 
@@ -348,7 +348,7 @@ async def _confirm(mark: _Mark) -> None:
     await replica.confirm_leadership()
     if replica.node.term != mark.term:
         raise NotLeader(
-            f"the leader of {replica.name} changed during the cut (cluster snapshot)",
+            f"the leader of {replica.name} changed while a restore point was being taken",
             leader=None,
             term=replica.node.term,
         )
@@ -441,14 +441,14 @@ async def _has_entry(replica: Replica[Any], index: int, crc: int) -> bool:
 async def _read_entries(replica: Replica[Any], start: int, end: int) -> list[Entry]:
     if start < replica.log.first_index:
         raise Busy(
-            f"{replica.name} dropped entries from its log during the cut (cluster snapshot), before "
+            f"{replica.name} dropped entries from its log while a restore point was being taken, before "
             "they could be archived"
         )
     try:
         return await replica.log.entries(start, end, _READ_BYTES)
     except FileNotFoundError:
         raise Busy(
-            f"{replica.name} dropped entries from its log during the cut (cluster snapshot), before "
+            f"{replica.name} dropped entries from its log while a restore point was being taken, before "
             "they could be archived"
         ) from None
 
