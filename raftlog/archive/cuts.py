@@ -33,12 +33,12 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 
 from raftlog.archive.bucket import Bucket, ListedObject
-from raftlog.archive.point_times import format_time
 from raftlog.errors import ArchiveUnavailable, CorruptFrame, DamagedData
 from raftlog.raft.types import Entry
 from raftlog.record.frame import Buffer
 from raftlog.storage.checked_file import CHECKED_HEADER_BYTES, decode_checked_as, encode_checked
 from raftlog.storage.snapshot_file import LogSnapshot, parse_snapshot
+from raftlog.util.times import format_time
 
 CUTS: Final = "cuts"
 TAILS: Final = "tails"
@@ -182,6 +182,12 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     """
     abandons_stop: bool = False
     """True if this cut records a restore to an older cut, of a cluster that was shut down cleanly."""
+    precedes: tuple[str, ...] = ()
+    """The destructive requests that were waiting for this cut, such as "deleting topic orders"."""
+    closed: tuple[bytes, ...] = ()
+    """The ids of the topics that were closed for their deletion, so that this cut has all their records."""
+    origins: tuple[int, ...] = ()
+    """The cuts from which this cut's topics were restored. Their earlier offsets are translated there."""
 
     def has_abandoned(self, number: int) -> bool:
         """Return whether a restore between that cut and this one went back to before that cut."""
@@ -233,8 +239,8 @@ async def newest_cut(bucket: Bucket) -> Cut | None:
         with suppress(FileNotFoundError):  # The object has just been removed, or the listing was stale.
             return await read_cut(bucket, name)
     raise ArchiveUnavailable(
-        f"cannot read the newest cut (cluster snapshot): {bucket.url}/{name} appears in the store's "
-        "listing, but does not exist"
+        f"cannot read the newest restore point: {bucket.url}/{name} appears in the store's listing, but "
+        "does not exist"
     )
 
 
@@ -269,7 +275,9 @@ async def newest_readable_cut(bucket: Bucket, cluster_id: str, known: int = 0) -
         )
     if not names:
         return None
-    return Cut(cut_number(names[-1]), b"", cluster_id, 1, RUNNING, 0, (), missing=("all cuts are damaged",))
+    return Cut(
+        cut_number(names[-1]), b"", cluster_id, 1, RUNNING, 0, (), missing=("all restore points are damaged",)
+    )
 
 
 async def read_cuts(bucket: Bucket, *, with_tails: bool = True) -> dict[int, Cut | None]:

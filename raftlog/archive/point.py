@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import datetime
 from typing import TypeAlias
 
-from raftlog.archive.point_times import format_time
 from raftlog.compat.growing_struct import GrowingStruct
+from raftlog.util.times import format_time
 
 PointName: TypeAlias = str | int | datetime
 """Selects a restore point: a name, a cut number, or a time such as "2026-12-28 09:00Z" or "2h ago"."""
@@ -41,10 +41,12 @@ class Point(GrowingStruct, frozen=True):
     """When the cut was created. This differs from ``time_ms`` only for a start, which has older contents."""
     understood: str = ""
     """If the point was selected by a time, that time in UTC."""
+    precedes: tuple[str, ...] = ()
+    """The commands before which the point was taken, such as "deleting topic orders"."""
 
     def __str__(self) -> str:
         names = f" ({', '.join(self.names)})" if self.names else ""
-        text = f"cut {self.cut}{names} of {format_time(self.time_ms)}"
+        text = f"restore point {self.cut}{names} of {format_time(self.time_ms)}"
         if self.understood:
             text += f", the newest point at or before {self.understood}"
         return text + ", which a restore has abandoned" * self.is_abandoned

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftlog.archive.bucket import Bucket
@@ -63,10 +63,20 @@ class ArchivedPartition:
     """The volume files that hold all records from ``start`` up to the records in ``newest``."""
     newest: NewestRecords | None = None
     """The records after the last volume file, or None if there are none, as after a clean shutdown."""
-    queues: tuple[str, ...] = ()
-    """The groups that read the partition as a task queue."""
+    queues: Mapping[str, Sequence[tuple[int, int]]] = field(default_factory=dict)
+    """The groups that read the partition as a task queue, each with its ranges of finished offsets."""
     removed_tombstones_end: int = 0
     """The offset after the newest tombstone that compaction has removed."""
+    discards_results: bool = False
+    """Whether one of the queues has ``results="none"``."""
+    schedules: tuple[str, ...] = ()
+    """The names of the partition's schedules."""
+
+    @property
+    def size(self) -> int:
+        """The approximate size of the records in bytes."""
+        places = () if self.newest is None else self.newest.places
+        return sum(each.length for each in self.volumes) + sum(each.size for each in places)
 
     @property
     def undecided_from(self) -> int:
@@ -153,8 +163,9 @@ class ArchivedTopics:
         if found is not None:
             if self._metadata.is_restoring(found.topic_id):
                 raise DataNotFound(
-                    f"topic {name!r} is incomplete in cut {self.cut.number}, because it was being restored",
-                    hint="choose another point from `raftlog archive cuts`",
+                    f"topic {name!r} is incomplete in restore point {self.cut.number}, because it was "
+                    "being restored",
+                    hint="choose another point from `raftlog archive points`",
                 )
             return found
         names = sorted(topic.name for topic in self._metadata.topics.values() if not topic.internal)
@@ -201,9 +212,23 @@ class ArchivedTopics:
             newest = NewestRecords(self._pieces.entry_places(topic_id, index), aborted)
             end = last
         volumes = await unbundle_all(self._bucket, topic_id, index, state.volumes, start)
-        queues = tuple(state.queues.by_group)
+        queues = {group: [(0, each.start), *each.done] for group, each in state.queues.by_group.items()}
         removed = 0 if state.compacted is None else state.compacted.removed_tombstones_end
-        return ArchivedPartition(topic.name, topic_id, index, start, end, volumes, newest, queues, removed)
+        return ArchivedPartition(
+            topic.name,
+            topic_id,
+            index,
+            start,
+            end,
+            volumes,
+            newest,
+            queues,
+            removed,
+            discards_results=any(
+                each.settings and each.settings.results == "none" for each in state.queues.by_group.values()
+            ),
+            schedules=tuple(state.schedules.by_name),
+        )
 
     async def _aborted_in(
         self, state: PartitionState, start: int, end: int

@@ -151,8 +151,9 @@ def _find_unshared_ranges(
     return found
 
 
-for _command in (points.keep, points.mark, points.unmark, points.expire, points.cuts, points.verify):
+for _command in (points.keep, points.mark, points.unmark, points.expire, points.points, points.verify):
     app.command(_command.__name__)(_command)
+app.command("cuts", help="An alias of `archive points`.")(points.points)
 
 
 @app.command("restore")
@@ -245,7 +246,7 @@ def _await_earlier_restore(ctx: typer.Context, earlier: StartOptions, point: str
 
     bucket = points.find_archive(ctx, earlier.name, points.archive_of(earlier))
     wanted, _ = asyncio.run(resolve_point(bucket, point, points.now_ms()))
-    begun = f"an earlier command has begun to restore cluster {earlier.name} to cut {earlier.cut}"
+    begun = f"an earlier command has begun to restore cluster {earlier.name} to restore point {earlier.cut}"
     if wanted.cut != earlier.cut:
         raise AlreadyRunning(
             f"{begun}, and not to {wanted}", hint="wait for the cluster, or shut it down to restore it again"
@@ -277,7 +278,7 @@ def _show_plan(bucket: Bucket, point: str | int) -> RestorePlan:
 
 
 def _describe_undo(plan: RestorePlan) -> list[str]:
-    from raftlog.archive.point_times import format_time
+    from raftlog.util.times import format_time
 
     lines = [
         f"the state of {format_time(plan.undo_time_ms)} is kept as the point {plan.undo}",

@@ -54,7 +54,7 @@ def keep(
     cluster: ClusterOption = "default",
     yes: _YesOption = False,
 ) -> None:
-    """Keep a restore point for each hour, and one before each deletion of a topic.
+    """Keep a restore point for each hour, and one before each destructive command.
 
     Deleted records stay in the archive for as long as the points. Shortening the duration asks first.
     """
@@ -87,7 +87,7 @@ def mark(
     as_json: JsonOption = False,
 ) -> None:
     """Save everything that has been acknowledged so far as a named restore point."""
-    from raftlog.archive.point_times import format_time
+    from raftlog.util.times import format_time
 
     if keep is not None:
         _parse_duration(keep)
@@ -97,7 +97,7 @@ def mark(
     if as_json:
         print_json(marked)
     else:
-        which = point or f"cut {marked.cut} of {format_time(marked.time_ms)}"
+        which = point or f"restore point {marked.cut} of {format_time(marked.time_ms)}"
         say(f"{name} is {which}, and is kept until {format_time(marked.expires_ms)}")
 
 
@@ -117,7 +117,7 @@ def expire(
     yes: _YesOption = False,
 ) -> None:
     """Give up all restore points before a time, including those with names. This cannot be undone."""
-    from raftlog.archive.point_times import format_time, parse_past_time
+    from raftlog.util.times import format_time, parse_past_time
 
     before_ms = parse_past_time(before, now_ms())
     with connected(ctx, cluster) as log:
@@ -131,7 +131,7 @@ def expire(
     say(f"gave up {what}" + "; the archive deletes their files in the background" * bool(points))
 
 
-def cuts(
+def points(
     ctx: typer.Context,
     url: Annotated[
         str | None, typer.Argument(envvar="RAFTLOG_ARCHIVE", metavar="[URL]", help=_URL_HELP)
@@ -139,18 +139,20 @@ def cuts(
     archive: Annotated[str | None, typer.Option(metavar="URL", help="The same as the argument URL.")] = None,
     topic: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="List only the cuts with this topic, with its id and end offsets."),
+        typer.Option(
+            metavar="NAME", help="List only the points with this topic, with its id and end offsets."
+        ),
     ] = None,
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """List the restore points: the cuts (cluster snapshots) that the archive keeps, oldest first."""
+    """List the restore points that the archive keeps, oldest first."""
     import asyncio
 
     import msgspec
 
-    from raftlog.archive.point_times import format_time
     from raftlog.archive.points import list_points
+    from raftlog.util.times import format_time
 
     bucket, done = find_archive(ctx, cluster, archive or url), Progress()
     with waiting_for(lambda: f"{bucket.url} to be read{done}"):
@@ -162,7 +164,7 @@ def cuts(
         rows = zip(points, times, strict=True)
         print_json([{"number": each.cut, "time": at, **msgspec.structs.asdict(each)} for each, at in rows])
         return
-    say(f"{'cut':>8}  {'contents as of':23}  {'cluster':7}  {'kept until':23}  notes")
+    say(f"{'point':>8}  {'contents as of':23}  {'cluster':7}  {'kept until':23}  notes")
     for point, at in zip(points, times, strict=True):
         until = format_time(point.expires_ms) if point.expires_ms else ""
         line = f"{point.cut:>8}  {at:23}  {point.state:7}  {until:23}  {_notes(point)}"
@@ -172,6 +174,7 @@ def cuts(
 
 def _notes(point: Point) -> str:
     notes = [*point.names]
+    notes += (f"before {each}" for each in point.precedes)
     if point.is_abandoned:
         notes.append("abandoned by a restore")
     if point.left_out:
@@ -185,7 +188,7 @@ def verify(
     ctx: typer.Context,
     point: Annotated[
         str | None,
-        typer.Argument(metavar="[POINT]", help=f"The point: {POINT_HELP}. The default is the newest cut."),
+        typer.Argument(metavar="[POINT]", help=f"The point: {POINT_HELP}. The default is the newest."),
     ] = None,
     all_data: Annotated[
         bool,
@@ -222,7 +225,7 @@ def verify(
 
 def summarize_points(log: Log, cluster: ClusterDescription) -> tuple[dict[str, int | None], str]:
     """Return what ``archive status`` says about the points, as JSON fields and as a line."""
-    from raftlog.archive.point_times import format_time
+    from raftlog.util.times import format_time
 
     oldest_ms = max((each.archive_oldest_time_ms for each in cluster.brokers), default=0) or None
     held_bytes, keep_ms = sum(each.archive_held_bytes for each in cluster.brokers), None

@@ -25,7 +25,7 @@ def test_resetting_a_mistyped_group_warns(run, cluster, monkeypatch, caplog):
     refused = run(*mistyped, "--no-create")
     assert (refused.exit_code, "did you mean 'billing'?" in refused.stderr) == (1, True)
     with monkeypatch.context() as patch:
-        patch.setattr(groups, "_is_at_terminal", lambda: True)
+        patch.setattr(groups, "is_at_terminal", lambda: True)
         assert run(*mistyped, input="\n").exit_code == 1
     with pytest.raises(UnknownGroup):
         log.reset_offsets("biling", "bills", "earliest", create=False)
@@ -156,7 +156,7 @@ def test_commands_warn_about_likely_mistakes(run, cluster):
         "is an offset": "consume slips --from 1767258000000",
         "did you mean 'auditors'": "consume slips --group audtiors",
         "did you mean 'slips'": "topics describe slisp",
-        "a time is a date": "groups reset auditors slips --to yesterday",
+        "a time is a date": "groups reset auditors slips --to someday",
         "no user 'nobody' yet": "quotas set producer_byte_rate=1GB --user nobody",
         "line 1 is a list": "produce slips --jsonl",
         "still connect without logging in": "users add ann",

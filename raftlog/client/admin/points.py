@@ -8,13 +8,13 @@ from typing import Final, TypeVar
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.point import Point, PointName
-from raftlog.archive.point_times import parse_past_time
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import Busy, ConfigError, DataNotFound, IncompatibleVersion, NeedsUpgrade
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Request, Struct
+from raftlog.util.times import parse_past_time
 from raftlog.util.units import Span, seconds_of
 
 R = TypeVar("R", bound=Struct)
@@ -86,7 +86,7 @@ class PointMethods(ClusterMethods):
         return (await resolve_point(await open_archive(cluster), point, cluster.runtime.wall_ms()))[0]
 
     async def keep_points(self, duration: Span, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Keep a restore point for each hour, and one before each deletion of a topic.
+        """Keep a restore point for each hour, and one before each destructive command.
 
         Args:
             duration: How long each point is kept, such as "7d", or in seconds. The minimum is "1h".
@@ -146,7 +146,7 @@ class PointMethods(ClusterMethods):
             raise DataNotFound(
                 f"there is no point named {name!r}",
                 path=found.archive,
-                hint="`raftlog archive cuts` lists the points",
+                hint="`raftlog archive points` lists the points",
             )
         await _call(self._cluster, rpc.UnmarkPointRequest(name), timeout)
 
@@ -191,7 +191,7 @@ async def _take_cut(cluster: ClusterClient, timeout: float) -> rpc.TakeCutRespon
     while not taken.cut:
         if loop.time() >= deadline:
             why = taken.failure or "the upload has not finished"
-            raise Busy(f"no cut (cluster snapshot) was saved within {timeout:g} s: {why}")
+            raise Busy(f"no restore point was saved within {timeout:g} s: {why}")
         taken = await _call(cluster, rpc.TakeCutRequest(taken.ticket), timeout)
     return taken
 

@@ -28,6 +28,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from secrets import token_bytes
 from typing import Any, Final, TypeAlias
 
@@ -105,9 +106,9 @@ _RUN_TO_PAUSE_RATIO: Final = 20
 """Limits the share of time for which cluster snapshots pause the group and transaction coordinators. After a
 pause, the next snapshot waits at least this many times as long as the pause took.
 """
+_ACTIONS_PER_CUT_MAX: Final = 10
 _RETRY_S: Final = 1.0
 _RETRY_S_MAX: Final = 30.0
-_CALLER_CHECK_S: Final = 0.25
 _RESPONSE_TIMEOUT_S: Final = 5.0
 _TRY_S: Final = 600.0
 _DEAD_AFTER_TIMEOUTS: Final = 3
@@ -117,6 +118,21 @@ _Leaders: TypeAlias = dict[Group, tuple[int, MarkedGroup]]
 """Maps each Raft group to the broker id of its leader and the log position (mark) that the leader recorded
 for the cut.
 """
+
+
+@dataclass(eq=False, slots=True)
+class WantedPoint:
+    """A restore point that a destructive request is waiting for. Its times are those of the event loop."""
+
+    action: str
+    urgent_s: float
+    """From this time on, the cut leaves out unavailable partitions instead of waiting for them."""
+    until_s: float
+    """Cuts that begin after this time have nothing to do with the request."""
+    closed: bytes = b""
+    """The id of the topic that accepts no records until then, if any."""
+    cut: Cut | None = None
+    """The restore point, once it is in the archive."""
 
 
 class CutMaker:
@@ -183,6 +199,12 @@ class CutMaker:
         self._has_new_cut = asyncio.Event()
         self._waiting_callers = 0
         """The number of calls of :meth:`take_cut` that are in progress."""
+        self._wanted_points: dict[WantedPoint, int] = {}
+        """The last attempt that had begun when each point was requested."""
+        self._served_points: list[WantedPoint] = []
+        """The points that had been requested when the current attempt began."""
+        self._kept_cut = 0
+        """The number of a cut that has to end its era, so that the policy keeps it."""
         self._lost_tails: set[Tail] = set()
         """The damaged or missing files among the newest cut's tails, which are its archived log files."""
         self._tails_to_rewrite: set[Tail] = set()
@@ -214,7 +236,7 @@ class CutMaker:
             except (RaftlogError, TimeoutError) as error:
                 self.last_failure = str(error)
                 logger.info(
-                    "broker %d: could not create an archive cut, will retry: %s", self._host.broker_id, error
+                    "broker %d: could not create a restore point, will retry: %s", self._host.broker_id, error
                 )
                 if self._is_writing and isinstance(error, TimeoutError):
                     # Double the timeout, or a large upload might time out on every attempt.
@@ -261,18 +283,38 @@ class CutMaker:
         finally:
             self._waiting_callers -= 1
 
+    async def take_point(self, wanted: WantedPoint, until_s: float) -> None:
+        """Request a restore point, and wait until ``wanted.cut`` is set or the time is ``until_s``."""
+        if wanted.cut is None:
+            after = self._wanted_points.setdefault(wanted, self._attempt)
+            await self.take_cut(after, until_s - self._loop.time())
+
+    @property
+    def _is_point_awaited(self) -> bool:
+        """Whether :meth:`take_cut` has requested a cut that has not been created yet."""
+        return self._last_success[0] <= self._wanted_after
+
+    def keep_newest_cut(self) -> None:
+        """Make the newest cut a restore point, because a destructive request has not got a better one."""
+        self._kept_cut = 0 if self._newest_cut is None else self._newest_cut.number
+
     async def _back_off(self, seconds: float) -> None:
-        """Sleep after a failed attempt, but not while a caller of :meth:`take_cut` is waiting.
+        """Sleep after a failed attempt, but not while a caller or a producer is waiting for a cut.
 
         The caller would otherwise give up before the next attempt, although the archive may work again.
         """
-        until_s = self._loop.time() + seconds
-        while not self._waiting_callers and self._loop.time() < until_s:  # noqa: ASYNC110
-            await asyncio.sleep(_CALLER_CHECK_S)
+        if not self._waiting_callers:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._local_participant.is_wanted.wait()
 
     async def _sleep_between_cuts(self, pause_s: float, min_pause_s: float) -> None:
         """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
-        await asyncio.sleep(min_pause_s)
+        until_s = self._loop.time() + min_pause_s
+        await asyncio.sleep(min(min_pause_s, _RETRY_S))
+        # After a slow cut, the minimum pause is longer than a destructive request waits.
+        while (left_s := until_s - self._loop.time()) > 0.001 and not self._is_point_awaited:  # noqa: ASYNC110
+            await asyncio.sleep(min(left_s, _RETRY_S))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(pause_s - min_pause_s):
                 await self._local_participant.is_wanted.wait()
@@ -318,16 +360,15 @@ class CutMaker:
         self._attempt += 1
         self._is_writing = False
         brokers, began_s, wall_ms = self._participants(), self._loop.time(), self._host.wall_ms()
+        self._wanted_points = {each: at for each, at in self._wanted_points.items() if began_s < each.until_s}
+        self._served_points = list(self._wanted_points)
         leaders, needed, left_out = await self._mark_log_positions(brokers, term)
         marks = {group: mark for group, (_, mark) in leaders.items()}
         pieces, is_idle = self._cut_index.copy(), marks == self._marks
         if is_idle:
             assert self._newest_cut is not None, "unchanged marks imply that there is a previous cut"
             await self._notify(brokers, self._build_archived_request(self._newest_cut, len(left_out)))
-            if (
-                began_s < self._last_cut_s + IDLE_CUT_INTERVAL_S
-                and self._last_success[0] > self._wanted_after
-            ):
+            if began_s < self._last_cut_s + IDLE_CUT_INTERVAL_S and not self._is_point_awaited:
                 return
         else:
             archived_tails = set(pieces.tails)
@@ -350,6 +391,8 @@ class CutMaker:
         archive.losses.written([tail.name for tail in self._tails_to_rewrite])
         self._tails_to_rewrite.clear()
         await self._notify(brokers, self._build_archived_request(newest, len(left_out)))
+        for point in self._served_points:
+            point.cut = point.cut or newest
         self._last_success = self._attempt, newest
         self._has_new_cut.set()
         if self._loop.time() >= self._last_scan_s + SCAN_INTERVAL_S * self._scan_intervals:
@@ -401,6 +444,8 @@ class CutMaker:
         """
         host, number = self._host, 1 if self._newest_cut is None else self._newest_cut.number + 1
         before, had = self._newest_cut, self._cut_index or pieces
+        begins_era = had.topics - pieces.topics or number - 1 == self._kept_cut
+        actions = {each.action for each in self._served_points if each.cut is None}
         cut = Cut(
             number,
             token_bytes(16),
@@ -411,8 +456,11 @@ class CutMaker:
             pieces.tails,
             int(IDLE_CUT_INTERVAL_S + host.config.archive_interval_ms / 1000),
             left_out,
-            era=number if before is None or had.topics - pieces.topics else before.era or number,
+            era=number if before is None or begins_era else before.era or number,
             abandoned=() if before is None else before.abandoned,
+            precedes=tuple(sorted(actions)[:_ACTIONS_PER_CUT_MAX]),
+            closed=tuple(each.closed for each in self._served_points if each.closed),
+            origins=tuple(sorted({each.cut for each in self._image.restores.values() if not each.undo})),
         )
         term, self._term = self._term, 0
         try:
@@ -422,13 +470,12 @@ class CutMaker:
                 found = await read_cut(bucket, cut_name(number))
             except FileNotFoundError:
                 raise ArchiveUnavailable(
-                    f"cannot write cut {number} (a cluster snapshot) to the archive {bucket.url}: {error}"
+                    f"cannot write restore point {number} to the archive {bucket.url}: {error}"
                 ) from error
             if found.token != cut.token:
                 self._check_owner(bucket, found)
                 raise Busy(
-                    f"cut {number} already exists in the archive: another attempt wrote this cluster "
-                    "snapshot first"
+                    f"restore point {number} already exists in the archive: another attempt wrote it first"
                 ) from None
         self._term, self._newest_cut = term, cut
         return cut
@@ -462,7 +509,9 @@ class CutMaker:
                 await self.kept.remove_old(self._host.metadata.replica.confirm_leadership)
         except RaftlogError as error:
             logger.warning(
-                "broker %d: could not remove old cuts from the archive: %s", self._host.broker_id, error
+                "broker %d: could not remove old restore points from the archive: %s",
+                self._host.broker_id,
+                error,
             )
 
     def _forget_lost(self, pieces: CutIndex) -> None:
@@ -514,7 +563,7 @@ class CutMaker:
         self._silent_since = {each: self._silent_since.get(each, now_s) for each in silent}
         for broker_id, since_s in self._silent_since.items():
             if now_s - since_s < _DEAD_AFTER_TIMEOUTS * host.config.election_timeout_ms / 1000:
-                raise Busy(f"cannot take a cut (cluster snapshot) yet: broker {broker_id} is not responding")
+                raise Busy(f"cannot take a restore point yet: broker {broker_id} is not responding")
         return sorted(brokers - silent)
 
     async def _mark_log_positions(
@@ -531,6 +580,8 @@ class CutMaker:
         """
         attempt, began_s = self._attempt, self._loop.time()
         hold_ms = min(max(int(2000 * self._held_s), HOLD_MS), _HOLD_MS_MAX)
+        if self._is_point_awaited:  # On busy brokers, there is no time to find the right limit by doubling.
+            hold_ms = _HOLD_MS_MAX
         try:
             await self._ask(dict.fromkeys(brokers, HoldRequest(term, attempt, hold_ms)))
             metadata_index = self._host.metadata.replica.machine.applied_index
@@ -565,7 +616,8 @@ class CutMaker:
         """Return the unavailable partitions, after checking that the archive cut may omit their newest
         records.
 
-        A partition may be omitted only after it has been unavailable for a long time.
+        A partition may be omitted only after it has been unavailable for a long time, or if a destructive
+        request would otherwise proceed without any restore point.
 
         Args:
             lacking: The partitions that have no leader or have a damaged log.
@@ -580,11 +632,13 @@ class CutMaker:
         known = {each: since.get(each, now_s) for each in lacking}
         since.clear()
         since.update(known)
+        is_urgent = any(each.cut is None and now_s >= each.urgent_s for each in self._served_points)
+        patience_s = 0.0 if is_urgent else OMIT_PARTITION_AFTER_S
         for (topic_id, partition), since_s in since.items():
             topic = self._host.image.topic_by_id(topic_id)
-            if topic is None or topic.internal or now_s - since_s < OMIT_PARTITION_AFTER_S:
+            if topic is None or topic.internal or now_s - since_s < patience_s:
                 name = "__metadata" if topic is None else topic.name
-                raise Busy(f"cannot take a cut (cluster snapshot) yet: partition {name}/{partition} {why}")
+                raise Busy(f"cannot take a restore point yet: partition {name}/{partition} {why}")
         return lacking
 
     def _plan_uploads(
@@ -676,7 +730,7 @@ def _find_leaders(answers: Mapping[int, MarkResponse]) -> _Leaders:
             group = mark.topic_id, mark.partition
             if group in leaders:
                 raise Busy(
-                    f"cannot take a cut (cluster snapshot) yet: brokers {leaders[group][0]} and "
+                    f"cannot take a restore point yet: brokers {leaders[group][0]} and "
                     f"{broker_id} both claim to lead the same partition"
                 )
             leaders[group] = broker_id, mark
