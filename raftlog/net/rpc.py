@@ -997,7 +997,7 @@ class BrokerHeartbeat(Struct, frozen=True):
 
     retired: list[int] = []
     full: bool = False
-    """True if the sender's device is full, so that it should not lead if another replica can."""
+    """True if the sender's device is full or has trouble reading, so that another replica should lead."""
     sent_ms: int = 0
     """The time, on the sender's clock, up to which the sender has sent all messages that were due.
 

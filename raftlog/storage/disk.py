@@ -14,6 +14,10 @@ Errors:
   in the same file. ``commit`` and ``write`` each report every failure that affects them, even if the other
   has already reported it.
 - FileNotFoundError: A path that must exist does not.
+
+Two failures are not errors. A page that the device cannot read is returned as wrong bytes
+(:mod:`raftlog.storage.unreadable`), and an operation waits while the process is short of file descriptors or
+memory (:mod:`raftlog.storage.disk_watchdog`). Only ``begin_commit`` reports such a shortage at once.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ from typing import Final, Protocol
 import msgspec
 
 from raftlog.record.frame import Buffer
+from raftlog.storage.disk_watchdog import DiskWatchdog
 
 PART_BYTES: Final = 128 << 10
 """Background work writes at most this much at a time. Producers wait for the journal's (WAL's) syncs, and
@@ -82,6 +87,10 @@ class Disk(Protocol):
         The value is accurate even if a busy event loop is slow to notice that the write has finished.
         """
 
+    @property
+    def watchdog(self) -> DiskWatchdog:
+        """Reports operations that are overdue."""
+
     async def open(self, path: str, *, create: bool = False, allocate: int = 0) -> DiskFile:
         """Open a file for reading and writing.
 
@@ -113,6 +122,12 @@ class Disk(Protocol):
     async def file_size(self, path: str) -> int: ...
 
     async def read_file(self, path: str) -> bytes: ...
+
+    async def read_uncached(self, path: str, position: int, size: int) -> bytes:
+        """Read up to ``size`` bytes from the device itself, bypassing the page cache."""
+
+    async def drop_cache(self, path: str) -> None:
+        """Drop a file from the page cache, so that ordinary reads return what is on the device."""
 
     async def replace_file(self, path: str, data: bytes) -> None:
         """Replace the content of ``path`` atomically and durably: write a temporary file, sync it, rename it,

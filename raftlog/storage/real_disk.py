@@ -9,14 +9,14 @@ while the device is slow. Time in which a write waits for a CPU does not count a
 because a thread would wait just as long, and would cost processor time when it is scarce. If a write touches
 several files, helper threads sync them concurrently.
 
-A small thread pool handles background writes, blocking reads, and directory operations.
+A small thread pool handles background writes and directory operations. Blocking reads have a pool of their
+own, so that a broker whose reads hang still works as a follower.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import os
 import threading
 import time
@@ -34,6 +34,7 @@ from raftlog.record.frame import Buffer
 from raftlog.storage import system_calls
 from raftlog.storage.background_process import run_in_process
 from raftlog.storage.disk import Disk, DiskFile, Write
+from raftlog.storage.disk_watchdog import HUNG_READ, DiskWatchdog
 from raftlog.storage.volatile_note import VolatileNote
 from raftlog.telemetry.counters import Latency
 from raftlog.util.buffers import uninitialized_buffer
@@ -87,10 +88,10 @@ class RealFile:
     had already consumed the error about the same data.
     """
 
-    __slots__ = ("_closed", "_full_path", "_path", "_pool", "_use_count", "_writers", "fd")
+    __slots__ = ("_closed", "_disk", "_full_path", "_path", "_use_count", "_writers", "fd")
 
-    def __init__(self, root: Path, path: str, fd: int, pool: ThreadPoolExecutor) -> None:
-        self._full_path = root / path
+    def __init__(self, disk: RealDisk, path: str, fd: int) -> None:
+        self._full_path = disk.root / path
         self._path = path
         self.fd = fd
         self._writers = [-1, -1]
@@ -100,7 +101,7 @@ class RealFile:
         An item is -1 until its first use. The first one to be used is ``fd`` itself, and the other is opened
         separately.
         """
-        self._pool = pool
+        self._disk = disk
         self._use_count = 0
         self._closed = False
 
@@ -151,22 +152,19 @@ class RealFile:
     def try_read(self, position: int, size: int) -> Buffer | None:
         if not _NOWAIT or self._closed:
             return None
-        buffer = uninitialized_buffer(size)
         try:
+            buffer = uninitialized_buffer(size)
             count = os.preadv(self.fd, [buffer], position, _NOWAIT)
-        except BlockingIOError:
+        except (OSError, MemoryError):
+            # Usually the data is not cached, or the file system does not support RWF_NOWAIT. The caller then
+            # reads in a thread, which also handles every other error.
             return None
-        except OSError as error:
-            # The file system does not support RWF_NOWAIT, so the caller has to read in a thread.
-            if error.errno == errno.EOPNOTSUPP:
-                return None
-            raise system_calls.storage_error(error, self._path) from error
         if count < size and position + count < os.fstat(self.fd).st_size:
             return None  # Only the first part of the range is in the page cache.
         return memoryview(buffer).toreadonly()[:count]
 
     async def read(self, position: int, size: int) -> bytes:
-        return await _in_thread(self._pool, [self], system_calls.read, self.fd, self._path, position, size)
+        return await self._disk.run_read([self], system_calls.read, self.fd, self._path, position, size)
 
 
 class RealDisk:
@@ -203,6 +201,8 @@ class RealDisk:
         self.busy_since: float | None = None
         self._pool = ThreadPoolExecutor(_POOL_THREADS, thread_name_prefix="raftlog-disk")
         self._sync_pool = ThreadPoolExecutor(_SYNC_THREADS, thread_name_prefix="raftlog-sync")
+        self._read_pool = ThreadPoolExecutor(_POOL_THREADS, thread_name_prefix="raftlog-read")
+        self.watchdog: Final = DiskWatchdog()
         self._lock_fd = -1
         self._closed = False
         self.boot_id: Final = _boot_id()
@@ -212,19 +212,35 @@ class RealDisk:
 
     async def _run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         ensure(not kwargs)
-        return await asyncio.get_running_loop().run_in_executor(self._pool, function, *args)
+        loop = asyncio.get_running_loop()
+        return await self.watchdog.retry_shortages(lambda: loop.run_in_executor(self._pool, function, *args))
+
+    async def run_read(self, files: list[RealFile], function: Callable[..., T], *args: object) -> T:
+        """Run ``function``, which reads these files, in a thread and under the watchdog."""
+
+        async def attempt() -> T:
+            future = _start_in_thread(self._read_pool, files, function, *args)
+            end = self.watchdog.begin(HUNG_READ)
+            future.add_done_callback(lambda _: end())  # The read still hangs if its caller gives up.
+            return await shield(future)
+
+        return await self.watchdog.retry_shortages(attempt)
 
     def _is_closed(self) -> bool:
         return self._closed
 
     async def open(self, path: str, *, create: bool = False, allocate: int = 0) -> DiskFile:
-        fd = await self._run(system_calls.open_file, self.root, path, create, allocate)
-        return RealFile(self.root, path, fd, self._pool)
+        # Opening an existing file reads its inode, which can hang like any other read.
+        run = self._run if create else partial(self.run_read, [])
+        return RealFile(self, path, await run(system_calls.open_file, self.root, path, create, allocate))
 
     async def commit(self, writes: Sequence[Write], *, sync: bool = True) -> None:
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.begin_commit(writes, partial(_settle, done), sync)
-        await done
+        async def attempt() -> None:
+            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self.begin_commit(writes, partial(_settle, done), sync)
+            await done
+
+        await self.watchdog.retry_shortages(attempt)
 
     def begin_commit(
         self, writes: Sequence[Write], done: Callable[[BaseException | None], None], sync: bool = True
@@ -303,20 +319,31 @@ class RealDisk:
 
     async def write(self, writes: Sequence[Write], *, sync: bool = True) -> None:
         files = [_as_real_file(write.file) for write in writes]
-        fds = [file.writer(_WritePath.BACKGROUND) for file in files]
-        await _in_thread(self._pool, files, system_calls.write_in_background, writes, fds, sync)
+        await self._change(files, lambda fds: system_calls.write_in_background(writes, fds, sync))
 
     async def truncate(self, file: DiskFile, size: int) -> None:
-        real = _as_real_file(file)
-        await _in_thread(
-            self._pool, [real], system_calls.truncate, real.writer(_WritePath.BACKGROUND), real.path, size
-        )
+        await self._change([_as_real_file(file)], lambda fds: system_calls.truncate(fds[0], file.path, size))
+
+    async def _change(self, files: list[RealFile], change: Callable[[list[int]], None]) -> None:
+        """Call ``change`` in a thread, with the files' descriptors for background writes."""
+
+        async def attempt() -> None:
+            fds = [file.writer(_WritePath.BACKGROUND) for file in files]
+            await shield(_start_in_thread(self._pool, files, change, fds))
+
+        await self.watchdog.retry_shortages(attempt)
 
     async def file_size(self, path: str) -> int:
         return (await self._run(os.stat, self.root / path)).st_size
 
     async def read_file(self, path: str) -> bytes:
-        return await self._run(system_calls.read_file, self.root, path)
+        return await self.run_read([], system_calls.read_file, self.root, path)
+
+    async def read_uncached(self, path: str, position: int, size: int) -> bytes:
+        return await self.run_read([], system_calls.read_uncached, self.root, path, position, size)
+
+    async def drop_cache(self, path: str) -> None:
+        await self._run(system_calls.drop_cache, self.root, path)
 
     async def replace_file(self, path: str, data: bytes) -> None:
         await self._run(system_calls.replace_file, self.root, path, data)
@@ -379,6 +406,9 @@ class RealDisk:
             await self._run(self._writer.join)
         for pool in (self._sync_pool, self._pool):
             await asyncio.get_running_loop().run_in_executor(None, pool.shutdown)
+        # A read that hangs changes nothing, so it must not keep the directory locked.
+        stop_reading = partial(self._read_pool.shutdown, wait=not self.watchdog.problem)
+        await asyncio.get_running_loop().run_in_executor(None, stop_reading)
         if self._lock_fd >= 0:
             os.close(self._lock_fd)  # closing the descriptor releases the lock
             self._lock_fd = -1
@@ -455,16 +485,16 @@ def _serve_commits(
                 loop.call_soon_threadsafe(returned, commit)
 
 
-async def _in_thread(
+def _start_in_thread(
     pool: ThreadPoolExecutor, files: list[RealFile], function: Callable[..., T], *args: object
-) -> T:
-    """Run ``function``, which uses these files, in a thread. The call is shielded: the files must stay open
-    while the thread uses them, even if the caller is cancelled."""
+) -> asyncio.Future[T]:
+    """Start ``function``, which uses these files, in a thread. The caller must shield the future: the files
+    have to stay open while the thread uses them, even if the caller is cancelled."""
     for file in files:
         file.acquire()
     future = asyncio.get_running_loop().run_in_executor(pool, function, *args)
     future.add_done_callback(lambda _: _release(files))
-    return await shield(future)
+    return future
 
 
 def _acquire(writes: Sequence[Write]) -> tuple[list[RealFile], list[int]]:

@@ -68,6 +68,7 @@ class BrokerStore:
         fault: StorageFull while the device is out of space, in which case appends wait and are retried, and
             nothing is lost. StorageFailed from the first failed write or sync until the broker is restarted.
         on_fault: Called whenever ``fault`` changes.
+        watchdog: Reports reads that hang, and shortages of file descriptors or memory.
         was_clean: True if the previous stop was clean.
         metadata_index: The newest metadata log index at which a replica was removed here. The broker must not
             act on older metadata.
@@ -80,6 +81,7 @@ class BrokerStore:
         self.lost: dict[int, ReplicaSpec] = {}
         self.fault: RaftlogError | None = None
         self.on_fault: OnFault = _ignore
+        self.watchdog: Final = disk.watchdog
         self.was_clean = True
         self.rebooted = False
         self.metadata_index = 0
@@ -267,6 +269,11 @@ class BrokerStore:
         the remaining space is needed for deleting data.
         """
         return not self._disk_space.is_nearly_full and not self._flusher.is_behind
+
+    @property
+    def should_hand_over(self) -> bool:
+        """True if other brokers should lead, because this one cannot write to its disk or read from it."""
+        return self.fault is not None or bool(self.watchdog.problem)
 
     @property
     def is_behind(self) -> bool:

@@ -1,7 +1,8 @@
 """The system calls behind the real disk, as plain blocking functions that any thread can call.
 
 They raise StorageFull (nothing was lost, so retry when there is space) or StorageFailed. A failed sync of a
-file or folder that is kept always raises StorageFailed, whatever the cause.
+file or folder that is kept always raises StorageFailed, whatever the cause. A call that fails for lack of
+file descriptors or memory is safe to repeat.
 """
 
 from __future__ import annotations
@@ -9,10 +10,13 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import mmap
 import os
 import shutil
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +24,7 @@ from raftlog.errors import DataDirLocked, RaftlogError, StorageFailed, StorageFu
 from raftlog.record.frame import Buffer
 from raftlog.storage.disk import Write
 from raftlog.storage.removal import remove_file
+from raftlog.storage.unreadable import PAGE_BYTES, is_unreadable, overwrite_unreadable, read_with_filler
 from raftlog.util import portable_calls
 
 FOLDER_MODE: Final = 0o700
@@ -27,12 +32,18 @@ _FILE_MODE: Final = 0o600
 _IOV_MAX: Final = 1024
 _READ_CHUNK: Final = 1 << 30
 """The size limit for one read call. Linux transfers at most 2 GiB per call."""
+_SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_OVERWRITE_LOCK: Final = threading.Lock()
+"""Two threads may write to the same unreadable page. Without the lock, one could put filler over the other's
+new data.
+"""
 
 
 def storage_error(error: OSError, path: str) -> OSError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return StorageFull(f"no space on the device of {path}", path=path)
-    return StorageFailed(f"{path}: {error.strerror or error}", path=path, errno=error.errno)
+    message, is_shortage = f"{path}: {error.strerror or error}", error.errno in _SHORTAGES
+    return StorageFailed(message, path=path, errno=error.errno, is_shortage=is_shortage)
 
 
 def _sync_error(error: OSError, path: str) -> StorageFailed:
@@ -53,6 +64,8 @@ def _storage_errors(path: str, *, allow_missing: bool = True) -> Iterator[None]:
         yield
     except RaftlogError:
         raise
+    except MemoryError as error:
+        raise storage_error(OSError(errno.ENOMEM, os.strerror(errno.ENOMEM)), path) from error
     except OSError as error:
         if allow_missing and isinstance(error, FileNotFoundError):
             raise
@@ -73,7 +86,12 @@ def write_all(
         try:
             _pwritev(fd, write.buffers, write.position)
         except OSError as error:
-            raise storage_error(error, write.file.path) from error
+            if not is_unreadable(error):
+                raise storage_error(error, write.file.path) from error
+            with _storage_errors(write.file.path):
+                end = write.position + sum(map(len, write.buffers))
+                _overwrite_unreadable(fd, write.file.path, write.position, end)
+                _pwritev(fd, write.buffers, write.position)
     if not sync:
         return
     if helpers is None or len(paths) == 1:
@@ -89,6 +107,17 @@ def write_all(
         wait(running)  # Wait even after an error, because the caller may close the descriptors afterwards.
     for each in running:
         each.result()
+
+
+def _overwrite_unreadable(fd: int, path: str, start: int, end: int) -> None:
+    def write_page(position: int, page: bytes) -> None:
+        # The failed read may have left a larger unit (a folio) in the cache, which the kernel would try to
+        # read again before it changes one page of it.
+        portable_calls.drop_pages(fd)
+        _pwritev(fd, [page], position)
+
+    with _OVERWRITE_LOCK:
+        overwrite_unreadable(path, partial(_pread, fd), write_page, start, end)
 
 
 def _sync_data(fd: int, path: str) -> None:
@@ -144,12 +173,14 @@ def _drop_leading_bytes(buffers: Sequence[Buffer], count: int) -> list[Buffer]:
 
 
 def read(fd: int, path: str, position: int, size: int) -> bytes:
+    with _storage_errors(path):
+        return read_with_filler(partial(_pread, fd), position, size)
+
+
+def _pread(fd: int, position: int, size: int) -> bytes:
     parts: list[bytes] = []
     while size > 0:
-        try:
-            part = os.pread(fd, min(size, _READ_CHUNK), position)
-        except OSError as error:
-            raise storage_error(error, path) from error
+        part = os.pread(fd, min(size, _READ_CHUNK), position)
         if not part:
             break
         parts.append(part)
@@ -158,36 +189,66 @@ def read(fd: int, path: str, position: int, size: int) -> bytes:
     return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
+@contextlib.contextmanager
+def _opened(path: Path) -> Iterator[int]:
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
 def read_file(root: Path, path: str) -> bytes:
-    with _storage_errors(path):
-        return (root / path).read_bytes()
+    with _storage_errors(path), _opened(root / path) as fd:
+        return read(fd, path, 0, os.fstat(fd).st_size)
+
+
+def read_uncached(root: Path, path: str, position: int, size: int) -> bytes:
+    with _storage_errors(path), _opened(root / path) as fd:
+        if portable_calls.bypass_cache(fd):
+            return read_with_filler(partial(_pread_aligned, fd), position, size)
+        portable_calls.drop_pages(fd)
+        return read(fd, path, position, size)
+
+
+def _pread_aligned(fd: int, position: int, size: int) -> bytes:
+    skipped = position % PAGE_BYTES
+    pages = max(-(-(skipped + size) // PAGE_BYTES), 1)
+    with mmap.mmap(-1, pages * PAGE_BYTES, mmap.MAP_PRIVATE) as buffer:
+        count = os.preadv(fd, [buffer], position - skipped)
+        return buffer[skipped : min(count, skipped + size)]
+
+
+def drop_cache(root: Path, path: str) -> None:
+    with _storage_errors(path), _opened(root / path) as fd:
+        portable_calls.drop_pages(fd)
 
 
 def _sync_folder(folder: Path) -> None:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    with _opened(folder) as fd:
+        _sync_open_folder(fd, folder)
+
+
+def _sync_open_folder(fd: int, folder: Path) -> None:
     try:
         portable_calls.sync(fd)
     except OSError as error:
         raise _sync_error(error, str(folder)) from error
-    finally:
-        os.close(fd)
 
 
 def _make_folder(root: Path, folder: Path) -> None:
     if folder.is_dir():
         return
     _make_folder(root, folder.parent)
-    folder.mkdir(mode=FOLDER_MODE, exist_ok=True)
-    _sync_folder(folder.parent)
+    # Open the parent first. If that failed afterwards, a retry would find the folder and never sync it.
+    with _opened(folder.parent) as parent:
+        folder.mkdir(mode=FOLDER_MODE, exist_ok=True)
+        _sync_open_folder(parent, folder.parent)
 
 
 def open_second_descriptor(full: Path, path: str) -> int:
-    try:
+    with _storage_errors(path, allow_missing=False):
         return os.open(full, os.O_RDWR | os.O_CLOEXEC)
-    except OSError as error:
-        raise StorageFailed(
-            f"cannot open {path} for writing: {error.strerror}", path=path, errno=error.errno
-        ) from error
 
 
 def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
@@ -228,6 +289,7 @@ def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
 
 def truncate(fd: int, path: str, size: int) -> None:
     with _storage_errors(path):
+        _overwrite_unreadable(fd, path, size, size)  # The kernel has to clear the rest of the last page.
         os.ftruncate(fd, size)
         try:
             portable_calls.sync(fd)
@@ -259,7 +321,8 @@ def replace_file(root: Path, path: str, data: bytes) -> None:
 
 def list_names(folder: Path) -> list[str]:
     try:
-        return sorted(os.listdir(folder))
+        with _storage_errors(str(folder)):
+            return sorted(os.listdir(folder))
     except FileNotFoundError:
         return []
 
@@ -288,10 +351,13 @@ def remove_tree(root: Path, folder: str, is_urgent: Callable[[], bool]) -> None:
 def rename(root: Path, old: str, new: str) -> None:
     with _storage_errors(old):
         _make_folder(root, (root / new).parent)
-        os.replace(root / old, root / new)
-        _sync_folder((root / new).parent)
-        if (root / old).parent != (root / new).parent:
-            _sync_folder((root / old).parent)
+        source, target = (root / old).parent, (root / new).parent
+        # Open the folders first, because the call cannot be repeated once the file has its new name.
+        with _opened(source) as source_fd, _opened(target) as target_fd:
+            os.replace(root / old, root / new)
+            _sync_open_folder(target_fd, target)
+            if source != target:
+                _sync_open_folder(source_fd, source)
 
 
 def lock(root: Path) -> int:

@@ -62,6 +62,22 @@ def drop_pages(fd: int, position: int = 0, size: int = 0) -> None:
             os.posix_fadvise(fd, position, size, os.POSIX_FADV_DONTNEED)
 
 
+def bypass_cache(fd: int) -> bool:
+    """Make reads bypass the page cache, and return False if the system or file system cannot do that.
+
+    Afterwards, the position, size and buffer of each read must be aligned to pages.
+    """
+    if not hasattr(os, "O_DIRECT"):
+        return False
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETFL, os.O_DIRECT)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        return False
+    return True
+
+
 def is_only_open_descriptor(fd: int) -> bool:
     """Return True if ``fd`` is known to be the only open descriptor of its file."""
     if not hasattr(fcntl, "F_SETLEASE"):

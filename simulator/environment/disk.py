@@ -1,4 +1,4 @@
-"""A simulated disk: power cuts, full devices, failed syncs and bit flips, on demand and from a seed.
+"""A simulated disk: power cuts, full devices, failed syncs and reads, and bit flips, all from a seed.
 
 Every file has a *durable* layer and a list of *pending* writes that were not synced (see
 :mod:`simulator.environment.page_cache`). Reads return both. A crash keeps the durable layer and a part of the
@@ -11,6 +11,8 @@ and replacing a file is durable when the call returns, as ``Disk`` requires.
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import random as random_module
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -20,10 +22,13 @@ from functools import partial
 from typing import Final
 
 from raftlog.errors import DataDirLocked, RaftlogError, StorageFailed, StorageFull
+from raftlog.storage import system_calls, unreadable
 from raftlog.storage.disk import Disk, DiskFile, Write
+from raftlog.storage.disk_watchdog import HUNG_READ, DiskWatchdog
 from simulator.environment.page_cache import PAGE_BYTES, FilePages, put
 
 SECTOR_BYTES: Final = 512
+_HANG_POLL_S: Final = 0.1
 
 
 class CrashMode(Enum):
@@ -112,14 +117,15 @@ class SimFile:
 
     def try_read(self, position: int, size: int) -> bytes | None:
         self._disk._check_alive()
-        if self._closed or not self._disk.cached:
+        is_cached = self._disk.cached and not self._disk.reads_hang and self._node.is_readable(position, size)
+        if self._closed or not is_cached:
             return None
         return bytes(self._node.live[position : position + size])
 
     async def read(self, position: int, size: int) -> bytes:
         self.check_open()
-        await self._disk._delay(self._disk.read_latency)
-        return bytes(self._node.live[position : position + size])
+        await self._disk._wait_for_read()
+        return _read(self._path, self._node.read, position, size)
 
     def close(self) -> None:
         self._closed = True
@@ -158,6 +164,12 @@ class SimDisk:
         self.immediate = immediate
         self.cached = True
         """If False, ``try_read`` always misses the page cache."""
+        self.reads_hang = False
+        """While True, no read finishes. A restart ends the fault."""
+        self.lacks_descriptors = False
+        """While True, no file can be opened. A restart ends the fault."""
+        self.watchdog = DiskWatchdog()
+        self.uncached_bytes_read = 0
         self.syncs = 0
         """The number of file syncs so far."""
         self.commits = 0
@@ -228,6 +240,7 @@ class SimDisk:
                     if keep and start // PAGE_BYTES not in node.lost:
                         put(content, start, part)
             found[path] = FilePages(content)
+            found[path].unreadable = set(node.unreadable)
         return found
 
     def kill(self) -> SimDisk:
@@ -294,6 +307,14 @@ class SimDisk:
         if position < len(node.durable):
             node.durable[position] ^= mask
 
+    def flip_on_device(self, path: str, position: int) -> None:
+        """Flip a bit on the device only, so that the page cache hides the damage."""
+        self._nodes[path].durable[position] ^= 1
+
+    def make_unreadable(self, path: str, position: int) -> None:
+        """Make reads of the page at ``position`` fail with EIO, until the whole page is overwritten."""
+        self._nodes[path].unreadable.add(position // PAGE_BYTES)
+
     def overwrite(self, path: str, position: int, data: bytes) -> None:
         """Overwrite bytes in memory and on the device. The file's length stays the same."""
         node = self._nodes[path]
@@ -315,6 +336,10 @@ class SimDisk:
         """Return the file's content as a read would see it."""
         return bytes(self._nodes[path].live)
 
+    def is_readable(self, path: str) -> bool:
+        """Return whether the device can read the whole file."""
+        return not self._nodes[path].unreadable
+
     def put(self, path: str, data: bytes) -> None:
         """Set a file's durable content."""
         self._nodes[path] = FilePages(data)
@@ -330,6 +355,7 @@ class SimDisk:
         disk = self._successor()
         for path, node in self._nodes.items():
             disk._nodes[path] = FilePages(node.live)
+            disk._nodes[path].unreadable = set(node.unreadable)
         return disk
 
     @property
@@ -358,7 +384,8 @@ class SimDisk:
     # -- Disk ------------------------------------------------------------------------------------------------
 
     async def open(self, path: str, *, create: bool = False, allocate: int = 0) -> DiskFile:
-        await self._delay(self.read_latency)
+        await self._wait_for_descriptor(path)
+        await (self._delay(self.read_latency) if create else self._wait_for_read())
         node = self._nodes.get(path)
         if node is None:
             if not create:
@@ -484,7 +511,12 @@ class SimDisk:
         node = file._node
         held = max(len(node.live), node.reserved)
         self._room(max(0, position + len(data) - held))
-        node.write(position, data)
+        if node.unreadable:
+            unreadable.overwrite_unreadable(file.path, node.read, node.write, position, position + len(data))
+        try:
+            node.write(position, data)
+        except OSError as error:
+            raise system_calls.storage_error(error, file.path) from error
         self._log(Step(Op.WRITE, file.path, position, data))
 
     def _sync(self, path: str, node: FilePages) -> None:
@@ -513,10 +545,24 @@ class SimDisk:
         return len(self._existing(path).live)
 
     async def read_file(self, path: str) -> bytes:
-        await self._delay(self.read_latency)
-        return bytes(self._existing(path).live)
+        await self._wait_for_descriptor(path)
+        await self._wait_for_read()
+        node = self._existing(path)
+        return _read(path, node.read, 0, len(node.live))
+
+    async def read_uncached(self, path: str, position: int, size: int) -> bytes:
+        await self._wait_for_descriptor(path)
+        await self._wait_for_read()
+        data = _read(path, partial(self._existing(path).read, is_cached=False), position, size)
+        self.uncached_bytes_read += len(data)
+        return data
+
+    async def drop_cache(self, path: str) -> None:
+        await self._wait_for_descriptor(path)
+        self._existing(path).evict()
 
     async def replace_file(self, path: str, data: bytes) -> None:
+        await self._wait_for_descriptor(path)
         await self._delay(self.latency)
         if self._failing_writes:
             self._failing_writes -= 1
@@ -530,6 +576,7 @@ class SimDisk:
         self._log(Step(Op.REPLACE, path, 0, bytes(data)))
 
     async def list(self, folder: str) -> list[str]:
+        await self._wait_for_descriptor(folder)
         await self._delay(self.read_latency)
         prefix = folder.rstrip("/") + "/"
         return sorted({path[len(prefix) :].split("/")[0] for path in self._nodes if path.startswith(prefix)})
@@ -539,6 +586,7 @@ class SimDisk:
         return path in self._nodes or any(name.startswith(path + "/") for name in self._nodes)
 
     async def remove(self, path: str) -> None:
+        await self._wait_for_descriptor(path)
         await self._delay(self.latency)
         self._nodes.pop(path, None)
         self._log(Step(Op.REMOVE, path))
@@ -605,6 +653,22 @@ class SimDisk:
         await asyncio.sleep(max(seconds, self._stalled_until - loop.time(), 0.0))
         self._check_alive()
 
+    async def _wait_for_read(self) -> None:
+        end = self.watchdog.begin(HUNG_READ)
+        try:
+            await self._delay(self.read_latency)
+            while self.reads_hang:
+                await self._delay(_HANG_POLL_S)
+        finally:
+            end()
+
+    async def _wait_for_descriptor(self, path: str) -> None:
+        async def attempt() -> None:
+            if self.lacks_descriptors:
+                raise system_calls.storage_error(OSError(errno.EMFILE, os.strerror(errno.EMFILE)), path)
+
+        await self.watchdog.retry_shortages(attempt)
+
     def _room(self, count: int) -> None:
         if count > 0 and self.capacity is not None and self.used_bytes + count > self.capacity:
             raise StorageFull("no room on the simulated device")
@@ -638,6 +702,13 @@ def replay(trace: Sequence[Step], mode: CrashMode, random: random_module.Random)
             assert isinstance(step.note, str)
             nodes[step.note] = nodes.pop(step.path)
     return disk.crash(mode)
+
+
+def _read(path: str, read: unreadable.ReadAt, position: int, size: int) -> bytes:
+    try:
+        return unreadable.read_with_filler(read, position, size)
+    except OSError as error:
+        raise system_calls.storage_error(error, path) from error
 
 
 def _check_open(writes: Sequence[Write]) -> None:

@@ -9,6 +9,8 @@ reported once to every file descriptor that was open before it.
 
 from __future__ import annotations
 
+import errno
+import os
 from typing import Final
 
 PAGE_BYTES: Final = 4096
@@ -23,12 +25,13 @@ class FilePages:
         pending: (position, bytes) of writes that were not synced, oldest first.
         reserved: bytes that are allocated for the file.
         lost: numbers of pages that are still in memory, but whose write-back failed.
+        unreadable: numbers of pages that the device cannot read, until they are overwritten as a whole.
         errors: how many write-backs have failed.
         is_error_seen: whether the last error has been reported. Until then, it is also reported to writers
             that open the file after the error.
     """
 
-    __slots__ = ("durable", "errors", "is_error_seen", "live", "lost", "pending", "reserved")
+    __slots__ = ("durable", "errors", "is_error_seen", "live", "lost", "pending", "reserved", "unreadable")
 
     def __init__(self, content: bytes | bytearray = b"") -> None:
         self.live = bytearray(content)
@@ -36,6 +39,7 @@ class FilePages:
         self.pending: list[tuple[int, bytes]] = []
         self.reserved = 0
         self.lost: set[int] = set()
+        self.unreadable: set[int] = set()
         self.errors = 0
         self.is_error_seen = True
 
@@ -44,10 +48,28 @@ class FilePages:
         other.live, other.durable = bytearray(self.live), bytearray(self.durable)
         other.pending, other.reserved = list(self.pending), self.reserved
         other.lost, other.errors, other.is_error_seen = set(self.lost), self.errors, self.is_error_seen
+        other.unreadable = set(self.unreadable)
         return other
 
+    def is_readable(self, position: int, size: int) -> bool:
+        """Return whether the device can read all pages of this range."""
+        end = min(position + size, len(self.live))
+        return not any(position // PAGE_BYTES <= page <= (end - 1) // PAGE_BYTES for page in self.unreadable)
+
+    def read(self, position: int, size: int, *, is_cached: bool = True) -> bytes:
+        """Read from memory, or from the device after writing the pending pages to it."""
+        if not self.is_readable(position, size):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        layer = self.live if is_cached or self.pending or self.lost else self.durable
+        return bytes(layer[position : position + size])
+
     def write(self, position: int, data: bytes) -> None:
-        """Write into memory."""
+        """Write into memory. Changing only a part of a page fails if the rest cannot be read."""
+        if self.unreadable:
+            end = position + len(data)
+            if any(edge % PAGE_BYTES and edge // PAGE_BYTES in self.unreadable for edge in (position, end)):
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            self.unreadable -= set(range(position // PAGE_BYTES, end // PAGE_BYTES))
         put(self.live, position, data)
         self.pending.append((position, data))
 
@@ -95,6 +117,7 @@ class FilePages:
     def truncate(self, size: int) -> None:
         """Truncate the file in memory. :meth:`cut` truncates it on the device."""
         del self.live[size:]
+        self.unreadable = {page for page in self.unreadable if page * PAGE_BYTES < size}
         self.pending = [(at, data[: size - at]) for at, data in self.pending if at < size]
         self.lost = {page for page in self.lost if page < size // PAGE_BYTES}
         self.reserved = 0

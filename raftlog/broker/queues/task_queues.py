@@ -35,7 +35,7 @@ from raftlog.broker.queues.rate_limit import Permits, RateClock
 from raftlog.broker.queues.result_writer import ResultWriter
 from raftlog.broker.queues.scheduler import Schedulers
 from raftlog.broker.queues.worker_session import Poll, Session, WorkerRights
-from raftlog.broker.replication.wire_error import wire_error
+from raftlog.broker.replication.wire_error import read_error, wire_error
 from raftlog.errors import Busy, ConfigError, NotLeader, RaftlogError
 from raftlog.net.rpc_queues import (
     UNSTARTED_RELEASE_MS,
@@ -761,7 +761,7 @@ class TaskQueue:
                     )
                 except RaftlogError as error:
                     if not isinstance(error, NotLeader):
-                        rows.append(TakenTasks(queue.partition, error=wire_error(error)))
+                        rows.append(TakenTasks(queue.partition, error=read_error(error)))
                     continue
                 if given is not None:
                     length = sum(map(len, given.frames))

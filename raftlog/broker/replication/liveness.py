@@ -434,7 +434,7 @@ class BrokerLiveness:
                 heard.oldest_unacknowledged_ms = heard.oldest_unacknowledged_ms or handled_until_ms
             heartbeat = BrokerHeartbeat(
                 retired,
-                store.fault is not None,
+                store.should_hand_over or store.damage.has_damaged_segments,
                 handled_until_ms,
                 answered_ms,
                 contacts.needed_rate(broker_id),
@@ -540,7 +540,7 @@ class BrokerLiveness:
         return heard is not None and not heard.silent
 
     def has_room(self, broker_id: int) -> bool:
-        """Return whether another broker is alive and has disk space, according to its heartbeats."""
+        """Return whether another broker is alive and reports a working disk with free space."""
         heard = self._heard.get(broker_id)
         return heard is not None and not heard.silent and not heard.full
 

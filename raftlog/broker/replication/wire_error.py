@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftlog.errors import Busy, DamagedData, RaftlogError, to_wire
+from raftlog.errors import Busy, DamagedData, RaftlogError, StorageFailed, to_wire
 from raftlog.net.rpc import WireError
 
 
@@ -13,3 +13,12 @@ def wire_error(error: RaftlogError) -> WireError:
     if isinstance(error, DamagedData):
         error = Busy(f"being repaired: {error.message}")
     return WireError(*to_wire(error))
+
+
+def read_error(error: RaftlogError) -> WireError:
+    """Convert the error of a read like :func:`wire_error`. A failed read has changed nothing, so the client
+    also retries after StorageFailed.
+    """
+    if isinstance(error, StorageFailed):
+        error = Busy(f"the broker cannot read the records now: {error.message}")
+    return wire_error(error)

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Protocol
 
 from raftlog.broker.coordinators.transaction_outcomes import TransactionOutcomes
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.broker.replication.wire_error import wire_error
+from raftlog.broker.replication.wire_error import read_error
 from raftlog.broker.requests.read_committed import readable_end
 from raftlog.errors import CorruptBatch, RaftlogError
 from raftlog.net import rpc
@@ -80,7 +80,7 @@ async def _answer_query(
                 return rpc.OffsetAnswer(None, found.offset, found.timestamp_ms)
         return rpc.OffsetAnswer(None, await find_end(host, replica, isolation), -1)
     except RaftlogError as error:
-        return rpc.OffsetAnswer(wire_error(error), -1, -1)
+        return rpc.OffsetAnswer(read_error(error), -1, -1)
 
 
 async def find_end(host: OffsetHost, replica: PartitionReplica, isolation: int) -> int:

@@ -56,9 +56,11 @@ class JournalFiles:
         self._config = config
         self._first_sequence = sequence
         self._files = [JournalFile(s, b, None, needed) for s, b, needed in old]
-        self._spare_sequence: int | None = None
-        """The sequence number of an obsolete journal file that is kept to be reused as the next one, or None
-        if there is none.
+        self._spare: JournalFile | None = None
+        """An obsolete journal file that is kept to be reused as the next one, or None if there is none."""
+        self.damaged_sequence = 0
+        """The sequence number of the newest file in which damage was found. The files up to this one are
+        released as soon as possible, and are not reused.
         """
         self._file_names_lock = asyncio.Lock()
         self._checkpoint_indexes = {replica_id: log.flushed_index for replica_id, log in logs.items()}
@@ -76,6 +78,18 @@ class JournalFiles:
         """The sequence number of the newest durable file, or 0 if there is none."""
         return self._files[-1].sequence if self._files else 0
 
+    @property
+    def on_disk(self) -> list[JournalFile]:
+        """All files that the next start would read, oldest first. This includes the spare one."""
+        return [*self._files] if self._spare is None else [self._spare, *self._files]
+
+    @property
+    def must_release_oldest(self) -> bool:
+        """Whether there are too many files, or a damaged one."""
+        if len(self._files) > self._config.journal_files_max:
+            return True
+        return len(self._files) > 1 and self.oldest.sequence <= self.damaged_sequence
+
     async def create(self, base: int) -> JournalFile:
         """Create the next journal file, reusing the spare one if possible. Call :meth:`add` once the file is
         durable.
@@ -83,9 +97,10 @@ class JournalFiles:
         sequence = self.sequence + 1 if self._files else self._first_sequence
         path = journal_path(sequence)
         async with self._file_names_lock:
-            if self._spare_sequence is not None:
-                await self._disk.rename(journal_path(self._spare_sequence), path)
-                self._spare_sequence = None
+            await self._remove_damaged_spare()
+            if self._spare is not None:
+                await self._disk.rename(journal_path(self._spare.sequence), path)
+                self._spare = None
         try:
             file = await self._disk.open(path, create=True, allocate=self._config.journal_bytes)
         # Continue without preallocation. Some records may still fit, including those that free space.
@@ -146,12 +161,20 @@ class JournalFiles:
             async with self._file_names_lock:
                 if not self.can_release():
                     return  # A concurrent caller released the file while we waited for the lock.
-                if self._spare_sequence is not None:
-                    await self._disk.remove(journal_path(self._spare_sequence))
+                if self._spare is not None:
+                    await self._disk.remove(journal_path(self._spare.sequence))
                 file = self._files.pop(0)
                 if file.file is not None:
                     file.file.close()
-                self._spare_sequence = file.sequence
+                self._spare = file
+        if self.damaged_sequence:
+            async with self._file_names_lock:
+                await self._remove_damaged_spare()
+
+    async def _remove_damaged_spare(self) -> None:
+        if self._spare is not None and self._spare.sequence <= self.damaged_sequence:
+            await self._disk.remove(journal_path(self._spare.sequence))
+            self._spare = None
 
     def _is_unneeded(self, file: JournalFile) -> bool:
         return all(

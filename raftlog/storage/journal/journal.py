@@ -33,6 +33,7 @@ from raftlog.errors import RaftlogError, StorageFailed, StorageFull
 from raftlog.raft.types import Append
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import Disk, Write
+from raftlog.storage.disk_watchdog import is_shortage
 from raftlog.storage.journal.confirmed import WRITES_UNTRUSTED, Confirmed
 from raftlog.storage.journal.files import JournalFile, JournalFiles
 from raftlog.storage.journal.format import (
@@ -233,11 +234,11 @@ class Journal:
         self._logs_to_copy.pop(replica_id, None)
 
     def copy_from_oldest_file(self) -> None:
-        """If there are too many journal files, make the oldest one removable.
+        """If there are too many journal files, or one is damaged, make the oldest one removable.
 
         The uncommitted entries for which that file is still needed are copied to the newest file.
         """
-        if len(self._files) <= self._config.journal_files_max or self.failed is not None:
+        if not self._files.must_release_oldest or self.failed is not None:
             return
         for replica_id in self._files.oldest.needed:
             log = self._logs.get(replica_id)
@@ -320,7 +321,7 @@ class Journal:
             self._sync_mark_due = True  # Force one final sync before stopping.
         self._busy = True
         file = self._current_file
-        if file is None or self._is_full(file):
+        if file is None or file.sequence <= self._files.damaged_sequence or self._is_full(file):
             self._start_task(self._roll)
         else:
             self._write(file)
@@ -364,7 +365,7 @@ class Journal:
             if not write.sync:
                 self._add_unsynced(parts, write, now)
             self._finish(file, write)
-        elif isinstance(error, StorageFull):
+        elif isinstance(error, StorageFull) or is_shortage(error):
             self._start_task(partial(self._write_in_steps, file, parts[0], write, now))
         else:
             self._fail(error)
@@ -517,7 +518,7 @@ class Journal:
         """Perform a journal write that needs several steps.
 
         This is the case if a large entry opens a new segment, if the sync must also cover earlier writes, or
-        if the write did not fit on the device.
+        if the first attempt lacked disk space, a file descriptor or memory.
         """
         parts: list[Write] = []
 

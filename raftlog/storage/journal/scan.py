@@ -30,6 +30,9 @@ single damaged spot leaves one copy, and recovery also reads the copies after p.
 
 If only the previous process was killed, and not its machine, a note in shared memory records what was synced
 (:mod:`raftlog.storage.journal.confirmed`). A torn tail is then recognised with certainty.
+
+A page that the device cannot read may hide whole writes, with their marks and votes. If the valid records end
+at such a page, that is damage too, unless the note proves that nothing after them was synced.
 """
 
 from __future__ import annotations
@@ -56,8 +59,10 @@ from raftlog.storage.journal.format import (
     find_records,
     journal_path,
     parse_journal_name,
+    record_begins,
     scan_records,
 )
+from raftlog.storage.unreadable import unreadable_ranges
 from raftlog.util.ensure import ensure
 
 
@@ -81,6 +86,17 @@ class ScannedFile:
     def size(self) -> int:
         """The size of the file's valid part in bytes, including its header."""
         return FILE_HEADER_BYTES + self.end - self.base
+
+    @property
+    def ends_at_unreadable_page(self) -> bool:
+        """Whether an unreadable page may be the reason why there are no more valid records."""
+        if not self.header_valid:
+            return bool(unreadable_ranges(self.data))
+        has_begun = record_begins(self.data, self.size, self.end)
+        return any(
+            each.stop > self.size and (has_begun or each.start < self.size + RECORD_HEADER_BYTES)
+            for each in unreadable_ranges(self.data)
+        )
 
     def records(self, *, end: int | None = None) -> Iterator[Record]:
         """Yield the valid records. Their CRCs were already verified by the scan."""
@@ -241,7 +257,10 @@ def _check_files(scan: JournalScan, sequence_min: int) -> None:
     if scan.sequence < sequence_min:
         scan.damage.append(_damage(journal_path(sequence_min), 0, "the journal file is missing"))
     confirmed = scan.confirmed
-    if files and not scan.damage and scan.end < scan.synced_position:
+    has_all_synced = confirmed is not None and scan.end >= confirmed.synced - SYNC_MARK_BYTES
+    if files and not has_all_synced and files[-1].ends_at_unreadable_page:
+        scan.damage.append(_damage(files[-1].path, files[-1].size, "the disk cannot read the records"))
+    elif files and not scan.damage and scan.end < scan.synced_position:
         last = files[-1]
         scan.damage.append(_damage(last.path, last.size, "bytes that had been synced are corrupt"))
     elif (

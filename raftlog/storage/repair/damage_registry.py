@@ -90,6 +90,11 @@ class DamageRegistry:
         """The ids of all replicas that have something to repair."""
         return sorted({*self.unrecovered, *self._segments, *self._snapshots})
 
+    @property
+    def has_damaged_segments(self) -> bool:
+        """Whether any running replica has a segment that is waiting for its repair."""
+        return bool(self._segments)
+
     def has_damage(self, replica_id: int) -> bool:
         """Return whether a running replica has damaged files or lacks volume files."""
         if replica_id in self._segments or replica_id in self._snapshots:

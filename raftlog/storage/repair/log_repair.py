@@ -170,14 +170,14 @@ class _Writer:
             header.kind == FrameKind.SEGMENT_END
             or self._position + self._buffered_bytes >= spec.segment_bytes
         ):
-            await self.flush()
+            await self.flush(is_segment_end=True)
             self._segment = Segment(spec, header.index + 1, self._end_offset, header.term, header.crc, 1)
             self._position = self._segment.end_position
             self._header_due = self._has_rolled = True
         elif self._buffered_bytes >= _WRITE_CHUNK_BYTES:
             await self.flush()
 
-    async def flush(self) -> None:
+    async def flush(self, *, is_segment_end: bool = False) -> None:
         """Write and sync the buffered entries, and their segment's header if it is missing."""
         if not self._buffered_frames and (self._has_rolled or not self._header_due):
             return
@@ -187,6 +187,10 @@ class _Writer:
             if self._header_due:
                 writes.append(Write(file, 0, (self._segment.header.encode(),)))
             await self._disk.write(writes)
+            end = self._position + self._buffered_bytes
+            # An unreadable last page is overwritten as a whole, which makes the file longer.
+            if is_segment_end and await self._disk.file_size(file.path) > end:
+                await self._disk.truncate(file, end)
         finally:
             file.close()
         self._header_due = False

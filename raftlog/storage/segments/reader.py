@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 from crc32c import crc32c
 
-from raftlog.errors import DamagedData
+from raftlog.errors import DamagedData, StorageFailed
 from raftlog.raft.types import Entry
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind
 from raftlog.storage.config import StorageConfig
@@ -198,6 +198,8 @@ class SegmentReader:
                 file = await self._disk.open(segment.path)
             except FileNotFoundError as error:
                 raise self._report_damage(segment, 0, "the file is missing") from error
+            except StorageFailed as error:
+                raise self._report_damage(segment, 0, f"the file cannot be opened ({error})") from error
             if segment.file is not None:  # A concurrent read opened the file first.
                 file.close()
                 file = segment.file

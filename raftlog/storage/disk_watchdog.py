@@ -1,0 +1,89 @@
+"""Detects reads that hang, and waits out shortages of file descriptors or memory.
+
+Both look the same from outside: the broker is alive, but its consumers get nothing. The broker therefore
+hands its leaderships over while either lasts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from raftlog.errors import StorageFailed
+
+T = TypeVar("T")
+
+OVERDUE_S: Final = 5
+"""An operation counts as overdue after this time."""
+SHORTAGE_S_MAX: Final = 300
+"""A shortage that lasts longer than this is not passing, so the operation fails."""
+HUNG_READ: Final = "a read from its disk hangs"
+_RETRY_S: Final = 0.1
+
+
+def is_shortage(error: BaseException) -> bool:
+    """Return whether a disk operation has failed only for lack of file descriptors or memory."""
+    return isinstance(error, StorageFailed) and bool(error.details.get("is_shortage"))
+
+
+class DiskWatchdog:
+    """Tracks the operations of one disk that are in flight.
+
+    Attributes:
+        problem: Describes the oldest overdue operation. The string is empty if none is overdue.
+        on_change: Called when ``problem`` changes.
+    """
+
+    def __init__(self) -> None:
+        self.problem = ""
+        self.on_change: Callable[[], None] = lambda: None
+        self._in_flight: dict[object, tuple[int, str]] = {}
+        """The tick at which each operation began, and its description, oldest first."""
+        self._ticks = 0
+        """Counts seconds with a timer. By the clock, every read would be overdue after the process was
+        paused.
+        """
+        self._is_ticking = False
+
+    def begin(self, problem: str) -> Callable[[], object]:
+        """Start watching an operation, and return the function to call when it has ended.
+
+        Args:
+            problem: What to report if the operation becomes overdue.
+        """
+        key = object()
+        self._in_flight[key] = self._ticks, problem
+        self._schedule_tick()
+        return lambda: self._in_flight.pop(key)
+
+    async def retry_shortages(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Call ``attempt``, and repeat it while it fails for lack of file descriptors or memory."""
+        began, end = self._ticks, None
+        try:
+            while True:
+                try:
+                    return await attempt()
+                except StorageFailed as error:
+                    if not is_shortage(error) or self._ticks - began > SHORTAGE_S_MAX:
+                        raise
+                    end = end or self.begin(f"it is short of file descriptors or memory ({error.message})")
+                await asyncio.sleep(_RETRY_S)
+        finally:
+            if end is not None:
+                end()
+
+    def _schedule_tick(self) -> None:
+        if self._in_flight and not self._is_ticking:
+            self._is_ticking = True
+            asyncio.get_running_loop().call_later(1.0, self._tick)
+
+    def _tick(self) -> None:
+        self._ticks += 1
+        self._is_ticking = False
+        self._schedule_tick()
+        began, problem = next(iter(self._in_flight.values()), (self._ticks, ""))
+        problem = problem if self._ticks - began >= OVERDUE_S else ""
+        if problem != self.problem:
+            self.problem = problem
+            self.on_change()

@@ -1,0 +1,89 @@
+"""Turns pages that the device cannot read into ordinary damage.
+
+A failing device often returns an error instead of wrong bytes. A read then returns filler in place of each
+unreadable page. Everything that raftlog stores has a checksum, so the filler is detected and repaired like
+any other wrong bytes, and the data around it stays usable.
+
+These functions take the system calls as arguments, so that the simulated disk runs the same code.
+"""
+
+from __future__ import annotations
+
+import errno
+import mmap
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+PAGE_BYTES: Final = mmap.PAGESIZE
+_FILLER: Final = b"unreadable page " * (PAGE_BYTES // 16)
+"""Zeros would not do: they look like space that was never written, and may even be the right content."""
+_ERRNOS: Final = (errno.EIO, errno.ENODATA, errno.EILSEQ, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
+"""Besides EIO, Linux has codes for a medium error, a failed integrity check and a corrupt file system."""
+
+ReadAt: TypeAlias = Callable[[int, int], bytes]
+"""Takes a position and a size, and returns fewer bytes only at the end of the file."""
+
+
+class _PartlyUnreadable(bytes):
+    ranges: list[range]
+
+
+def is_unreadable(error: OSError) -> bool:
+    """Return whether the error means that the device could not read some data."""
+    return error.errno in _ERRNOS
+
+
+def unreadable_ranges(data: bytes) -> list[range]:
+    """Return the file positions for which the result of a read has filler."""
+    return data.ranges if isinstance(data, _PartlyUnreadable) else []
+
+
+def read_with_filler(read: ReadAt, position: int, size: int) -> bytes:
+    """Read a range of a file, with filler in place of the pages that cannot be read.
+
+    Raises:
+        OSError: The read has failed for another reason.
+    """
+    data = _try_read(read, position, size)
+    if data is not None:
+        return data
+    parts, ranges, end = [], [], position + size
+    while position < end:
+        wanted = min(end - position, PAGE_BYTES - position % PAGE_BYTES)
+        part = _try_read(read, position, wanted)
+        if part is None:
+            part = _FILLER[:wanted]
+            ranges.append(range(position, position + wanted))
+        parts.append(part)
+        if len(part) < wanted:
+            break
+        position += wanted
+    found = _PartlyUnreadable(b"".join(parts))
+    found.ranges = ranges
+    return found
+
+
+def overwrite_unreadable(
+    path: str, read: ReadAt, write: Callable[[int, bytes], object], start: int, end: int
+) -> None:
+    """Overwrite a segment's unreadable pages between ``start`` and ``end`` with filler.
+
+    The kernel has to read a page before it can change a part of it. Without this step, a repair or an append
+    that begins or ends in an unreadable page would therefore fail forever. Writing the whole page needs no
+    read, and makes the device replace the bad sector.
+
+    Other files are left alone. In the journal (WAL), stored filler could later pass for a torn write.
+    """
+    if path.endswith(".seg"):
+        for page in range(start - start % PAGE_BYTES, end, PAGE_BYTES):
+            if _try_read(read, page, PAGE_BYTES) is None:
+                write(page, _FILLER)
+
+
+def _try_read(read: ReadAt, position: int, size: int) -> bytes | None:
+    try:
+        return read(position, size)
+    except OSError as error:
+        if is_unreadable(error):
+            return None
+        raise
