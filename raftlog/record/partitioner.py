@@ -3,7 +3,9 @@ which client produces them.
 
 A record with a key goes to ``toPositive(murmur2(key)) % partitions``. Records without a key stick to one
 partition until its batch is full, and then move to another (KIP-480). This fills batches and still spreads
-the load. librdkafka's default rule, ``crc32(key) % partitions``, is available for topics that it also writes.
+the load. They avoid partitions whose leader does not respond (KIP-794).
+
+librdkafka's default rule, ``crc32(key) % partitions``, is available for topics that it also writes.
 """
 
 from __future__ import annotations
@@ -47,16 +49,17 @@ class DefaultPartitioner:
         random: chooses partitions for records without a key.
         name: the rule for records with a key.
 
-    Thread-safe, because every step is one atomic operation on a dict or an attribute.
+    Thread-safe, because every step is one atomic operation on a dict, a set or an attribute.
     """
 
-    __slots__ = ("_hashes", "_random", "_sticky_partition", "uses_crc32")
+    __slots__ = ("_avoided", "_hashes", "_random", "_sticky_partition", "uses_crc32")
 
     def __init__(self, random: random_module.Random, name: PartitionerName = "murmur2_random") -> None:
         self._random = random
         self.uses_crc32: Final = name == "consistent_random"
         self._hashes: dict[bytes, int] = {}
         self._sticky_partition = -1
+        self._avoided: set[int] = set()
 
     def partition(self, key: bytes | None, n_partitions: int) -> int:
         """Return the partition for a key, from 0 to ``n_partitions - 1``. The hashes of keys are cached."""
@@ -64,6 +67,9 @@ class DefaultPartitioner:
             sticky = self._sticky_partition
             if not 0 <= sticky < n_partitions:
                 sticky = self._sticky_partition = self._random.randrange(n_partitions)
+            if sticky in self._avoided and len(self._avoided) < n_partitions:
+                others = [each for each in range(n_partitions) if each not in self._avoided]
+                sticky = self._sticky_partition = self._random.choice(others or [sticky])
             return sticky
         positive = self._hashes.get(key)
         if positive is None:
@@ -77,6 +83,14 @@ class DefaultPartitioner:
         if partition == self._sticky_partition and n_partitions > 1:
             step = 1 + self._random.randrange(n_partitions - 1)
             self._sticky_partition = (partition + step) % n_partitions
+
+    def avoid(self, partition: int) -> None:
+        """Keep records without a key away from this partition, unless all partitions are avoided."""
+        self._avoided.add(partition)
+
+    def stop_avoiding(self, partition: int) -> None:
+        """Undo :meth:`avoid`."""
+        self._avoided.discard(partition)
 
     def _hash_and_cache(self, key: bytes) -> int:
         if len(self._hashes) >= _CACHE_KEYS_MAX:

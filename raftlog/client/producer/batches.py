@@ -60,6 +60,7 @@ class ProducerBatch(Completion):
         "sequence",
         "unsealed",
         "waited",
+        "wall_ms",
     )
 
     def __init__(self, queue: PartitionQueue, loop: asyncio.AbstractEventLoop) -> None:
@@ -93,6 +94,8 @@ class ProducerBatch(Completion):
         self.attempt = 0
         """The number of the current send attempt. A response to an earlier attempt is stale."""
         self.sent_at = 0.0
+        self.wall_ms = 0
+        """The wall-clock time from which the sender measures whether it is still safe to send the batch."""
         self.in_doubt = False
         """True if the batch may have been written: it was sent, and no response has ruled that out."""
         self.in_doubt_before_attempt = False

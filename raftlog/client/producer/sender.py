@@ -205,7 +205,9 @@ class Sender:
         if self.stopped:
             return  # begin_turn has already rejected any late records
         now = self._loop.time()
+        wall_ms = self._cluster.runtime.wall_ms() if self._transactional else 0
         for batch in arrived:
+            batch.wall_ms = wall_ms
             batch.deadline = now + self._delivery_timeout_s
             if self._linger_s > 0:
                 since = self._last_pass_at if was_scheduled_by_linger and batch.waited else now
@@ -244,6 +246,10 @@ class Sender:
         for queue in list(self._active):
             self._expire(queue, now)
             waited = now - queue.window.in_flight[0].sent_at if queue.window.in_flight else 0.0
+            if waited >= OVERDUE_RESPONSE_S:
+                queue.partitioner.avoid(queue.view.index)
+            elif not queue.waiting:
+                queue.partitioner.stop_avoiding(queue.view.index)
             if waited >= self._request_timeout_s:
                 assert queue.connection is not None, "batches in flight have a connection"
                 log.info("%s: no response for %.1f s, closing the connection", queue.view, waited)
@@ -331,6 +337,11 @@ class Sender:
                     self.accumulator.put_back(queue, [batch])
                 window.abandon_in_flight()
                 continue
+            if (batch.sequence if resend else window.next_sequence) == 0 and self._is_too_late(batch):
+                if resend:
+                    window.give_up(batch)
+                self._fail(batch, _too_late(batch))
+                continue
             if resend:
                 window.resend()
             else:
@@ -339,6 +350,18 @@ class Sender:
             queue.connection = connection
             batch.sent_at = now
             self._outbox.add(connection, queue.target or self._target(queue), batch)
+
+    def _is_too_late(self, batch: ProducerBatch) -> bool:
+        """Return whether a batch with sequence number 0 is too old to be sent safely.
+
+        A partition accepts such a batch from a producer that it has forgotten. It would then store the batch
+        for a second time, or reopen a transaction that has timed out. The delivery timeout does not prevent
+        that, because the monotonic clock stops while a machine is suspended.
+        """
+        now_ms = self._cluster.runtime.wall_ms()
+        if not (self._transactional or batch.in_doubt):
+            batch.wall_ms = now_ms  # No earlier attempt can have written the batch.
+        return now_ms - batch.wall_ms > 1000 * min(self._delivery_timeout_s, IDLE_S)
 
     def _target(self, queue: PartitionQueue) -> ProducePartition:
         before = None if self._identities is None else self._identities.before
@@ -458,15 +481,18 @@ class Sender:
 
     def _resume(self, queue: PartitionQueue) -> None:
         queue.waiting = False
+        queue.partitioner.stop_avoiding(queue.view.index)
         self._advance(queue)
         self._outbox.flush()
 
     def _seek(self, queue: PartitionQueue) -> None:
         queue.waiting = True
+        queue.partitioner.avoid(queue.view.index)
         self._cluster.seek_leader(queue.view).add_done_callback(partial(self._leader_found, queue))
 
     def _leader_found(self, queue: PartitionQueue, future: asyncio.Future[RpcConnection]) -> None:
         queue.waiting = False
+        queue.partitioner.stop_avoiding(queue.view.index)
         error = future.exception()
         if self.stopped:
             return
@@ -654,3 +680,11 @@ class Sender:
             queue.window.give_up(batch)
         for batch in [*sent, *self.accumulator.remove_all(queue)]:
             self._fail(batch, error)
+
+
+def _too_late(batch: ProducerBatch) -> DeliveryTimeout:
+    return DeliveryTimeout(
+        f"{batch.queue.view}: the batch is too old to be sent safely, because the partition may have "
+        "forgotten this producer; this machine was suspended or cut off, or its clock has jumped",
+        indeterminate=batch.in_doubt,
+    )

@@ -229,8 +229,8 @@ class TransactionManager:
         return failure
 
     def raise_failure(self) -> None:
-        """If the transaction cannot commit, raise the reason."""
-        if self.state in (State.FAILED, State.DEAD):
+        """If the transaction cannot commit, raise the reason. A failed renewal concerns no transaction."""
+        if self.state is State.DEAD or (self.state is State.FAILED and not self._has_unused_abort_failed):
             raise self._refusal()
 
     def begin(self) -> bool:
