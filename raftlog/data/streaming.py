@@ -46,7 +46,7 @@ from raftlog.data.stream_logs import prepare_batch, streams_in_batch
 from raftlog.data.stream_runs import mark_as_batch
 from raftlog.data.unfit import write_dead_letters
 from raftlog.data.value_types import SchemaResolver, make_schema_resolver
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, OffsetOutOfRange, UnknownTopic
 
 if TYPE_CHECKING:
     from raftlog.api.extension import Log
@@ -106,6 +106,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
     def _find_positions(self) -> None:
         spans = find_spans(self._log, self._topics, self._start, "latest", self._group, self._isolation)
         self._positions: dict[Any, int] = offsets_of_spans(spans).starts
+        self._topic_ids = offsets_of_spans(spans).topic_ids
         self._followed = read_group_tables(self._log, self._group, list(self._positions))
         self._tombstones = GroupTombstoneCheck(self._log, self._group, self._positions)
         self._ends = {each.name: each.end for each in spans} if self._until == "end" else None
@@ -178,6 +179,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             return
         self._positions = positions = batch.close()
         self._followed = followed = read_group_tables(self._log, self._group, list(positions))
+        self._check_topics()
         self._tombstones.has_tables = any(each.tables for each in followed.values())
         self._tombstones.after_read()
         if {name: each.offset for name, each in followed.items()} != positions:
@@ -190,6 +192,17 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             commit_offsets(self._log, self._group, self._tombstones.with_notes(moved, batch.offsets))
         if self._gate is not None:
             self._gate.note_committed()
+
+    def _check_topics(self) -> None:
+        """Raise UnknownTopic if a topic was replaced. The stream's positions would skip or repeat records."""
+        cluster, call = self._runtime.cluster, self._runtime.io.call
+        for name, topic_id in self._topic_ids.items():
+            if call(cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).topic_id != topic_id:
+                raise UnknownTopic(
+                    f"topic {name!r} was deleted and created again, or restored, while the stream was open",
+                    topic=name,
+                    hint="start the program again, so that it continues at its group's offsets",
+                )
 
     # -- the next batch --------------------------------------------------------------------------------------
 
@@ -276,9 +289,14 @@ class DatasetStream(Iterator[ray.data.Dataset]):
 
         Records after a gap go into a later batch.
         """
-        parts = find_spans(
-            self._log, self._topics, "earliest", "latest", self._group, self._isolation, self._positions
-        )
+        try:
+            parts = find_spans(
+                self._log, self._topics, "earliest", "latest", self._group, self._isolation, self._positions
+            )
+        except OffsetOutOfRange:
+            self._check_topics()
+            raise
+        self._check_topics()
         spans = list({each.name: each for each in reversed(parts)}.values())[::-1]
         if self._ends is None:
             return spans
