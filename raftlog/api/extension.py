@@ -26,6 +26,7 @@ from raftlog.client.cluster.cluster_client import (
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC
 from raftlog.client.cluster.io_thread import io_thread
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.cluster.outages import ENDLESS_DELIVERY, inherits_deadline, is_outage, no_deadline
 from raftlog.client.cluster.process_client import ProcessClient
 from raftlog.client.cluster.producer_id_pool import Identity
 from raftlog.client.cluster.retry import Backoff, retry
@@ -87,6 +88,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "client_of", "cluster_of", "connect", "io_thread", "Bootstrap", "ClusterClient", "ProcessClient",
     "RpcConnection", "PartitionView", "TopicView", "partition_of", "Backoff", "retry", "ignore_exception",
     "LOOKUP_TIMEOUT_S", "UNKNOWN_TOPIC_GRACE_S",
+    "ENDLESS_DELIVERY", "inherits_deadline", "is_outage", "no_deadline",
     # offsets and groups
     "OffsetFinder", "PartitionName", "to_topic_partition", "to_ms", "GroupOffset", "GROUPS_TOPIC",
     "OFFSET_EARLIEST",

@@ -27,6 +27,7 @@ from raftlog.cli.lines import (
     split_lines,
 )
 from raftlog.cli.progress import Progress
+from raftlog.cli.sent_lines import SentLines
 from raftlog.cli.session import ClusterOption, connected, explain, say
 from raftlog.cli.time_column import TimeColumn
 from raftlog.cli.topics import TopicArgument
@@ -164,7 +165,12 @@ def produce(
     command, with an error that gives the line number and the number of records written before it. If stdin is
     a file, the partition numbers in --json records and the order of day and month in dates are checked before
     anything is written.
+
+    While the brokers are unreachable, the command waits, and stops reading once its buffer is full. If the
+    brokers reject a record, the command stops with an error that says which lines were written.
     """
+    from raftlog.client.cluster.outages import ENDLESS_DELIVERY  # The client is slow to import.
+
     if key is not None and key_separator is not None:
         raise typer.BadParameter("--key and --key-separator are mutually exclusive")
     if key_separator == "":
@@ -216,7 +222,7 @@ def produce(
     with (
         connected(ctx, cluster, explain=False) as log,
         Progress(say, lambda: explain(log)) as progress,
-        log.producer(compression=compression) as producer,
+        log.producer(compression=compression, **ENDLESS_DELIVERY) as producer,
         warn_if_interrupted(lambda: _describe_interruption(producer, count, was_sending)),
     ):
         # Check the partition numbers in advance only if stdin is a file, because that requires reading the
@@ -239,8 +245,11 @@ def produce(
             lines = json_records(source := read_lines())
         else:
             lines = warn_if_json_input(split_lines(source := read_lines(), separator), key, say)
+        sent, has_failures = SentLines(), producer._core.sender.failed.has_unreported
         try:
             for line in lines:
+                if has_failures():  # A pipe may never end, so report the failure now.
+                    producer.flush()
                 to = line.partition if partition is None and not by_key else partition
                 progress.is_sending = True
                 progress.latest = producer.send(
@@ -252,6 +261,7 @@ def produce(
                     timestamp_ms=line.timestamp_ms,
                 )
                 count += 1
+                sent.add(source.number, progress.latest)
                 progress.is_sending = False
                 empty += line.value == b""
                 if names_partitions and line.key and to is not None and len(placed_keys) < _KEYS_CHECKED:
@@ -268,13 +278,20 @@ def produce(
             raise
         except DeliveryFailed as error:
             written = count - int(error.details.get("count", 0))
-            raise DeliveryFailed(error.message, hint=f"{written} of {count} records were written") from error
-        except (InvalidRecord, RecordTooLarge, UnknownPartition) as error:
+            hint = f"{written} of {count} records were written; {sent.describe_failures()}"
+            raise DeliveryFailed(error.message, hint=hint) from error
+        except RaftlogError as error:
+            is_bad_line = isinstance(error, InvalidRecord | RecordTooLarge | UnknownPartition)
+            if not (is_bad_line or (count and progress.is_sending)):
+                raise
             # ``send`` has ended, so clear ``is_sending`` now. Flushing the producer afterwards may block too.
             progress.is_sending = False
             if names_partitions and isinstance(error, UnknownPartition):
                 error = UnknownPartition(error.message, hint=_too_few_partitions_hint(topic, "N"))
-            raise _line_error(error, source.number, _flush_and_count_acknowledged(producer, count)) from error
+            written = _flush_and_count_acknowledged(producer, count)
+            failures = f"; {sent.describe_failures()}" if written < count else ""
+            kind = BadLine if is_bad_line else type(error)
+            raise _line_error(kind, error, source.number, written, failures) from error
         finally:
             progress.is_sending = False
     if not quiet:
@@ -345,13 +362,15 @@ def _describe_interruption(producer: Producer, count: int, was_sending: bool) ->
     return f"{text}; the rest of the input was not sent"
 
 
-def _line_error(error: RaftlogError, number: int, written: int) -> RaftlogError:
+def _line_error(
+    kind: type[RaftlogError], error: RaftlogError, number: int, written: int, failures: str
+) -> RaftlogError:
     """Return the error for a rejected input line, with a hint that says how many records were written before
     it.
     """
     message = error.message if isinstance(error, BadLine) else f"line {number}: {error.message}"
-    before = f"{written} record{' was' if written == 1 else 's were'} written before it"
-    return BadLine(message, hint=f"{error.hint}; {before}" if error.hint else before)
+    before = f"{written} record{' was' if written == 1 else 's were'} written before it{failures}"
+    return kind(message, hint=f"{error.hint}; {before}" if error.hint else before)
 
 
 def _flush_and_count_acknowledged(producer: Producer, count: int) -> int:

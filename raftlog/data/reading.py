@@ -25,7 +25,9 @@ from raftlog.api.extension import (
     PartitionView,
     client_of,
     end_of,
+    inherits_deadline,
     is_hidden,
+    no_deadline,
     retry,
     unreadable,
 )
@@ -56,8 +58,8 @@ TABLE_BYTES: Final = 4 * 1024 * 1024
 WAIT_MS: Final = 500
 ERROR_DELAY_S: Final = 0.25
 READ_TIMEOUT_S: Final = 60.0
-"""How long a read task waits for a fetch to return records. The records are known to exist, because they did
-when the Dataset was created.
+"""How long a fetch waits for records, which existed when the Dataset was created. A read task then logs a
+warning, and keeps waiting.
 """
 SMALL_BATCH: Final = 1_000
 """If the record batches that make up an Arrow table have fewer records than this on average, they are merged
@@ -81,6 +83,7 @@ class Fetched(NamedTuple):
     """The broker's response, or None if the frames come from the archive."""
 
 
+@inherits_deadline
 async def fetch(
     cluster: ClusterClient, view: PartitionView, offset: int, last_term: int, isolation: int, bytes_max: int
 ) -> Fetched:
@@ -230,7 +233,8 @@ def read_span(log: Log | None, span: Span, columns: Sequence[str], isolation: st
     # Drivers of older releases send spans without ``snapshot_end``.
     if log is not None and missing and getattr(span, "snapshot_end", 0):
         runtime = client_of(log)
-        runtime.io.call(_check_not_overtaken(runtime.cluster, span))
+        with no_deadline():
+            runtime.io.call(_check_not_overtaken(runtime.cluster, span))
 
 
 async def _check_not_overtaken(cluster: ClusterClient, span: Span) -> None:
@@ -342,14 +346,18 @@ def _fetch_batches(log: Log, span: Span, isolation: str) -> Iterator[pa.RecordBa
     """Yield the records of an offset range (span) in order, fetching them from the brokers."""
     runtime = client_of(log)
     cluster, loop = runtime.cluster, runtime.io.loop
-    view = runtime.io.call(_partition_of(cluster, span))
-    level = ISOLATIONS[isolation]
+    with no_deadline():
+        view = runtime.io.call(_partition_of(cluster, span))
+
+    async def fetch_next(offset: int, term: int, bytes_max: int) -> Fetched:
+        with no_deadline():
+            return await fetch(cluster, view, offset, term, ISOLATIONS[isolation], bytes_max)
 
     def start_fetch(offset: int, term: int) -> asyncio.Future[Fetched]:
         left = round((span.end - offset) * span.log_bytes * 1.1)
         wanted = min(max(left, FETCH_BYTES_MIN), FETCH_BYTES)
         return asyncio.run_coroutine_threadsafe(  # type: ignore[return-value]
-            fetch(cluster, view, offset, term, level, wanted), loop
+            fetch_next(offset, term, wanted), loop
         )
 
     pending = start_fetch(span.start, UNKNOWN_TERM)

@@ -41,10 +41,12 @@ from ray.data.block import BlockAccessor
 from ray.data.datasource import Datasink
 
 from raftlog.api.extension import (
+    ENDLESS_DELIVERY,
     LOOKUP_TIMEOUT_S,
     client_of,
     connect,
     identity_of,
+    no_deadline,
     send_encoded,
     send_offsets,
     to_topic_partition,
@@ -95,6 +97,7 @@ BLOCKS_AHEAD: Final = 3
 """The number of blocks that are prefetched from other nodes while a block is being sent."""
 
 
+@no_deadline()
 def write_topic(
     ds: ray.data.Dataset,
     topic: str,
@@ -229,35 +232,52 @@ def _send_all(
 ) -> None:
     with (
         own_transactional_id() if commit is None else nullcontext(transactional_id(commit[0])) as name,
-        log.producer(transactional_id=name, transaction_timeout_ms=transaction_timeout_ms) as producer,
+        log.producer(
+            transactional_id=name, transaction_timeout_ms=transaction_timeout_ms, **ENDLESS_DELIVERY
+        ) as producer,
     ):
-        if commit is not None:
-            check_group_position(log, *commit)
-        txn = producer.transaction()
+        send = partial(_send_in_transaction, log, producer, layout.topic, blocks, commit)
         try:
-            with txn:
-                identity = identity_of(producer)
-                for block in _fetched(blocks):
-                    _send_block(producer, layout.topic, block)
-                if commit is not None:
-                    tombstones = next((each.tombstones for each in open_batches(*commit)), None)
-                    send_offsets(log, producer, *commit, tombstones)
-        except CommitInDoubt:
-            # Retrying is safe: the coordinator gives a repeated commit the same result as the first.
-            txn.commit()
+            identity = send()
         except TransactionAborted as aborted:
-            # Raise the cause instead, because retrying the transaction would not help.
-            if isinstance(aborted.__cause__, GroupNotEmpty):
-                raise aborted.__cause__ from None
-            raise
+            # An outage can outlast the transaction's timeout. If the second attempt fails too, the cause is
+            # more likely that the timeout is too short for the data.
+            logger.warning(
+                "writing to %r again, because the transaction was aborted: %s", layout.topic, aborted
+            )
+            identity = send()
         _wait_for_markers(log, layout.topic, identity)
+
+
+def _send_in_transaction(
+    log: Log, producer: Producer, topic: str, blocks: list[Any], commit: tuple[str, Offsets] | None
+) -> Identity:
+    if commit is not None:
+        check_group_position(log, *commit)
+    txn = producer.transaction()
+    try:
+        with txn:
+            identity = identity_of(producer)
+            for block in _fetched(blocks):
+                _send_block(producer, topic, block)
+            if commit is not None:
+                tombstones = next((each.tombstones for each in open_batches(*commit)), None)
+                send_offsets(log, producer, *commit, tombstones)
+    except CommitInDoubt:
+        # Retrying is safe: the coordinator gives a repeated commit the same result as the first.
+        txn.commit()
+    except TransactionAborted as aborted:
+        # Raise the cause instead, because retrying the transaction would not help.
+        if isinstance(aborted.__cause__, GroupNotEmpty):
+            raise aborted.__cause__ from None
+        raise
+    return identity
 
 
 def _fetched(blocks: list[Any]) -> Iterator[pa.Table]:
     for number, ref in enumerate(blocks):
         ray.wait(blocks[number : number + BLOCKS_AHEAD], timeout=0)  # Start prefetching the next blocks.
         yield ray.get(ref)
-        blocks[number] = None  # Drop the reference, so that Ray can free the block.
 
 
 def _send_block(producer: Producer, topic: str, block: pa.Table) -> None:
@@ -364,7 +384,7 @@ class TopicDatasink(Datasink[int]):
     def write(self, blocks: Iterable[Any], ctx: Any) -> int:
         """Write the blocks of one task, and return the number of records written."""
         written = 0
-        with connect.log_of(self._bootstrap).producer() as producer:
+        with connect.log_of(self._bootstrap).producer(**ENDLESS_DELIVERY) as producer:
             for block in blocks:
                 accessor = BlockAccessor.for_block(block)
                 if not accessor.num_rows():

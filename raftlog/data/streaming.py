@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import ray.data
 
-from raftlog.api.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, connect
+from raftlog.api.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, connect, is_outage, no_deadline
 from raftlog.client.work.gate import is_deployed
 from raftlog.data.archive_spans import attach_archived_volumes
 from raftlog.data.group_tables import GroupProgress, OpenBatch, nearest_table_ahead, read_group_tables
@@ -46,7 +46,7 @@ from raftlog.data.stream_logs import prepare_batch, streams_in_batch
 from raftlog.data.stream_runs import mark_as_batch
 from raftlog.data.unfit import write_dead_letters
 from raftlog.data.value_types import SchemaResolver, make_schema_resolver
-from raftlog.errors import ConfigError, OffsetOutOfRange, UnknownTopic
+from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError, UnknownTopic
 
 if TYPE_CHECKING:
     from raftlog.api.extension import Log
@@ -101,7 +101,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         self._start = start
         self._until = until
         self._gate = StreamGate(group, topics, self.stop) if is_deployed() else None
-        self._find_positions()
+        with no_deadline(self._stopped.is_set):
+            self._find_positions()
 
     def _find_positions(self) -> None:
         spans = find_spans(self._log, self._topics, self._start, "latest", self._group, self._isolation)
@@ -117,7 +118,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
     def stop(self) -> None:
         """Stop the stream, and interrupt any wait for the next batch. The current batch is not affected.
 
-        This method may be called from any thread.
+        This method may be called from any thread. During an outage, the stream may take 30 s to stop.
         """
         self._stopped.set()
         self._active_readers.discard(self)
@@ -126,6 +127,10 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             waiting.cancel()
 
     def __next__(self) -> ray.data.Dataset:
+        with no_deadline(self._stopped.is_set):
+            return self._next_past_gate()
+
+    def _next_past_gate(self) -> ray.data.Dataset:
         if self._gate is None:
             return self._next_batch()
         try:
@@ -140,7 +145,12 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         streams_in_batch.discard(self)
         self._active_readers.add(self)
         self._commit_previous()
-        unread = self._wait_for_batch()
+        try:
+            unread = self._wait_for_batch()
+        except RaftlogError as error:
+            if not (self._stopped.is_set() and is_outage(error)):
+                raise
+            unread = None
         if unread is None:
             self._active_readers.discard(self)
             raise StopIteration

@@ -6,12 +6,9 @@ served as evidence that the function works, and later calls would have seen its 
 
 from __future__ import annotations
 
-import math
-from functools import partial
 from typing import Final
 
-from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.cluster.retry import retry
+from raftlog.client.cluster.outages import no_deadline
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.core import ProducerCore
@@ -71,8 +68,7 @@ def is_unrelated_to_record(error: RaftlogError) -> bool:
 class OutputCheck:
     """Checks outputs against what the worker's producer knows about their topics."""
 
-    def __init__(self, cluster: ClusterClient, sink: str | None) -> None:
-        self._cluster = cluster
+    def __init__(self, sink: str | None) -> None:
         self._sink = sink
         self._producer: ProducerCore
         self._sink_route: Route | None = None
@@ -143,8 +139,8 @@ class OutputCheck:
             except UncheckedOutputs as unchecked:
                 topic = unchecked.topic
             try:
-                load = partial(self._producer.load_topic, topic, LOOKUP_TIMEOUT_S)
-                await retry(load, random=self._cluster.runtime.random, deadline=math.inf)
+                with no_deadline():
+                    await self._producer.load_topic(topic, LOOKUP_TIMEOUT_S)
             except RaftlogError as error:
                 if is_unrelated_to_record(error) or (isinstance(error, UnknownTopic) and topic == self._sink):
                     raise

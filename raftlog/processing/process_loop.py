@@ -101,7 +101,7 @@ class ProcessLoop:
         self._cluster = cluster
         self._work = work
         self._config = work.config
-        self._check = OutputCheck(cluster, work.sink)
+        self._check = OutputCheck(work.sink)
         self._calls = Calls(work, caller, self._check, self.stats, cluster.runtime.random)
         self._report = self._calls.report
         self._source = make_source(cluster, work, self._calls)

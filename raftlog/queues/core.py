@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final
 
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.cluster.retry import is_retriable, retry
+from raftlog.client.cluster.outages import inherits_deadline, no_deadline
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import KIB, ProducerConfig, QueueConfig
 from raftlog.queues.context import QueueContext
@@ -84,9 +83,10 @@ class QueueCore:
             UnknownTopic, InvalidTopic, NeedsUpgrade, Closed.
         """
         self.context.has_group = True
-        random = self._cluster.runtime.random
-        return await retry(self._start_worker, random=random, deadline=math.inf, retriable=self._is_outage)
+        with no_deadline():
+            return await self._start_worker()
 
+    @inherits_deadline
     async def _start_worker(self) -> Worker:
         await self.context.open()
         # The threads of a process start at the same time, and only one of them should store the settings.
@@ -119,16 +119,6 @@ class QueueCore:
                     self._worker_wait_timeouts.discard(waiting)
                 return None if self.is_stopped else worker
         return None
-
-    def _is_outage(self, error: BaseException) -> bool:
-        if is_retriable(error):
-            log.warning(
-                "queue %s of topic %s is waiting for the brokers: %s",
-                self.context.config.group,
-                self.context.topic,
-                error,
-            )
-        return is_retriable(error)
 
     def stop(self) -> None:
         """Stop starting new tasks. Thread-safe, and safe to call from a signal handler."""

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.queues import LIFE_CACHE_S
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
+from raftlog.client.cluster.outages import inherits_deadline, no_deadline
 from raftlog.client.cluster.retry import retry
 from raftlog.client.consumer.offsets import check_timeout
 from raftlog.client.producer.transaction_manager import TaskOwner
@@ -198,6 +199,7 @@ class TaskLookup:
 
     # -- single tasks ----------------------------------------------------------------------------------------
 
+    @inherits_deadline
     async def find(self, task_id: str) -> TaskId:
         """Resolve a task id, generated or caller-supplied, to the task's partition and offset.
 
@@ -270,7 +272,8 @@ class TaskLookup:
         deadline = math.inf if seconds is None else _now() + seconds
         try:
             async with asyncio.timeout(None if seconds is None else max(seconds, MIN_LOOKUP_TIMEOUT_S)):
-                return (await self._wait_for_outcome(await self.find(task_id), deadline)).get()
+                with no_deadline():  # The line above has the only limit.
+                    return (await self._wait_for_outcome(await self.find(task_id), deadline)).get()
         except TimeoutError as error:
             if isinstance(error, RaftlogError):
                 raise
@@ -278,6 +281,7 @@ class TaskLookup:
                 f"task {task_id!r} has not ended within {timeout} s", indeterminate=False
             ) from None
 
+    @inherits_deadline  # The tasks that read results and states serve many callers, and so do time out.
     async def _wait_for_outcome(self, task: TaskId, deadline: float) -> Result:
         while True:
             queue, trusted_until = self._queues.get(task.partition, (None, -math.inf))

@@ -320,6 +320,7 @@ class _Reader:
                 ]:
                     del self._waiters_by_key[key]
         except RaftlogError as error:
+            self._earliest_read_ms = None  # The seek may have failed, so the next caller has to repeat it.
             waiting, self._waiters_by_key = self._waiters_by_key, {}
             for futures in waiting.values():
                 for each in futures:

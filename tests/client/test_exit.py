@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import sys
 from pathlib import Path
 
 import pytest
@@ -49,6 +50,27 @@ logging.getLogger("app").addHandler(logging.handlers.MemoryHandler(100, target=T
 logging.getLogger("app").error("the last words")
 atexit.unregister(last)
 """
+
+
+SLOW_TEARDOWN = """
+import ctypes, resource
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+libc = ctypes.CDLL(None)
+libc.__cxa_atexit(libc.sleep, ctypes.c_void_p(6), None)  # Native destructors run after Python has ended.
+atexit.unregister(last)
+with log.producer() as producer:
+    producer.send("logs", b"1")
+del log, producer
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs glibc")
+def test_no_timer_fires_while_native_libraries_unload(tmp_path: Path) -> None:
+    with LocalCluster(brokers=1) as cluster:
+        cluster.log.create_topic("logs")
+        (tmp_path / "log").write_bytes(pickle.dumps(cluster.log))
+        assert run_python(EARLY + SLOW_TEARDOWN, str(tmp_path / "log")).returncode == 0
 
 
 @pytest.mark.slow_cases("left open")

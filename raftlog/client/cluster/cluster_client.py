@@ -26,6 +26,7 @@ from raftlog.client.cluster.dependents import Dependents
 from raftlog.client.cluster.full_disk import FullDiskTracker
 from raftlog.client.cluster.leaderless import LeaderlessDiagnosis
 from raftlog.client.cluster.metadata_cache import NO_LEADER, MetadataCache, PartitionView, TopicView
+from raftlog.client.cluster.outages import background_context, inherits_deadline
 from raftlog.client.cluster.producer_id_pool import ProducerIdPool
 from raftlog.client.cluster.retry import BACKOFF, is_retriable, retry
 from raftlog.client.cluster.suggestions import Suggestions
@@ -179,6 +180,7 @@ class ClusterClient:
 
     # -- metadata --------------------------------------------------------------------------------------------
 
+    @inherits_deadline
     async def topic(self, name: str, *, timeout: float) -> TopicView:
         """Return a topic from the cache, or look it up at the brokers.
 
@@ -282,6 +284,7 @@ class ClusterClient:
         view = await self.topic(topic, timeout=timeout)
         return partition_of(view, index)
 
+    @inherits_deadline
     async def metadata(self, topics: list[str] | None = None, *, timeout: float) -> MetadataResponse:
         """Request metadata from any broker.
 
@@ -478,6 +481,7 @@ class ClusterClient:
             self.full_disk.note(error)
             raise
 
+    @inherits_deadline
     async def call_any(self, request: Request[R], *, timeout: float) -> R:
         """Send a request to any broker, and retry for up to ``timeout`` seconds.
 
@@ -510,6 +514,7 @@ class ClusterClient:
 
         return open_bucket(url, exists=True)
 
+    @inherits_deadline
     async def call_leader(
         self,
         view: PartitionView,
@@ -722,7 +727,7 @@ class ClusterClient:
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine in the background, until this client is closed."""
-        task = asyncio.get_running_loop().create_task(work)
+        task = asyncio.get_running_loop().create_task(work, context=background_context())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import _thread
 import asyncio
+import atexit
 import concurrent.futures.thread  # noqa: F401  at the end of the process it cannot be imported any more
 import contextlib
 import logging
@@ -17,6 +18,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, TypeVar
 
+from raftlog.client.cluster import ending
 from raftlog.client.cluster.inbox import acquire_within
 from raftlog.errors import Closed, ConfigError, RaftlogError
 
@@ -118,6 +120,18 @@ class IoThread:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
+
+    def freeze(self) -> None:
+        """Block the thread forever, without closing anything that other threads may still be using."""
+        is_frozen = threading.Event()
+
+        def block() -> None:
+            is_frozen.set()
+            threading.Event().wait()
+
+        if self._thread.is_alive():
+            self.call_soon(block)
+            is_frozen.wait(_JOIN_S)
 
     def stop(self) -> None:
         """End the loop and its thread."""
@@ -257,6 +271,23 @@ def _new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asy
     task = asyncio.Task(work, loop=loop, **options)
     task.add_done_callback(_forget_task)
     return task
+
+
+class _FreezeAfterExitFunctions:
+    """Freezes the I/O thread between the last ``atexit`` function and the interpreter's teardown.
+
+    uvloop waits in C. If a timer or a socket woke it after the teardown, it would call into an interpreter
+    that no longer exists, and the process would crash with SIGSEGV. Our own ``atexit`` function cannot stop
+    the thread, because later ones may still send records. Python releases the arguments of these functions
+    once all of them have run, which calls ``__del__`` at the right moment.
+    """
+
+    def __del__(self) -> None:
+        if ending.has_begun and (thread := _threads.get(os.getpid())) is not None:
+            thread.freeze()
+
+
+atexit.register(lambda _: None, _FreezeAfterExitFunctions())
 
 
 def _after_fork_in_child() -> None:

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from raftlog.client.cluster.arguments import is_offset
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.cluster.outages import inherits_deadline
 from raftlog.client.cluster.retry import BACKOFF, is_retriable, retry
 from raftlog.errors import ConfigError, CorruptBatch, NotLeader, RaftlogError, UnknownReplica, from_wire
 from raftlog.net.connection import RpcConnection
@@ -76,6 +77,7 @@ class OffsetFinder:
         """Look up the offset for a time in one partition. See :meth:`find_each`."""
         return (await self.find_each([view], timestamp_ms))[0]
 
+    @inherits_deadline
     async def find_each(
         self,
         views: Sequence[PartitionView],
@@ -191,6 +193,7 @@ class OffsetFinder:
                 return offset
             offset = end
 
+    @inherits_deadline
     async def read_at(
         self, view: PartitionView, offset: int, bytes_max: int = _READ_BYTES
     ) -> tuple[memoryview, list[tuple[int, int, int]]]:

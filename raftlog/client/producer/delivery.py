@@ -194,6 +194,10 @@ class FailedBatches:
         self._count += 1
         self._batches.append((self._count, batch))
 
+    def has_unreported(self) -> bool:
+        """Return whether a batch has failed since the last report."""
+        return self._count > self._reported_count
+
     def unreported(self) -> tuple[list[Completion], int]:
         """Return the batches that no flush has reported, oldest first, and the value to pass to
         :meth:`mark_reported`.
@@ -348,6 +352,10 @@ class Delivery(msgspec.Struct, eq=False, gc=False):
             batch.put(partial(self._with_batch, act))
         else:
             act(batch)
+
+    def _is_acknowledged(self) -> bool:
+        """Return whether the record was written, without keeping ``flush`` from reporting a failure."""
+        return self._batch.done and self._batch.error is None
 
     def _placed(self) -> Completion:
         batch = self._batch

@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import Callable, Iterable
-from typing import Final
 
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.outages import is_outage, no_deadline
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.errors import RaftlogError
-
-log = logging.getLogger("raftlog.client")
-
-_RETRY_S: Final = 0.5
 
 
 async def look_up_topics(
@@ -27,14 +21,11 @@ async def look_up_topics(
     Raises:
         UnknownTopic, PermissionDenied, Closed.
     """
-    for name in topics:
-        while not is_stopped():
-            try:
-                await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
-            except RaftlogError as error:
-                if not error.retriable:
-                    raise
-                log.info("cannot look up topic %s yet, and will retry: %s", name, error)
-                await asyncio.sleep(_RETRY_S)
-            else:
-                break
+    try:
+        with no_deadline(is_stopped):
+            for name in topics:
+                if not is_stopped():
+                    await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
+    except RaftlogError as error:
+        if not is_outage(error):  # Otherwise the loop was stopped during an outage.
+            raise

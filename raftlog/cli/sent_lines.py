@@ -1,0 +1,53 @@
+"""Tracks which input lines of ``raftlog produce`` have been written."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from raftlog.errors import RaftlogError
+
+if TYPE_CHECKING:
+    from raftlog.client.producer.delivery import Delivery
+
+_PRUNE_EVERY: Final = 4096
+
+
+class SentLines:
+    """Remembers the deliveries of the lines that are not known to be written."""
+
+    def __init__(self) -> None:
+        self._pending: deque[tuple[int, Delivery]] = deque()
+        self._prune_at = _PRUNE_EVERY
+
+    def add(self, number: int, delivery: Delivery) -> None:
+        """Record the delivery of the record that ends on line ``number``."""
+        pending = self._pending
+        if number >= self._prune_at:
+            self._prune_at = number + _PRUNE_EVERY
+            while pending and pending[0][1]._is_acknowledged():
+                pending.popleft()
+        pending.append((number, delivery))
+
+    def describe_failures(self) -> str:
+        """Return which lines were written. All deliveries must have ended, and at least one has failed."""
+        ranges: dict[str, list[list[int]]] = {"not written": [], "perhaps written": []}
+        previous = ""
+        for number, delivery in self._pending:
+            error, outcome = delivery.exception(), ""
+            if error is not None:
+                is_certain = isinstance(error, RaftlogError) and not error.indeterminate
+                outcome = "not written" if is_certain else "perhaps written"
+                if outcome != previous:
+                    ranges[outcome].append([number, number])
+                ranges[outcome][-1][1] = number
+            previous = outcome
+        parts = [
+            f"lines {outcome}: "
+            + ", ".join(f"{first}-{last}" if last > first else f"{first}" for first, last in found)
+            for outcome, found in ranges.items()
+            if found
+        ]
+        return "; ".join(
+            [*parts, f"all other lines up to {self._pending[-1][0]} were written, and no later one"]
+        )
