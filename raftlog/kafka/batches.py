@@ -1,5 +1,8 @@
 """Extracts record batches from encoded log entries (frames) for Kafka clients, up to the size limit of a
 response.
+
+Batches without records, which offset gaps and compaction leave behind, are never sent. segmentio/kafka-go
+panics at two of them in a row, and returns to the start of the partition if a response has nothing else.
 """
 
 from __future__ import annotations
@@ -8,8 +11,8 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from raftlog.record.batch import BATCH_HEADER_BYTES, CONTROL, BatchHeader
-from raftlog.record.control import decode_marker
+from raftlog.record.batch import BATCH_HEADER_BYTES, CONTROL, BatchHeader, stamped
+from raftlog.record.control import CONTROL_BATCH_BYTES, Marker, decode_marker, encode_marker
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer
 
 _FRAME: Final = struct.Struct(">I8xB")
@@ -20,6 +23,10 @@ _OFFSET_AND_PRODUCER_ID: Final = struct.Struct(">q35xq")
 """The layout of the base offset and producer id fields in a batch header."""
 _ABOVE_ALL_OFFSETS: Final = 1 << 63
 """A sentinel that is greater than every offset."""
+_NO_OP_MARKER: Final = encode_marker(
+    Marker(producer_id=1 << 62, epoch=0, coordinator_epoch=0, commit=True), 0
+)
+"""A commit marker of a producer that does not exist."""
 
 
 def batches_in(frames: Iterable[Buffer]) -> Iterator[memoryview]:
@@ -47,12 +54,13 @@ class FetchedBatches:
     Attributes:
         bytes_left: the unused part of ``bytes_max``.
         has_room: whether another batch may fit.
-        next_offset: the offset after the last collected record.
+        next_offset: the offset after the last batch that was collected or skipped.
     """
 
     __slots__ = (
         "_aborted_transactions",
         "_at_least_one",
+        "_leader_epoch",
         "_markers",
         "bytes_left",
         "found",
@@ -66,6 +74,7 @@ class FetchedBatches:
         self.has_room = at_least_one or bytes_max >= BATCH_HEADER_BYTES
         self.next_offset = offset
         self._at_least_one = at_least_one
+        self._leader_epoch = -1
         self._aborted_transactions: set[tuple[int, int]] = set()
         self._markers: list[memoryview] = []
 
@@ -77,27 +86,41 @@ class FetchedBatches:
                 :meth:`raftlog.state.partition.PartitionState.aborted_in`.
 
         Returns:
-            Whether any batch was added.
+            Whether ``next_offset`` has advanced.
         """
-        found, left, before = self.found, self.bytes_left, len(self.found)
+        found, left, last = self.found, self.bytes_left, None
         for batch in batches_in(frames):
+            if len(batch) == BATCH_HEADER_BYTES:
+                last = batch
+                continue
             if len(batch) > left and (found or not self._at_least_one):
                 self.has_room = False
                 break
-            found.append(batch)
+            found.append(last := batch)
             left -= len(batch)
             if batch[_ATTRIBUTES_AT] & CONTROL:
                 self._markers.append(batch)
         else:
             self.has_room = left >= BATCH_HEADER_BYTES
-        if len(found) == before:
+        if last is None:
             return False
         self.bytes_left = left
-        end = self.next_offset = BatchHeader.parse(found[-1]).next_offset
+        header = BatchHeader.parse(last)
+        end = self.next_offset = header.next_offset
+        self._leader_epoch = header.leader_epoch
         self._aborted_transactions.update(
             (producer_id, first) for producer_id, first, _ in aborted if first < end
         )
         return True
+
+    def mark_end(self) -> None:
+        """Add a marker at the last offset, if only empty batches were left before the partition's end.
+
+        Without one, the client's position would never reach the end offset, which many programs wait for.
+        """
+        if not self.found and (self._at_least_one or self.bytes_left >= CONTROL_BATCH_BYTES):
+            self.found.append(stamped(_NO_OP_MARKER, self.next_offset - 1, self._leader_epoch))
+            self.bytes_left -= CONTROL_BATCH_BYTES
 
     def aborted(self) -> list[tuple[int, int]]:
         """Return (producer id, first offset) for each aborted transaction whose records the consumer must

@@ -55,7 +55,7 @@ def _maven(folder: Path, **properties: str) -> list[str]:
 BUILD: dict[str, tuple[str, Callable[..., list[str]]]] = {
     "kafkajs": ("npm", _npm),
     "platformatic": ("npm", _npm),
-    "franz_go": ("go", _go),
+    **dict.fromkeys(("franz_go", "kafka_go", "sarama"), ("go", _go)),
     **dict.fromkeys(
         ("java", "java_versions", "kafka_programs", "flink", "flink_event_time", "spark", "debezium"),
         ("mvn", _maven),

@@ -1,5 +1,5 @@
-"""Tests unmodified clients in other languages: KafkaJS, @platformatic/kafka, franz-go and Apache's Java
-client.
+"""Tests unmodified clients in other languages: KafkaJS, @platformatic/kafka, franz-go, kafka-go, Sarama and
+Apache's Java client.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 import pytest
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, until
 
 from raftlog.testing import LocalCluster
 from tests.kafka.other_languages import Client
@@ -22,6 +22,8 @@ COMPRESSIONS = {
     "kafkajs": ["none", "gzip", "snappy"],
     "platformatic": ["none", "gzip"],
     "franz_go": ["none", "gzip", "snappy", "lz4", "zstd"],
+    "kafka_go": ["none", "gzip", "snappy", "lz4", "zstd"],
+    "sarama": ["none", "gzip", "snappy", "lz4", "zstd"],
     "java": ["none", "gzip", "snappy", "lz4", "zstd"],
 }
 
@@ -107,8 +109,51 @@ def test_leader_dies_while_other_clients_write(cluster: LocalCluster, client: Cl
         finally:
             cluster.restart_broker(leader)
         assert writer.wait(PATIENCE_S) == 0
-    found = read_native(cluster, topic)
-    assert [each["value"] for each in found] == [f"value {n}" for n in range(count)]
+    values = [each["value"] for each in read_native(cluster, topic)]
+    if name == "kafka_go":  # Its producer is not idempotent.
+        values = list(dict.fromkeys(values))
+    assert values == [f"value {n}" for n in range(count)]
+
+
+@pytest.mark.parametrize("cause", ["gap", "compaction"])
+def test_other_clients_read_past_empty_batches(
+    cluster: LocalCluster, client: Client, name: str, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One reader meets the empty batches at the end of the partition, and another between records."""
+    log, topic = cluster.log, f"{name}-{cause}"
+    config = {"cleanup_policy": "compact", "segment_ms": 1000} if cause == "compaction" else {}
+    log.create_topic(topic, partitions=1, config=config)
+    with log.producer(transactional_id=topic, compression="none") as producer, producer.transaction() as txn:
+        for n in range(10):
+            txn.send(topic, b"old", key=b"old %d" % n, headers={"n": b"%d" % n})
+    read_native(cluster, topic)  # This waits for the commit marker.
+    (leader,) = (each for each in replicas_of(cluster, topic) if each.staged is not None)
+
+    async def leave_gap() -> None:
+        leader._leave_gap(leader.staged)
+
+    if cause == "gap":
+        cluster._await(leave_gap())
+    else:
+        until("the marker is compacted away", lambda: leader.log.start_offset > 10)
+    fetched, check = set(), leader.check_readable
+    monkeypatch.setattr(leader, "check_readable", lambda offset: fetched.add(offset) or check(offset))
+    with client.start("read", topic, topic, 20) as reader:
+        until(
+            "the reader is at the end", lambda: leader.log.end_offset in fetched or reader.poll() is not None
+        )
+        client.write(topic, "none", 10)
+        found = [json.loads(line) for line in reader.stdout]
+    assert found == read_native(cluster, topic) == client.read(topic, f"{topic}-later", 20)
+
+
+def replicas_of(cluster: LocalCluster, topic: str) -> list:
+    return [
+        each
+        for broker in cluster._brokers.values()
+        for each in broker.replicas
+        if each.log.spec.topic == topic
+    ]
 
 
 def both_have_partitions(cluster: LocalCluster, group: str) -> bool:
