@@ -65,6 +65,14 @@ ISOLATED_LEADER: Final = {"stale leader": 2.0}
 LOST_DATA: Final = {"lost file system": 1.0, "older copy": 0.5, "damaged last write": 1.0}
 """Faults that are added to a fifth of the runs that have several brokers."""
 
+HALF_WORKING: Final = {
+    "unreadable sector": 2.0,
+    "hanging reads": 1.5,
+    "descriptor shortage": 1.0,
+    "unreachable broker": 1.0,
+}
+"""Faults of brokers that only half work, which are added to two fifths of the runs."""
+
 LAST_VOTERS: Final = 0.16
 """The probability that a run with at least three brokers includes the scenario of ``faults.last_voters``.
 That is about a seventh of all runs."""
@@ -264,6 +272,8 @@ def draw(seed: int) -> Profile:
         profile = replace(profile, weights=profile.weights | ISOLATED_LEADER)
     if brokers > 1 and random.Random(f"lost data {seed}").random() < 0.2:
         profile = replace(profile, weights=profile.weights | LOST_DATA)
+    if random.Random(f"half working {seed}").random() < 0.4:
+        profile = replace(profile, weights=profile.weights | HALF_WORKING)
     clocks = random.Random(f"clocks {seed}")
     if clocks.random() < 0.3:
         profile = replace(

@@ -185,6 +185,7 @@ class Controller:
             # observe again, to see the brokers that were just started
             processes = await self._processes.observe()
         self._observer.former_data = list(processes.former_data)
+        self._observer.gone_brokers = sorted(processes.gone)
         image, observed = await self._observe(self._observer, processes)
         self._away_since_ms = observed.away_since_ms
         self._restarting_since_ms = {each: self._restarting_since_ms[each] for each in observed.restarting}

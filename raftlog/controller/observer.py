@@ -82,6 +82,8 @@ class Observer:
         """
         self._round_robin_offset = 0
         self._nodes_without_brokers: dict[str, list[str]] = {}
+        self.gone_brokers: list[int] = []
+        """The brokers whose data is known to be lost. The polls pass this to the other brokers."""
         self.former_data: list[FormerDataRow] = []
         """What earlier clusters have left on the nodes. The polls pass it to the brokers, for clients."""
 
@@ -178,7 +180,10 @@ class Observer:
 
     async def _report(self, broker_id: int) -> ReportResponse | None:
         request = ReportRequest(
-            self._digests.get(broker_id, b""), self._nodes_without_brokers, self.former_data
+            self._digests.get(broker_id, b""),
+            self._nodes_without_brokers,
+            self.former_data,
+            self.gone_brokers,
         )
         is_reachable = broker_id in self._heard_broker_ids or broker_id in self._digests
         try:

@@ -55,6 +55,7 @@ REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
         rpc.KeepOffsetsRequest,
         rpc_repair.LogFramesRequest,
         rpc_repair.SnapshotBytesRequest,
+        rpc_repair.SegmentBytesRequest,
         rpc_repair.VolumesRequest,
         rpc_repair.VolumeBytesRequest,
         rpc_archive.HoldRequest,

@@ -666,6 +666,12 @@ class BrokerStatusResponse(Struct, frozen=True):
     """This broker's share of the bytes in the archive that only restore points still need."""
     archive_oldest_time_ms: int = 0
     """The time of the oldest restore point. Only the leader of the metadata reports it."""
+    alive_brokers: list[int] = []
+    """The ids of the other brokers that this one knows to be running."""
+    read_fault: str = ""
+    """The reason why the broker cannot read from its disk, or an empty string if it can."""
+    scrub_age_s: int = -1
+    """The seconds since the broker last finished scrubbing its disk, or -1 if it does not report that."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

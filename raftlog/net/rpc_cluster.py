@@ -170,6 +170,8 @@ class ReportRequest(Request[ReportResponse], frozen=True):
     """
     former_data: list[FormerDataRow] = msgspec.field(default_factory=list)
     """What earlier clusters have left on the nodes. The broker passes this on too."""
+    gone_brokers: list[int] = msgspec.field(default_factory=list)
+    """The ids of the brokers whose data is known to be lost, so that no repair needs to wait for them."""
 
     api = 24
     response = ReportResponse

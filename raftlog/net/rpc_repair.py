@@ -6,8 +6,13 @@ fields are added at the end.
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftlog.net.rpc import Request, Struct
 from raftlog.record.volume import Volume
+
+WAITS_FOR_BROKERS: Final = "waits for brokers that are down and may have them"
+"""A part of ``ReplicaRow.fault``, by which the health check recognises a repair that needs an operator."""
 
 
 class LogFramesResponse(Struct, frozen=True):
@@ -60,6 +65,25 @@ class SnapshotBytesRequest(Request[SnapshotBytesResponse], frozen=True):
 
     api = 51
     response = SnapshotBytesResponse
+
+
+class SegmentBytesResponse(Struct, frozen=True):
+    """The response to a SegmentBytesRequest. The payload is a chunk of the segment's committed entries, which
+    may be damaged. It is empty if the replica has nothing at that position.
+    """
+
+
+class SegmentBytesRequest(Request[SegmentBytesResponse], frozen=True):
+    """Requests a chunk of a segment file, to salvage entries from a range that is intact on no replica."""
+
+    replica_id: int
+    base_index: int
+    base_offset: int
+    position: int
+    bytes_max: int
+
+    api = 54
+    response = SegmentBytesResponse
 
 
 class VolumesResponse(Struct, frozen=True):

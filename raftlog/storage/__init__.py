@@ -17,6 +17,7 @@ Terms used in this package:
 
 Within the package, each layer imports only from the layers below it::
 
+    scrubber                      checks all files in the background
     store, verify, offline        the broker's entry point; tools that read a stopped broker's directory
     flusher, repair/              flush committed entries to segments; repair damaged files from peers
     recovery/                     rebuilds the replicas from files when a broker starts
@@ -25,8 +26,8 @@ Within the package, each layer imports only from the layers below it::
     log_tail, snapshot_file       entries in memory; files with state machine snapshots
     volumes/                      immutable files with the older records of compacted topics; compaction
     segments/                     segment files, their sparse indexes, and their reader
-    identity, manifest, disk_space, config, checked_file
-    real_disk, system_calls, background_process, removal, disk
+    identity, manifest, disk_space, config, checked_file, paced_disk
+    real_disk, system_calls, background_process, removal, disk, disk_watchdog, unreadable
 
 Start reading at :mod:`raftlog.storage.disk` (the interface to the file system), then
 :mod:`raftlog.storage.store`, :mod:`raftlog.storage.replica_log` and :mod:`raftlog.storage.journal.journal`.

@@ -23,7 +23,7 @@ from raftlog.storage.disk import PART_BYTES, Disk, Write
 from raftlog.storage.journal.journal import Journal
 from raftlog.storage.log_tail import TailMemory
 from raftlog.storage.replica_log import ReplicaLog
-from raftlog.storage.segments.index import write_index
+from raftlog.storage.segments.index import SparseIndex, write_index
 from raftlog.storage.segments.segment import Segment
 from raftlog.storage.snapshot_file import snapshot_path, write_snapshot
 
@@ -349,6 +349,12 @@ class Flusher:
         assert segment.index is not None
         await write_index(self._disk, segment.index_path, segment.summary(), segment.index)
         segment.index_saved_position = segment.end_position
+
+    async def rewrite_index(self, log: ReplicaLog, segment: Segment, index: SparseIndex) -> None:
+        """Write a segment's index file again, unless the segment has been removed."""
+        async with self._flush_lock:
+            if log.has_segment(segment):
+                await write_index(self._disk, segment.index_path, segment.summary(), index)
 
     async def wait_until_idle(self) -> None:
         """Wait until no flush is running."""

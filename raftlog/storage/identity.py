@@ -142,4 +142,9 @@ async def store_identity(disk: Disk, identity: Identity) -> None:
     found = await find_identity(disk)
     if found is not None:
         found.check(cluster_id=identity.cluster_id, broker_id=identity.broker_id, disk_id=identity.disk_id)
+    await overwrite_identity(disk, identity)
+
+
+async def overwrite_identity(disk: Disk, identity: Identity) -> None:
+    """Write the identity file of a running broker. The old file is not read, because it may be damaged."""
     await disk.replace_file(IDENTITY_PATH, encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(identity)))

@@ -532,12 +532,13 @@ class ReplicaLog:
         """Return the offset ranges [first, end) of the permanently lost records at or above offset
         ``start``.
         """
+        # Volumes are read in place of a segment's lost entries, and may have been made before the damage.
         lost = [
             (each.base_offset, each.end_offset)
             for each in self.volumes.listed
-            if each.is_lost and each.end_offset <= self.start_offset
+            if each.is_lost and self._is_in_volumes(each.base_offset)
         ]
-        lost += [(part.start_offset, part.end_offset) for part in self.missing]
+        lost += [(max(part.start_offset, self.volumes.end_offset), part.end_offset) for part in self.missing]
         return [(max(first, start), end) for first, end in lost if end > max(first, start)]
 
     @property
@@ -612,7 +613,14 @@ class ReplicaLog:
             tail.base_time if limit_index < tail.first_index else tail.times[limit_index - tail.first_index]
         )
 
+    def has_segment(self, segment: Segment) -> bool:
+        """Return whether the segment is still a part of this log."""
+        is_kept = not self.removed and segment.base_index >= self.first_index
+        return is_kept and self.segment_of(segment.base_index) is segment
+
     def _is_in_volumes(self, offset: int) -> bool:
+        if self._missing and self.start_offset <= offset < self.volumes.end_offset:
+            return any(part.start_offset <= offset < part.end_offset for part in self._missing)
         return offset < self.start_offset and (bool(self.volumes.listed) or self.volumes.is_incomplete)
 
     def _in_segments(self) -> bool:

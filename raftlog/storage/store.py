@@ -398,6 +398,34 @@ class BrokerStore:
         self._volume_reader.close()
         await self._disk.close()
 
+    # -- for the scrubber ------------------------------------------------------------------------------------
+
+    @property
+    def journal_files(self) -> dict[int, range]:
+        """The positions of the synced records in each journal (WAL) file, by its sequence number."""
+        files = self._journal.files.on_disk
+        ends = [*(file.base for file in files[1:]), self.synced_position]
+        return {file.sequence: range(file.base, end) for file, end in zip(files, ends, strict=False)}
+
+    async def replace_journal_file(self, sequence: int) -> None:
+        """Make a damaged journal (WAL) file unnecessary, so that it is removed.
+
+        Everything that is still needed from the file is also in memory. The journal starts a new file, and
+        the flusher moves committed entries to their segments and has the others copied to that file.
+        """
+        self._journal.files.damaged_sequence = sequence
+        await self._journal.checkpoint(())
+        self._flusher.request_flush()
+
+    async def rewrite_manifest(self) -> None:
+        """Write the manifest again, because its file is damaged."""
+        async with self._manifest_lock:
+            await self._store_manifest()
+
+    async def rewrite_index(self, log: ReplicaLog, segment: Segment) -> None:
+        """Write a segment's index again, because its file is damaged."""
+        await self._flusher.rewrite_index(log, segment, await self._reader.load_index(segment))
+
     # -- recovery --------------------------------------------------------------------------------------------
 
     async def _recover(self, progress: Progress | None) -> None:

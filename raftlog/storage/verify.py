@@ -8,13 +8,14 @@ every snapshot, and every volume file against the hash in its name.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from enum import StrEnum
 from hashlib import sha256
 
 import msgspec
 from msgspec.structs import replace
 
-from raftlog.errors import CorruptBatch, CorruptFrame, DamagedData, RaftlogError
+from raftlog.errors import CorruptBatch, CorruptFrame, DamagedData, RaftlogError, StorageFailed
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind, frame_length, parse_frame
 from raftlog.record.record_count import check_records
@@ -28,7 +29,17 @@ from raftlog.storage.manifest import Manifest, load_manifest
 from raftlog.storage.recovery.replicas import RecoveredReplica, recover_replica
 from raftlog.storage.segments.damage import BrokenLog, BrokenSnapshot
 from raftlog.storage.segments.index import SparseIndex, read_index
-from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment, batch_fields, replica_folder
+from raftlog.storage.segments.scan import scan_frames
+from raftlog.storage.segments.segment import (
+    SEGMENT_HEADER_BYTES,
+    Checkpoint,
+    Segment,
+    batch_fields,
+    decode_segment_header,
+    parse_segment_name,
+    replica_folder,
+    segment_path,
+)
 from raftlog.storage.snapshot_file import parse_snapshot_name, read_snapshot
 from raftlog.storage.volumes.check import check_volume
 from raftlog.storage.volumes.volume_file import volume_path
@@ -197,7 +208,10 @@ class _Verifier:
                 what = f"{_name(spec)} has no data left"
                 self._add(replica_folder(spec.replica_id), 0, what, Outcome.REPLACE)
                 continue
-            await self._check_replica(spec, found, source)
+            try:
+                await self._check_replica(spec, found, source)
+            except StorageFailed as error:  # The disk cannot even open one of the replica's files.
+                self._problem(error)
 
     def _check_frames(self, scan: JournalScan) -> None:
         """Verify the CRC of each log entry in the journal, in addition to the CRC of the record that contains
@@ -229,6 +243,8 @@ class _Verifier:
         except DamagedData as error:
             repairable = isinstance(error, BrokenLog | BrokenSnapshot)
             self._problem(error, Outcome.REPAIR if repairable else Outcome.REPLACE)
+            if isinstance(error, BrokenLog) and replayed.checkpoint is not None:
+                await self._check_other_segments(error.segment, replayed.checkpoint)
             await self._check_snapshots(spec)
             await self._check_volumes(spec)
             return
@@ -245,6 +261,24 @@ class _Verifier:
         await self._check_snapshots(spec)
         await self._check_volumes(spec)
         self._rows.append(_row(replica, size, digest.hex()))
+
+    async def _check_other_segments(self, broken: Segment, checkpoint: Checkpoint) -> None:
+        """Verify each of a replica's other segments by itself, because recovery has stopped at ``broken``."""
+        spec = broken.spec
+        for name in map(parse_segment_name, await self._disk.list(replica_folder(spec.replica_id))):
+            if (
+                name is None
+                or name[0] == broken.base_index
+                or not checkpoint.first_index <= name[0] <= checkpoint.index
+            ):
+                continue
+            with closing(await self._disk.open(segment_path(spec.replica_id, *name))) as file:
+                try:
+                    header = decode_segment_header(await file.read(0, SEGMENT_HEADER_BYTES), file.path)
+                    segment = Segment(spec, *name, header.prev_term, header.prev_crc, broken.index_interval)
+                    await scan_frames(file, segment, checkpoint.index)
+                except DamagedData as error:
+                    self._problem(error, Outcome.REPAIR)
 
     async def _check_segment(self, segment: Segment, digest: _Digest) -> int:
         """Verify all entries in a segment, and return their total size in bytes."""

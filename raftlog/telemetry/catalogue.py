@@ -337,6 +337,11 @@ OPEN_FILES = Metric("raftlog_open_files", Kind.GAUGE, "Files and sockets that th
 OPEN_FILES_LIMIT = Metric(
     "raftlog_open_files_limit", Kind.GAUGE, "The number of files and sockets that the broker may have open."
 )
+SCRUB_AGE = Metric(
+    "raftlog_scrub_age_seconds",
+    Kind.GAUGE,
+    "Seconds since the broker last finished checking all data on its disk.",
+)
 DISK_FREE = Metric("raftlog_disk_free_bytes", Kind.GAUGE, "Free bytes on the device of the data directory.")
 DISK_FULL = Metric(
     "raftlog_disk_full_seconds",
@@ -460,6 +465,7 @@ BROKER_METRICS: Final = (
     *(JOURNAL_SYNCS, REQUEST_ERRORS, TRANSACTIONS, PRODUCE_SECONDS, FETCH_SECONDS, SYNC_SECONDS, LOOP_DELAY),
     *(REPLICAS, LEADERS, UNDER_REPLICATED, LEADERLESS, OUT_OF_SERVICE, ELECTIONS, LEADERSHIPS_LOST, REPAIRS),
     *(JOURNAL_BYTES, JOURNAL_AGE, UNCOMMITTED, REQUEST_BYTES, WAITING_FETCHES, CONNECTIONS),
+    SCRUB_AGE,
     *(OPEN_TRANSACTIONS, GROUP_LAG, MEMORY, DISK_FREE, STORAGE_FAULT, REFUSALS, FAILED_LOGINS, THROTTLED),
     *(ARCHIVED_BYTES, ARCHIVE_READ_BYTES, ARCHIVE_ERRORS, QUEUE_TASKS, QUEUE_FINISHED, QUEUE_FAILED),
     *(ARCHIVE_AGE, ARCHIVE_CUT_KNOWN, ARCHIVE_HOLD, ARCHIVE_MISSING, ARCHIVE_REWRITTEN, DEAD_LETTERS),

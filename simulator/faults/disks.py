@@ -11,6 +11,7 @@ from raftlog.storage.journal.scan import scan_journal
 from simulator.environment.disk import SECTOR_BYTES, CrashMode
 from simulator.environment.sim_cluster import broker_name
 from simulator.faults.damage_map import DamageMap, Extent
+from simulator.faults.half_working import HalfWorkingFaults
 
 if TYPE_CHECKING:
     from simulator.faults.nemesis import Nemesis
@@ -43,6 +44,7 @@ class DiskFaults:
             "lost file system": self._lose_file_system,
             "damaged last write": self._damage_last_write,
             "older copy": self._restore_older_copy,
+            **HalfWorkingFaults(nemesis, self.damage_map, self._perhaps_restart).faults,
         }
         """Faults for which the nemesis draws a target broker only if the run enables them. Adding a fault
         here therefore does not change the random choices of other runs.

@@ -351,6 +351,7 @@ class Nemesis:
         for disk in self.cluster.disks.values():
             disk.capacity = None
             disk.fail_sync(0)
+            disk.reads_hang = disk.lacks_descriptors = False
             disk.reject_syncs(False)
         self.cluster.network.heal()
         self._archive.heal()

@@ -18,6 +18,7 @@ from simulator.planted.bugs_compaction import COMPACTION
 from simulator.planted.bugs_controller import CONTROLLER
 from simulator.planted.bugs_coordination import COORDINATION
 from simulator.planted.bugs_cuts import CUTS
+from simulator.planted.bugs_half_working import HALF_WORKING_BUGS
 from simulator.planted.bugs_kafka import KAFKA
 from simulator.planted.bugs_life import LIFE
 from simulator.planted.bugs_losses import LOSSES
@@ -379,6 +380,7 @@ MUTATIONS: Final = (
     *CONTROLLER,
     *KAFKA,
     *LOSSES,
+    *HALF_WORKING_BUGS,
     *CLOCKS,
     *PERMISSIONS,
     *QUEUES,

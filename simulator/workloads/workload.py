@@ -27,6 +27,7 @@ from raftlog.record.frame import FrameKind
 from simulator.checks.checker import check
 from simulator.checks.history import History, Outcome, Place, Read, Send
 from simulator.checks.observed_state import Violation
+from simulator.checks.one_bad_replica import OneBadReplica
 from simulator.environment.loop import NoProgress
 from simulator.environment.sim_cluster import KAFKA_PORT, SimCluster, broker_name
 from simulator.faults.archive import read_archived
@@ -34,7 +35,7 @@ from simulator.faults.last_voters import LastVoters
 from simulator.faults.nemesis import Nemesis
 from simulator.faults.total_loss import TotalLoss
 from simulator.life.profile import LifeProfile
-from simulator.swarm import Profile
+from simulator.swarm import HALF_WORKING, Profile
 from simulator.workloads.compacted_topic import TOPIC as COMPACTED
 from simulator.workloads.compacted_topic import CompactedTopic
 from simulator.workloads.next_cluster import go_on_elsewhere
@@ -202,6 +203,10 @@ class Workload:
         if self.restricted is not None:
             self.restricted.stop()
         self._finish()
+        faults = [name for name in HALF_WORKING if name in profile.weights]
+        if faults and profile.brokers >= 3:
+            rng = random.Random(f"one bad replica of {profile.seed}")
+            OneBadReplica(cluster, rng).run(rng.choice(faults), lambda: self._wait_until(self._is_settled))
         for group in cluster.invariants.groups.values():
             if not group.internal:
                 self.history.starts[group.name] = group.starts

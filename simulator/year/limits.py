@@ -20,6 +20,7 @@ from raftlog.broker.replication import leader_table
 from raftlog.config import KIB
 from raftlog.deployment import decide, verdict
 from raftlog.state import metadata
+from raftlog.storage import scrubber
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.telemetry import counters
 from simulator.environment.short_intervals import hurried
@@ -46,6 +47,8 @@ _CONSTANTS: Final = (
     # Watching each new version for the usual 30 s would triple the time that the year takes.
     (verdict, "CONFIRM_S", 3.0),
     (decide, "CONFIRM_S", 3.0),
+    # The brokers are awake for only a few seconds a day, in which a whole scrub has to fit.
+    (scrubber, "BYTES_PER_S_MIN", scrubber.BYTES_PER_S_MAX),
 )
 
 

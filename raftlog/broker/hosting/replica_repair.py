@@ -19,11 +19,12 @@ not campaign. As a leader, it steps down after an election timeout, because othe
 The chain of checksums verifies all entries, so it does not matter which peer sends them or what state that
 peer is in. Two replicas that are damaged in different places repair each other.
 
-Data that no peer has any more cannot be repaired. If retention has dropped it everywhere, the log restarts
-from a peer's snapshot. Otherwise, or if the journal lacks the replica's term and vote, the metadata group is
-asked to replace the replica.
+If retention has dropped the data everywhere, the log restarts from a peer's snapshot. If that fails, or if
+the journal lacks the replica's term and vote, the metadata group is asked to replace the replica. A
+partition's only replica is never replaced.
 
-A partition's only replica is never replaced. It continues without the damaged entries: it accepts writes, and
+If all other replicas and the archive have confirmed that they lack some entries too
+(:mod:`raftlog.broker.hosting.segment_salvage`), the replica continues without them. It accepts writes, and
 readers are told which records are missing (:mod:`raftlog.storage.repair.missing_records`).
 """
 
@@ -36,6 +37,7 @@ from random import Random
 from typing import Final
 
 from raftlog.broker.hosting.replica_table import ReplicaTable
+from raftlog.broker.hosting.segment_salvage import SegmentSalvage
 from raftlog.broker.metadata.internal_topics import METADATA_TOPIC
 from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.broker.replication.liveness import BrokerLiveness
@@ -73,6 +75,7 @@ class ReplicaRepair:
 
     Args:
         store: The broker's storage.
+        salvage: Searches for the entries that an ordinary repair cannot get.
         peers: The broker's connections to other brokers.
         router: Sends requests to other brokers.
         replicas: The running replicas. Replicas that cannot be repaired are recorded in this table.
@@ -87,6 +90,7 @@ class ReplicaRepair:
     def __init__(
         self,
         store: BrokerStore,
+        salvage: SegmentSalvage,
         peers: Peers,
         router: LeaderRouter,
         replicas: ReplicaTable,
@@ -98,6 +102,7 @@ class ReplicaRepair:
         self._broker_id = peers.local.broker_id
         self._store = store
         self._damage = store.damage
+        self._salvage = salvage
         self._peers = peers
         self._router = router
         self._replicas = replicas
@@ -197,8 +202,10 @@ class ReplicaRepair:
             await self._repair(replica_id)
         # FileNotFoundError means that the replica was deleted in the meantime.
         except (RaftlogError, FileNotFoundError) as error:
-            self._status_notes[replica_id] = f"cannot be repaired now: {error}"
-            self._log(logging.WARNING, "repair_waits", replica_id, self._status_notes[replica_id])
+            note = f"cannot be repaired now: {error}"
+            if self._status_notes.get(replica_id) != note:
+                self._status_notes[replica_id] = note
+                self._log(logging.WARNING, "repair_waits", replica_id, note)
 
     async def _repair(self, replica_id: int) -> None:
         steps, was_stopped = 0, replica_id in self._damage.unrecovered
@@ -207,14 +214,12 @@ class ReplicaRepair:
             spec = self._damage.spec_of(replica_id)
             if spec is None:
                 break
-            if not isinstance(damage, BrokenSnapshot) and await self._skip_damage_if_only_replica(
-                spec, damage
-            ):
-                done = True
-            elif isinstance(damage, BrokenLog):
+            if isinstance(damage, BrokenLog):
                 done = await self._repair_log(spec, damage)
             elif isinstance(damage, BrokenSnapshot):
                 done = await self._repair_snapshot(spec, damage)
+            elif await self._skip_damage_if_only_replica(spec, damage):
+                done = True
             else:
                 self.replace(spec, damage.message)
                 return
@@ -255,17 +260,43 @@ class ReplicaRepair:
 
         Raises:
             NotLeader: The metadata leader is unknown, so there is no way to tell yet whether other replicas
-                exist. This is raised only for damage that peers cannot repair.
+                exist.
         """
-        is_only = await self._is_only_copy(spec)
-        if is_only is None and not isinstance(damage, BrokenLog):
+        if spec.topic == METADATA_TOPIC:
+            return False
+        if self._metadata_leader is None:
             raise NotLeader(
                 "cannot repair the replica yet: the metadata group has no leader to say whether the "
                 "partition has other replicas",
                 leader=None,
                 term=0,
             )
-        if not is_only or not await self._damage.skip_lost_entries(damage, spec.replica_id):
+        return await self._confirmed_hosts(spec) == {self._broker_id} and await self._skip_damage(
+            spec, damage
+        )
+
+    async def _salvage_or_skip(self, spec: ReplicaSpec, damage: BrokenLog) -> bool:
+        """Salvage what exists of a damaged range and skip the rest. Return False if that is not allowed.
+
+        Raises:
+            RaftlogError: The archive, or a replica that may have the entries, does not respond.
+        """
+        if spec.topic == METADATA_TOPIC:
+            return False
+        topic = self._replicas.metadata.machine.topic_by_id(spec.topic_id)
+        hosts = await self._confirmed_hosts(spec)
+        if topic is None or hosts != set(topic.partitions[spec.partition].hosts.values()):
+            return False
+        is_only = hosts == {self._broker_id}
+        if not self._damage.is_committed(damage):
+            return is_only and await self._skip_damage(spec, damage)
+        if await self._salvage.salvage(damage, topic):
+            return True
+        # No reader would be told that a coordinator has skipped entries, so replicated ones never do.
+        return (is_only or not spec.internal) and await self._skip_damage(spec, damage)
+
+    async def _skip_damage(self, spec: ReplicaSpec, damage: DamagedData) -> bool:
+        if not await self._damage.skip_lost_entries(damage, spec.replica_id):
             return False
         what = f"continues without some records that no other replica has: {damage.message}"
         self._log(logging.ERROR, "records_missing", spec.replica_id, what)
@@ -274,27 +305,24 @@ class ReplicaRepair:
             replica.save_state()
         return True
 
-    async def _is_only_copy(self, spec: ReplicaSpec) -> bool | None:
-        """Return whether the partition has no replica on any other broker, according to the newest metadata.
-
-        Returns None if the metadata leader is not known yet.
-        """
-        if spec.topic == METADATA_TOPIC:
-            return False
+    @property
+    def _metadata_leader(self) -> int | None:
         metadata = self._replicas.metadata
-        leader, topic = metadata.leader_broker, metadata.machine.topic_by_id(spec.topic_id)
-        if leader is None or (metadata.node.role is Role.LEADER and metadata.staged is None):
-            return None
-        if topic is None:
-            return False
-        if set(topic.partitions[spec.partition].hosts.values()) != {self._broker_id}:
-            return False
+        return (
+            None if metadata.node.role is Role.LEADER and metadata.staged is None else metadata.leader_broker
+        )
+
+    async def _confirmed_hosts(self, spec: ReplicaSpec) -> set[int]:
+        """Return the brokers of a partition according to the metadata leader, or none if it is unknown."""
+        leader = self._metadata_leader
+        if leader is None:
+            return set()
         answer = await self._router.send_to_broker(
             leader, MetadataRequest([spec.topic]), timeout=_ASK_TIMEOUT_S
         )
         rows = [row for row in answer.topics if row.topic_id == spec.topic_id]
         partition = rows[0].partitions[spec.partition] if rows else None
-        return partition is not None and {*partition.replicas, *partition.leaving} == {self._broker_id}
+        return set() if partition is None else {*partition.replicas, *partition.leaving}
 
     # -- frames ----------------------------------------------------------------------------------------------
 
@@ -303,7 +331,7 @@ class ReplicaRepair:
         patch = await self._damage.start_log_repair(damage)
         index, last_index = patch.index, patch.last_index
         self._dropped_below = 0
-        self._status_notes[spec.replica_id] = f"being repaired: {damage.message}"
+        self._status_notes.setdefault(spec.replica_id, f"being repaired: {damage.message}")
         try:
             sources = self._sources(spec)
             # Peers may have conflicting entries, and the first peer to be asked wins. Try each peer as the
@@ -326,10 +354,11 @@ class ReplicaRepair:
             elif begun is None:
                 self._status_notes[spec.replica_id] = f"waits for a peer's snapshot: {damage.message}"
             return bool(begun)
-        else:
-            self._status_notes[spec.replica_id] = (
-                f"waits for a peer that has entries {index} to {last_index}: {damage.message}"
-            )
+        if self._dropped_below <= index and await self._salvage_or_skip(spec, damage):
+            return True
+        self._status_notes[spec.replica_id] = (
+            f"waits for a peer that has entries {index} to {last_index}: {damage.message}"
+        )
         return False
 
     async def _collect(self, spec: ReplicaSpec, patch: LogRepair, sources: list[int]) -> bool:

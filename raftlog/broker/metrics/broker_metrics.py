@@ -308,6 +308,7 @@ class BrokerSampler:
             yield Sample(c.GROUP_LAG, (lag,), tuple(map(str, place)))
         if self._free_bytes is not None:
             yield Sample(c.DISK_FREE, (self._free_bytes,))
+        yield Sample(c.SCRUB_AGE, (broker.scrubber.age_s,))
         full_in_s = broker.disk_forecast.full_in_s()
         yield Sample(c.DISK_FULL, (_WEEK_S if full_in_s is None else min(full_in_s, _WEEK_S),))
         archive = self._broker.archive

@@ -36,11 +36,11 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from raftlog.archive.volumes import volume_name
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.partitions.removed_tombstones import compaction_so_far
 from raftlog.broker.partitions.retention import Retention
 from raftlog.broker.partitions.skipped_tasks import store_skipped_tombstones
+from raftlog.broker.partitions.volume_salvage import read_archived, salvage_volumes
 from raftlog.broker.partitions.volume_transfer import VOLUME_CHUNK_BYTES, VolumeTransfer
 from raftlog.broker.queues.queue_compaction import (
     QUEUE_COMPACTION_LEVEL,
@@ -182,6 +182,8 @@ class PartitionCompaction:
         self.changing: Final = asyncio.Lock()
         """Held while volume files are being built, fetched or replaced."""
         self.queue_compaction: Final = QueueCompaction(partition, self._volumes.volume_target_bytes)
+        self.repair_note = ""
+        """The reason why this leader cannot replace its damaged volumes yet, or an empty string."""
         self._compaction_task: asyncio.Task[list[Volume]] | None = None
         self._last_download_ms = -READER_PAUSE_MS
         """When another replica last downloaded part of a volume file from this one."""
@@ -337,8 +339,11 @@ class PartitionCompaction:
         partition = self._partition
         if partition.staged is None or not self._host.is_in_contact_with_metadata_leader:
             return
+        if self._volumes.damaged:
+            await self._replace_damaged_volumes()
         rules = Compaction.of(partition.settings)
         if rules is None:
+            await self._move_lost_entries_to_volumes()
             await self._compact_queues_if_due()
             return
         if self._host.feature_level < SetVolumes.needs_level:
@@ -437,11 +442,8 @@ class PartitionCompaction:
 
     async def _read_archived(self, volume: Volume, position: int, size: int) -> Buffer:
         """Read part of a file from the archive, or return b"" if that is not possible now."""
-        archive, spec = self._host.archive, self._log.spec
-        if archive is not None:
-            with suppress(RaftlogError, FileNotFoundError):
-                name = volume_name(spec.topic_id, spec.partition, volume)
-                return await archive.bucket.read(name, position, size)
+        with suppress(RaftlogError):
+            return await read_archived(self._partition, volume, position, size)
         return b""
 
     def stop(self) -> None:
@@ -552,6 +554,62 @@ class PartitionCompaction:
             raise
         finally:
             self._compaction_task = None
+
+    # -- lost records ----------------------------------------------------------------------------------------
+
+    async def _replace_damaged_volumes(self) -> None:
+        partition, volumes = self._partition, self._volumes
+        async with self.changing:
+            if not volumes.damaged or volumes.is_incomplete:
+                return
+            try:
+                result = await salvage_volumes(partition, self._transfer)
+            except RaftlogError as error:
+                self.repair_note = f"cannot be repaired now: {error}"
+                return
+            self.repair_note = ""
+            if result is None or tuple(result) == volumes.listed:
+                return
+            made = [each for each in result if not volumes.is_listed(each)]
+            logger.error("%s continues without some records that are damaged in every copy", partition.name)
+            try:
+                await self._store_copies(made)
+                # The archiver may have added volumes that this replica has not listed yet.
+                newer = [
+                    each
+                    for each in partition.check_serving().volumes
+                    if each.base_offset >= volumes.end_offset
+                ]
+                await self.commit_volumes([*result, *newer])
+            finally:
+                await volumes.remove(made)
+
+    async def _move_lost_entries_to_volumes(self) -> None:
+        """Copy the next segments into volumes, until the log can be dropped past its lost entries.
+
+        No replica can copy a log that lacks entries, but it can fetch volumes and a snapshot. Compaction and
+        archiving have the same effect, so this is needed only for topics that have neither.
+        """
+        partition, log = self._partition, self._log
+        if not log.missing or len(partition.hosts) == 1 or self._host.archive is not None:
+            return
+        if self._host.feature_level < QUEUE_COMPACTION_LEVEL:
+            return
+        lost_index = log.missing[-1].last_index
+        async with self.changing:
+            staged, chosen, size = partition.check_serving(), [], 0
+            reached = staged.volumes[-1].last_index if staged.volumes else 0
+            for segment in _sealed_segments(
+                log.segments, _end_of(staged), partition.machine.last_stable_offset
+            ):
+                if size >= self._volumes.volume_target_bytes or (
+                    reached >= lost_index and log.has_snapshot(reached)
+                ):
+                    break
+                chosen.append(segment)
+                size, reached = size + segment.end_position, segment.last_index
+            if chosen and self._may_replace_volumes() and self._volumes.listed == staged.volumes:
+                await self._compact_queues(Rewrite(staged.volumes, (), chosen), None)
 
     # -- finished tasks --------------------------------------------------------------------------------------
 

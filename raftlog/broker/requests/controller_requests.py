@@ -42,6 +42,7 @@ class Host(CutMakerHost, Protocol):
     """The parts of the broker that the controller's requests need."""
 
     runtime: Runtime
+    gone_brokers: list[int]
 
     @property
     def replicas(self) -> ReplicaTable: ...
@@ -107,6 +108,7 @@ class ControllerRequests:
     def _get_report(self, request: ReportRequest, payload: memoryview, reply: Reply) -> None:
         self.nodes_without_brokers = request.nodes_without_brokers
         self.former_data = request.former_data
+        self._broker.gone_brokers = request.gone_brokers
         self._last_poll_at = asyncio.get_running_loop().time()
         broker = self._broker
         if self._disk_measurement_task is None or self._disk_measurement_task.done():

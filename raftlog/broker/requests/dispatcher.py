@@ -56,6 +56,7 @@ from raftlog.net.rpc_archive import (
 from raftlog.net.rpc_queues import TaskMarks
 from raftlog.net.rpc_repair import (
     LogFramesRequest,
+    SegmentBytesRequest,
     SnapshotBytesRequest,
     VolumeBytesRequest,
     VolumesRequest,
@@ -104,6 +105,7 @@ class RequestDispatcher:
             rpc.BrokerStatusRequest: self._status,
             LogFramesRequest: self._serve_log_frames,
             SnapshotBytesRequest: self._serve_snapshot,
+            SegmentBytesRequest: self._serve_segment,
             VolumesRequest: self._describe_volumes,
             VolumeBytesRequest: self._serve_volume,
             HoldRequest: self._take_part_in_cut,
@@ -553,6 +555,9 @@ class RequestDispatcher:
             _reply_with_bytes(reply, partial(self._broker.replica_repair.serve_snapshot, request))
         )
 
+    def _serve_segment(self, request: SegmentBytesRequest, payload: memoryview, reply: Reply) -> None:
+        self._broker.spawn(_reply_with_bytes(reply, partial(self._broker.salvage.serve_segment, request)))
+
     def _describe_volumes(self, request: VolumesRequest, payload: memoryview, reply: Reply) -> None:
         reply.ok(self._broker.replicas.partition_replica_by_id(request.replica_id).compaction.describe())
 
@@ -604,6 +609,13 @@ class RequestDispatcher:
                 if not each.is_complete
             },
             controller_silent_s=self._controller.silent_s,
+            alive_brokers=[
+                each
+                for each in broker.image.brokers
+                if each != broker.broker_id and broker.contacts.is_alive(each)
+            ],
+            read_fault=broker.store.watchdog.problem,
+            scrub_age_s=broker.scrubber.age_s,
             nodes_without_brokers=self._controller.nodes_without_brokers,
         )
 

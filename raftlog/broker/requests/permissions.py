@@ -412,7 +412,14 @@ def _filter_status(
         return replace(filtered, mixed_partitioners=mixed, former_data=former)
     broker = _filter_broker(user, response.broker)
     return rpc.BrokerStatusResponse(
-        broker, replicas, [], response.version, response.started_ms, settings=settings, losses=shown
+        broker,
+        replicas,
+        [],
+        response.version,
+        response.started_ms,
+        settings=settings,
+        losses=shown,
+        alive_brokers=response.alive_brokers,
     )
 
 
@@ -781,6 +788,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     admin.ReportRequest: TrustedOnly(("controller",)),
     repair.LogFramesRequest: TrustedOnly(),
     repair.SnapshotBytesRequest: TrustedOnly(),
+    repair.SegmentBytesRequest: TrustedOnly(),
     repair.VolumesRequest: TrustedOnly(),
     repair.VolumeBytesRequest: TrustedOnly(),
     archive.HoldRequest: TrustedOnly(),

@@ -99,7 +99,10 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
     """Describe a replica that runs on this broker."""
     node, log = replica.node, replica.log
     start, committed, markers, clean_bytes, dirty_bytes = log.start_offset, 0, 0, 0, 0
+    repair_note = broker.replica_repair.progress_of(replica.replica_id)
     if isinstance(replica, PartitionReplica):
+        if log.volumes.damaged:
+            repair_note = repair_note or replica.compaction.repair_note or "a volume file is being repaired"
         start, committed, markers = replica.first_offset, replica.committed_offset, replica.markers
         if replica.settings.is_compacted:
             clean_bytes, dirty_bytes = replica.compaction.clean_bytes, replica.compaction.dirty_bytes
@@ -135,7 +138,7 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         durable_index=node.durable_index,
         voters=sorted(replica.hosts[member] for member in voter_ids(node.conf) if member in replica.hosts),
         lagging=sorted(each.broker for each in followers),
-        fault=str(replica.fault or broker.replica_repair.progress_of(replica.replica_id) or amnesiac),
+        fault=str(replica.fault or repair_note or amnesiac),
         markers=markers,
         clean_bytes=clean_bytes,
         dirty_bytes=dirty_bytes,

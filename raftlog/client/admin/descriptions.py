@@ -18,7 +18,7 @@ from raftlog.client.admin.event_time import EventTimeDescription
 from raftlog.client.admin.former_data import FormerDataDescription
 from raftlog.client.admin.losses import LossDescription
 from raftlog.client.admin.replicas import ReplicaDescription, describe_replicas
-from raftlog.client.cluster.leaderless import METADATA
+from raftlog.client.cluster.leaderless import METADATA, find_unreachable
 from raftlog.net.rpc import BrokerRow, BrokerStatusResponse, GroupOffset, GroupRow, ReplicaRow, TopicRow
 from raftlog.record.gap import GAP_OFFSETS, offsets_between
 from raftlog.record.types import TopicPartition
@@ -30,7 +30,7 @@ QUEUE_PROTOCOL = "queue"
 class PartitionDescription(Description, frozen=True):
     """Describes one partition of a topic.
 
-    The offsets and the term come from the leader. If there is no leader, they come from the replica with the
+    The offsets and the term come from the leader. If no leader responds, they come from the replica with the
     most committed records.
     """
 
@@ -184,6 +184,12 @@ class BrokerDescription(Description, frozen=True):
     """This broker's share of the bytes in the archive that only restore points still need."""
     archive_oldest_time_ms: int = 0
     """The time of the oldest restore point. The value is 0 except on the leader of the metadata."""
+    is_unreachable: bool = False
+    """True if the broker is "lost" only to this client: the other brokers report that it is running."""
+    read_fault: str = ""
+    """The reason why the broker cannot read from its disk, or an empty string if it can."""
+    scrub_age_s: int | None = None
+    """The seconds since the broker last finished checking all data on its disk, or None if it is unknown."""
 
     _first_fields = 16
 
@@ -442,12 +448,13 @@ def describe_topics(
             seen.setdefault((row.topic, row.partition), {})[status.broker.id] = row
     answers = {status.broker.id: status for status in statuses}
     restoring = {name: command for status in statuses for name, command in status.restoring.items()}
+    unreachable = find_unreachable(statuses)
     return [
         TopicDescription(
             topic.name,
             topic.topic_id.hex(),
             topic.config,
-            _describe_partitions(topic, seen, answers),
+            _describe_partitions(topic, seen, answers, unreachable),
             restoring.get(topic.name),
         )
         for topic in topics
@@ -458,9 +465,10 @@ def _describe_partitions(
     topic: TopicRow,
     seen: Mapping[tuple[str, int], dict[int, ReplicaRow]],
     answers: Mapping[int, BrokerStatusResponse],
+    unreachable: set[int],
 ) -> list[PartitionDescription]:
     return [
-        _describe_partition(index, each.replicas, seen.get((topic.name, index), {}), answers)
+        _describe_partition(index, each.replicas, seen.get((topic.name, index), {}), answers, unreachable)
         for index, each in enumerate(topic.partitions)
     ]
 
@@ -472,7 +480,11 @@ def describe_metadata(statuses: Sequence[BrokerStatusResponse]) -> PartitionDesc
         rows.values(), key=lambda row: (row.role == LEADER, row.term, row.committed_offset), default=None
     )
     answers = {status.broker.id: status for status in statuses}
-    return None if best is None else _describe_partition(0, sorted(best.voters), rows, answers)
+    return (
+        None
+        if best is None
+        else _describe_partition(0, sorted(best.voters), rows, answers, find_unreachable(statuses))
+    )
 
 
 def controller_silent_s(statuses: Sequence[BrokerStatusResponse]) -> int | None:
@@ -493,7 +505,11 @@ def nodes_without_brokers(statuses: Sequence[BrokerStatusResponse]) -> dict[str,
 
 
 def _describe_partition(
-    index: int, replicas: list[int], rows: dict[int, ReplicaRow], answers: Mapping[int, BrokerStatusResponse]
+    index: int,
+    replicas: list[int],
+    rows: dict[int, ReplicaRow],
+    answers: Mapping[int, BrokerStatusResponse],
+    unreachable: set[int],
 ) -> PartitionDescription:
     leader = max(
         (broker for broker, row in rows.items() if row.role == LEADER),
@@ -506,8 +522,12 @@ def _describe_partition(
         else max(rows.values(), key=_committed_offset_and_term, default=None)
     )
     unwell = {broker for broker in replicas if broker not in rows or rows[broker].fault}
+    unwell -= unreachable
     if leader is not None:
         unwell |= set(rows[leader].lagging)
+    else:  # The followers may have a leader that only this client cannot reach.
+        newest = max(rows.values(), key=lambda row: (row.term, row.leader), default=None)
+        leader = newest.leader if newest is not None and newest.leader in unreachable else None
     return PartitionDescription(
         index=index,
         leader=leader,
@@ -558,7 +578,7 @@ def describe_brokers(
         for partition in topic.partitions
         for broker in (*partition.replicas, *partition.leaving)
     )
-    described = []
+    described, unreachable = [], find_unreachable(statuses)
     for row in sorted(known, key=lambda each: each.id):
         status = answers.get(row.id)
         shown = row if status is None else status.broker
@@ -596,6 +616,9 @@ def describe_brokers(
                 settings=None if status is None else status.settings,
                 disk_full_in_s=None if status is None or status.disk_full_in_s < 0 else status.disk_full_in_s,
                 mixed_partitioners=[] if status is None else status.mixed_partitioners,
+                is_unreachable=row.id in unreachable,
+                read_fault="" if status is None else status.read_fault,
+                scrub_age_s=None if status is None or status.scrub_age_s < 0 else status.scrub_age_s,
                 pod=shown.pod,
                 worker_group=shown.worker_group,
             )

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from raftlog.client.admin.broker_problems import read_problems, unreachable_brokers
 from raftlog.client.admin.client_mistakes import mixed_partitioners, unprotected_queues
 from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.deployment_problems import find_deployment_problems
@@ -170,6 +171,8 @@ def judge(
         *_damaged_partition_problems(cluster, all_topics),
         *_leaderless_problems(cluster, all_topics),
         *_disks(cluster, all_topics),
+        *(Problem("unreachable", "failing", *each) for each in unreachable_brokers(cluster)),
+        *(Problem(kind, "attention", what, do) for kind, what, do in read_problems(cluster, all_topics)),
         *_missing_record_problems(all_topics, cluster.name),
         *(Problem("former_data", "attention", *each) for each in former_data_problems(cluster.former_data)),
         *_controller(cluster),
@@ -392,11 +395,15 @@ def _leaderless_problems(
 
     Partitions whose leader has a full disk are reported by :func:`_disks` instead.
     """
+    unreachable = {broker.id for broker in cluster.brokers if broker.is_unreachable}
     leaderless = {
         f"{topic.name}[{each.index}]": each
         for topic in topics
         for each in topic.partitions
-        if each.leader is None and not _needs_unclean_election(each) and not _is_damaged(each, cluster)
+        if each.leader is None
+        and not _needs_unclean_election(each)
+        and not _is_damaged(each, cluster)
+        and not unreachable.issuperset(each.replicas)
     }
     if leaderless:
         holders = sorted({broker for each in leaderless.values() for broker in each.replicas})
@@ -623,7 +630,7 @@ def _lost_brokers(cluster: ClusterDescription) -> list[int]:
     A broker that was drained before it stopped is not included. If the metadata group was not described, the
     replica counts are incomplete, so all unresponsive brokers are included.
     """
-    lost = [broker for broker in cluster.brokers if broker.state == "lost"]
+    lost = [broker for broker in cluster.brokers if broker.state == "lost" and not broker.is_unreachable]
     return [broker.id for broker in lost if broker.replicas or cluster.metadata is None]
 
 
@@ -908,7 +915,11 @@ def _cluster_option(cluster: str) -> str | None:
 
 def _restore_brokers_advice(cluster: ClusterDescription, holders: Sequence[int]) -> str:
     known = {broker.id: broker for broker in cluster.brokers}
-    away = [each for each in holders if each not in known or known[each].state == "lost"]
+    away = [
+        each
+        for each in holders
+        if each not in known or (known[each].state == "lost" and not known[each].is_unreachable)
+    ]
     if not away:
         return "wait a few seconds for an election; if no leader is elected, check the brokers' logs"
     return (
@@ -1028,7 +1039,8 @@ async def survey_readers(
 
 
 def _has_coordinators(cluster: ClusterDescription) -> bool:
-    return all(each.leader is not None for topic in cluster.internal for each in topic.partitions)
+    absent = {None, *(broker.id for broker in cluster.brokers if broker.is_unreachable)}
+    return all(each.leader not in absent for topic in cluster.internal for each in topic.partitions)
 
 
 async def _describe_groups(groups: GroupAdmin, timeout: float) -> list[GroupDescription]:

@@ -75,7 +75,7 @@ def describe_replicas(
         rows: Each broker's report on its own replica, by broker id.
         statuses: The status response of each broker that responded, by broker id.
     """
-    leader_row = None if leader is None else rows[leader]
+    leader_row = None if leader is None else rows.get(leader)
     committed = (
         leader_row.committed_offset
         if leader_row
@@ -89,7 +89,9 @@ def describe_replicas(
         if leader_row and row and not row.fault and broker not in lagging:
             described.append(ReplicaDescription(broker, "leader" if broker == leader else "in sync"))
             continue
-        state, reason = _find_cause(broker, leader, row, statuses.get(broker), seen)
+        state, reason = _find_cause(
+            broker, leader, row, statuses.get(broker), seen, has_leader_responded=leader_row is not None
+        )
         has_reported_offsets = row is not None and row.term > 0
         lag = offsets_between(row.end_offset, committed) if row and has_reported_offsets else None
         entries = None if seen is None or seen.behind < 0 else seen.behind
@@ -103,6 +105,8 @@ def _find_cause(
     row: ReplicaRow | None,
     status: BrokerStatusResponse | None,
     seen: FollowerRow | None,
+    *,
+    has_leader_responded: bool,
 ) -> tuple[ReplicaState, str]:
     is_cut_off = seen is not None and seen.state == UNREACHABLE
     if status is None:
@@ -125,6 +129,8 @@ def _find_cause(
         return "out of service", f"broker {broker} has not created the replica yet"
     if leader is None:
         return "no leader", row.fault or "waiting for a majority of the replicas to elect a leader"
+    if not has_leader_responded:
+        return "catching up", f"its lag is unknown, because the leader, broker {leader}, does not answer"
     return "catching up", _how_it_catches_up(row, seen)
 
 

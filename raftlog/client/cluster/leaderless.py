@@ -50,6 +50,12 @@ POWER_LOSS_CAUSE = "most of its replicas lost power together and may lack their 
 RECOVER_ADVICE: Final = "or see `raftlog recover --help` if their disks are lost for good"
 
 
+def find_unreachable(statuses: Collection[BrokerStatusResponse]) -> set[int]:
+    """Return the brokers that have not responded to this client, although the others say that they run."""
+    reports = [set(each.alive_brokers) for each in statuses if each.alive_brokers]
+    return set.intersection(*reports) - {each.broker.id for each in statuses} if reports else set()
+
+
 def _explain_lost_quorum(statuses: Sequence[BrokerStatusResponse]) -> str:
     """Return a message that explains that the metadata group has lost its majority of voters.
 
@@ -57,7 +63,7 @@ def _explain_lost_quorum(statuses: Sequence[BrokerStatusResponse]) -> str:
     """
     rows = [row for status in statuses for row in status.replicas if row.topic == METADATA]
     voters = max(rows, key=lambda row: (row.term, row.last_index)).voters if rows else []
-    missing = sorted(set(voters) - {status.broker.id for status in statuses})
+    missing = sorted(set(voters) - {status.broker.id for status in statuses} - find_unreachable(statuses))
     if not missing or 2 * len(missing) < len(voters):
         return ""
     return (

@@ -198,6 +198,37 @@ async def scan_journal(
     return scan
 
 
+async def check_journal_file(disk: Disk, sequence: int, positions: range, read_bytes: int) -> None:
+    """Verify a file of a running journal, reading ``read_bytes`` at a time.
+
+    Args:
+        positions: The journal positions of the file's synced records.
+
+    Raises:
+        DamagedData: The header or a record is invalid.
+    """
+    file = await disk.open(journal_path(sequence))
+    try:
+        head = await file.read(0, FILE_HEADER_BYTES)
+        header = decode_file_header(head)
+        if header is None or header.sequence != sequence:
+            raise DamagedData(f"{file.path}: the header is corrupt", path=file.path, position=0)
+        position, wanted = positions.start, read_bytes
+        while position < positions.stop:
+            start, at = position, FILE_HEADER_BYTES + position - positions.start
+            data = await file.read(at, min(wanted, positions.stop - start))
+            for record in scan_records(memoryview(head + data), start):
+                position = record.position + RECORD_HEADER_BYTES + len(record.body)
+            if position == start and len(data) < wanted:
+                raise DamagedData(
+                    f"{file.path}: the record at byte {at} is corrupt", path=file.path, position=at
+                )
+            # If no record was valid, the first one may just be longer than the read.
+            wanted = read_bytes if position > start else 2 * wanted
+    finally:
+        file.close()
+
+
 def _add_file(scan: JournalScan, sequence: int, data: bytes, disk_id: bytes | None) -> None:
     path = journal_path(sequence)
     header = decode_file_header(data)

@@ -35,6 +35,8 @@ from raftlog.storage.repair.intact_frames import (
 from raftlog.storage.repair.log_repair import LogRepair
 from raftlog.storage.repair.missing_entries import skip_lost_in_journal
 from raftlog.storage.repair.missing_records import (
+    DamagedRange,
+    find_damaged_ranges,
     load_missing,
     skip_lost_entries,
     skip_lost_in_running_segment,
@@ -236,6 +238,25 @@ class DamageRegistry:
             for segment in log.segments:
                 segment.missing = tuple(part for part in parts if part.base_index == segment.base_index)
             log.collect_missing()
+
+    def is_committed(self, broken: BrokenLog) -> bool:
+        """Return whether the damage is among the entries that the journal's checkpoint covers."""
+        damaged = self.unrecovered.get(broken.segment.spec.replica_id)
+        return damaged is None or broken.segment.last_index < damaged.checkpoint.index
+
+    async def find_damaged_ranges(self, broken: BrokenLog) -> list[DamagedRange]:
+        """Return the ranges that :meth:`skip_lost_entries` would skip.
+
+        Raises:
+            FileNotFoundError: The replica or the segment has been removed.
+        """
+        segment, replica_id = broken.segment, broken.segment.spec.replica_id
+        if (damaged := self.unrecovered.get(replica_id)) is not None:
+            return await find_damaged_ranges(self._disk, segment, damaged.checkpoint)
+        log = self._logs.get(replica_id)
+        if log is None or segment.base_index < log.first_index:
+            raise FileNotFoundError(segment.path)
+        return await find_damaged_ranges(self._disk, log.segment_of(segment.base_index), None)
 
     async def skip_lost_entries(self, damage: DamagedData, replica_id: int) -> bool:
         """Skip entries that no replica has any more, so that the log can continue after them.

@@ -18,14 +18,13 @@ from raftlog.record.frame import (
     FRAME_VERSION,
     Buffer,
     FrameHeader,
-    FrameKind,
     frame_length,
     iter_frames,
     parse_frame,
 )
 from raftlog.storage.disk import Disk, DiskFile
 from raftlog.storage.segments.damage import Anchor, BrokenLog
-from raftlog.storage.segments.scan import scan_frames
+from raftlog.storage.segments.scan import ANY_FRAME, scan_frames
 from raftlog.storage.segments.segment import (
     SEGMENT_HEADER_BYTES,
     Segment,
@@ -42,12 +41,6 @@ _SEGMENTS_AHEAD: Final = 4
 """A repair verifies entries from peers against CRCs that are still known locally. It takes such CRCs from the
 headers of at most this many segments after the damage.
 """
-
-_ANY_FRAME: Final = re.compile(
-    # Matches a plausible entry header: length < 2^27 | crc | prev_crc | kind | version | term < 2^32 | index
-    # < 2^48.
-    rb"(?s)(?=[\x00-\x07].{11}[\x00-%c]%c\x00{4}.{4}\x00\x00)" % (max(FrameKind), FRAME_VERSION)
-)
 
 
 async def find_first_damage(disk: Disk, segment: Segment) -> BrokenLog | None:
@@ -137,7 +130,7 @@ async def frames_after(
     """
     end = start
     async for position, data in _read_overlapping_chunks(file, start):
-        for match in _ANY_FRAME.finditer(data):
+        for match in ANY_FRAME.finditer(data):
             at = position + match.start()
             if at < end:
                 continue  # This match is inside a frame that was already yielded.

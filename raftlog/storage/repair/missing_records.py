@@ -19,7 +19,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -53,17 +53,23 @@ from raftlog.storage.segments.segment import (
 MISSING_PATH: Final = "MISSING"
 _MAGIC: Final = b"RLOGMISS"
 _VERSION: Final = 1
+_BEYOND_ANY_SEGMENT: Final = 1 << 40
 
 
 class _Missing(msgspec.Struct, frozen=True, array_like=True):
     replicas: dict[int, tuple[MissingRecords, ...]]
 
 
+async def read_missing(disk: Disk) -> dict[int, tuple[MissingRecords, ...]]:
+    """Read the ``MISSING`` file, or raise FileNotFoundError or DamagedData."""
+    data = await disk.read_file(MISSING_PATH)
+    return decode_checked_as(_Missing, _MAGIC, _VERSION, data, MISSING_PATH).replicas
+
+
 async def load_missing(disk: Disk) -> dict[int, tuple[MissingRecords, ...]]:
     """Return the permanently lost ranges of each replica, by replica id."""
     try:
-        data = await disk.read_file(MISSING_PATH)
-        return decode_checked_as(_Missing, _MAGIC, _VERSION, data, MISSING_PATH).replicas
+        return await read_missing(disk)
     except (FileNotFoundError, DamagedData):
         return {}  # Ignoring the list of lost ranges is safe, because readers will find the damage again.
 
@@ -86,6 +92,42 @@ class _SegmentEnd:
     position: int = 0
     """The file position at which the last entry ends, or 0 if unknown."""
 
+    @classmethod
+    def of(cls, segment: Segment) -> _SegmentEnd:
+        return cls(
+            segment.last_index, segment.last_term, segment.last_crc, segment.end_offset, segment.end_position
+        )
+
+
+class DamagedRange(NamedTuple):
+    """A range of a segment without valid entries."""
+
+    lost: MissingRecords
+    """What is lost unless another copy is found."""
+    prev_crc: int
+    """The CRC of the entry before the range."""
+    end: int
+    """The file position after the range."""
+
+
+async def find_damaged_ranges(
+    disk: Disk, segment: Segment, checkpoint: Checkpoint | None
+) -> list[DamagedRange]:
+    """Return the ranges that would have to be skipped in a segment, and repair its header if necessary.
+
+    Args:
+        checkpoint: The checkpoint of a log that could not be recovered, or None if the log is running.
+    """
+    if checkpoint is None:
+        end = _SegmentEnd.of(segment)
+    else:  # With a position, the scan does not end the segment at the damage.
+        end = replace(await _find_end(disk, segment, checkpoint), position=_BEYOND_ANY_SEGMENT)
+    found = await _scan_for_lost_ranges(disk, segment, end)
+    assert found.index is not None
+    positions = [*found.index.positions, found.end_position]
+    slots = [(part, positions.index(part.position)) for part in found.missing]
+    return [DamagedRange(part, found.index.prev_crcs[slot], positions[slot + 1]) for part, slot in slots]
+
 
 async def skip_lost_in_running_segment(disk: Disk, segment: Segment) -> tuple[MissingRecords, ...]:
     """Skip the damaged ranges in a running log's segment, so that the valid entries after them become
@@ -94,16 +136,14 @@ async def skip_lost_in_running_segment(disk: Disk, segment: Segment) -> tuple[Mi
     Returns:
         The damaged ranges.
     """
-    end = _SegmentEnd(
-        segment.last_index, segment.last_term, segment.last_crc, segment.end_offset, segment.end_position
-    )
+    end = _SegmentEnd.of(segment)
     found = await _scan_for_lost_ranges(disk, segment, end)
     assert found.index is not None
     if segment.index is not None:
         _extend_index(found.index, segment.index, end.position)  # The segment may have grown during the scan.
     segment.index, segment.missing = found.index, found.missing
-    if segment.sealed:
-        await write_index(disk, segment.index_path, segment.summary(), found.index)
+    # A growing segment needs its index file too. Recovery would otherwise scan it, and stop at the damage.
+    await write_index(disk, segment.index_path, segment.summary(), found.index)
     return found.missing
 
 
@@ -171,6 +211,8 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
             await disk.write([Write(file, 0, (head,))])
         found.header_written = True
         known = {end.index: end.crc} | await _indexed_crcs(disk, segment)
+        if segment.index is not None:  # The index file of a growing segment lacks the newest entries.
+            known |= _crcs_in(segment.index)
         while True:
             with contextlib.suppress(BrokenLog):
                 await scan_frames(file, found, end.index, read_bytes=READ_BYTES)
@@ -191,6 +233,10 @@ async def _indexed_crcs(disk: Disk, segment: Segment) -> dict[int, int]:
         return {}
     if index.first != (segment.base_index, segment.prev_crc):
         return {}  # The index file belongs to another segment.
+    return _crcs_in(index)
+
+
+def _crcs_in(index: SparseIndex) -> dict[int, int]:
     return {at - 1: crc for at, crc in zip(index.indexes, index.prev_crcs, strict=True)}
 
 

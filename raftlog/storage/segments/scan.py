@@ -2,13 +2,29 @@
 
 from __future__ import annotations
 
+import re
+from typing import Final
+
 from raftlog.errors import CorruptFrame
-from raftlog.record.frame import FRAME_BYTES_MAX, FRAME_HEADER_BYTES, frame_length, parse_frame
+from raftlog.record.frame import (
+    FRAME_BYTES_MAX,
+    FRAME_HEADER_BYTES,
+    FRAME_VERSION,
+    FrameKind,
+    frame_length,
+    parse_frame,
+)
 from raftlog.storage.disk import DiskFile
 from raftlog.storage.segments.damage import BrokenLog
 from raftlog.storage.segments.segment import Segment
 
 _SCAN_BYTES = 4 << 20
+ANY_FRAME: Final = re.compile(
+    rb"(?s)(?=[\x00-\x07].{11}[\x00-%c]%c\x00{4}.{4}\x00\x00)" % (max(FrameKind), FRAME_VERSION)
+)
+"""Matches a plausible entry header, to find entries behind damage:
+length < 2^27 | crc | prev_crc | kind | version | term < 2^32 | index < 2^48.
+"""
 
 
 async def scan_frames(

@@ -13,7 +13,7 @@ from raftlog.storage.volumes.volume_file import read_index, sha256_in_name
 _READ_BYTES: Final = 4 << 20
 
 
-async def check_volume(disk: Disk, path: str) -> None:
+async def check_volume(disk: Disk, path: str, read_bytes: int = _READ_BYTES) -> None:
     """Verify the content of a volume file against the SHA-256 in its name.
 
     Raises:
@@ -25,8 +25,8 @@ async def check_volume(disk: Disk, path: str) -> None:
     try:
         size = await disk.file_size(path)
         digest = sha256()
-        for position in range(0, size, _READ_BYTES):
-            digest.update(await file.read(position, min(_READ_BYTES, size - position)))
+        for position in range(0, size, read_bytes):
+            digest.update(await file.read(position, min(read_bytes, size - position)))
         if digest.digest() != sha256_in_name(path):
             await _find_damage(file, size)
             raise DamagedData(

@@ -42,6 +42,7 @@ from raftlog.storage.volumes.memory_disk import MemoryDisk
 from raftlog.storage.volumes.newest_keys import BUCKETS, BitSet, NewestKeys
 from raftlog.storage.volumes.volume_file import UNFINISHED_SUFFIX, volume_path
 from raftlog.storage.volumes.writer import VolumeWriter
+from raftlog.util.ensure import ensure
 
 _UNFINISHED_FILE_PREFIX: Final = "compaction-"
 """The name prefix of output files that are not finished yet."""
@@ -202,6 +203,7 @@ def must_be_read(part: Volume | SealedSegment, finished: Runs) -> bool:
 
 
 async def _describe(disk: Disk, segments: Sequence[Segment]) -> list[SealedSegment]:
+    ensure(all(segment.sealed for segment in segments), "only sealed segments are compacted")
     return [part for segment in segments for part in await SealedSegment.parts_of(disk, segment)]
 
 

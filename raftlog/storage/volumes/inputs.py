@@ -26,7 +26,6 @@ from raftlog.storage.disk import Disk
 from raftlog.storage.segments.index import read_index
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
 from raftlog.storage.volumes.reader import damaged_frames, open_volume
-from raftlog.util.ensure import ensure
 
 READ_BYTES: Final = 1 << 20
 
@@ -59,7 +58,7 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     async def parts_of(cls, disk: Disk, segment: Segment) -> list[SealedSegment]:
-        """Describe a sealed segment, split into several parts if it has lost ranges.
+        """Describe a segment's flushed entries, split into several parts if it has lost ranges.
 
         Raises:
             DamagedData: The segment's index is needed, but is damaged or missing.
@@ -115,8 +114,7 @@ class SealedSegment(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, segment: Segment) -> SealedSegment:
-        """Describe a whole sealed segment."""
-        ensure(segment.sealed, segment.path)
+        """Describe all flushed entries of a segment."""
         return cls(
             segment.path,
             segment.base_index,

@@ -29,6 +29,7 @@ from raftlog.storage.volumes import compaction
 from raftlog.storage.volumes.bundles import entry_at, position_of
 from raftlog.storage.volumes.reader import VolumeReader
 from raftlog.storage.volumes.restore import restore_volume
+from raftlog.storage.volumes.salvage import salvage_volume
 from raftlog.storage.volumes.transfer import IncomingVolume, has_volume, read_volume_chunk
 from raftlog.storage.volumes.volume_file import ReadPart, is_volume_name, volume_path
 from raftlog.storage.volumes.volume_list import store_volume_list
@@ -298,6 +299,11 @@ class ReplicaVolumes:
             await self.remove_leftovers()
             return True
 
+    async def rewrite_list(self) -> None:
+        """Write the list of volumes again, because its file is damaged."""
+        async with self._replace_lock:
+            await store_volume_list(self._disk, self._spec.replica_id, self.listed)
+
     async def remove(self, volumes: Sequence[Volume]) -> None:
         """Remove these volume files, except any that the replica currently reads."""
         replica_id = self._spec.replica_id
@@ -465,6 +471,10 @@ class ReplicaVolumes:
             self._reader.close_volume(self._spec.replica_id, volume)
             self.damaged.discard(volume)
         return True
+
+    async def salvage(self, volume: Volume, sources: Sequence[ReadPart], now_ms: int) -> list[Volume]:
+        """See :func:`~raftlog.storage.volumes.salvage.salvage_volume`."""
+        return await salvage_volume(self._disk, self._config, self._spec, volume, sources, now_ms)
 
     async def read_chunk(self, volume: Volume, position: int, size: int) -> bytes:
         """Read part of a volume file for a peer. Return b"" if the file is not on this disk."""

@@ -6,18 +6,28 @@ damaged in different places can therefore repair one another, and only the damag
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from hashlib import sha256
 from typing import Final
 
-from raftlog.errors import DamagedData
-from raftlog.record.frame import Buffer
+from raftlog.errors import CorruptFrame, DamagedData
+from raftlog.record.frame import (
+    BATCH,
+    Buffer,
+    iter_frames,
+    parse_frame,
+)
 from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.disk import Disk
+from raftlog.storage.segments.scan import ANY_FRAME
+from raftlog.storage.segments.segment import batch_base_offset, batch_fields
 from raftlog.storage.volumes.transfer import IncomingVolume, read_volume_chunk
 from raftlog.storage.volumes.volume_file import (
+    HEADER_BYTES,
     ReadPart,
     VolumeIndex,
     encode_header,
@@ -43,10 +53,7 @@ async def restore_volume(disk: Disk, spec: ReplicaSpec, volume: Volume, sources:
     Raises:
         StorageFull, StorageFailed: The disk is full or has failed.
     """
-
-    async def read_here(position: int, size: int) -> Buffer:
-        return await read_volume_chunk(disk, spec.replica_id, volume, position, size)
-
+    read_here: ReadPart = partial(read_volume_chunk, disk, spec.replica_id, volume)
     everywhere = [_Source(read) for read in (read_here, *sources)]
     if volume.is_bundle:
         return await _restore_bundle(disk, spec, volume, everywhere)
@@ -67,6 +74,62 @@ async def restore_volume(disk: Disk, spec: ReplicaSpec, volume: Volume, sources:
         return True
     finally:
         await incoming.abort()
+
+
+async def read_remains(
+    disk: Disk, spec: ReplicaSpec, volume: Volume, sources: Sequence[ReadPart]
+) -> AsyncIterator[Buffer | int]:
+    """Yield the frames of a volume that are intact in any copy, and the end offset of each lost range."""
+    read_here: ReadPart = partial(read_volume_chunk, disk, spec.replica_id, volume)
+    everywhere = [_Source(read) for read in (read_here, *sources)]
+    index = await _find_index(spec, volume, everywhere)
+    # Without the index, the whole file counts as one damaged block.
+    positions = [HEADER_BYTES, volume.length] if index is None else [*index.positions, index.end]
+    offsets = [*([volume.base_offset] if index is None else index.offsets), volume.end_offset]
+    slot = 0
+    while slot < len(positions) - 1:
+        if index is not None and (part := await _find_part(index, slot, everywhere)):
+            for header, at in iter_frames(part, check=False):
+                yield part[at : at + header.length]
+            slot = index.slot_after(slot, positions[slot] + len(part))
+            continue
+        position, offset, end = positions[slot], offsets[slot], offsets[slot + 1]
+        copies = [await each.read(position, positions[slot + 1] - position) for each in everywhere]
+        async for found in _search_block(copies, offset, end):
+            yield found
+        slot += 1
+
+
+async def _search_block(copies: Sequence[Buffer], offset: int, end: int) -> AsyncIterator[Buffer | int]:
+    """Do the work of :func:`read_remains` for a block that is damaged in all copies, by the frames' own
+    checksums. The block covers the offsets from ``offset`` to ``end``.
+    """
+    position = 0
+    while offset < end:
+        found = [each for copy in copies if (each := _next_batch(copy, position, offset, end)) is not None]
+        if not found:
+            yield end
+            return
+        at, frame = min(found, key=lambda each: each[0])
+        if at > position:
+            yield batch_base_offset(frame)
+        yield frame
+        position, offset = at + len(frame), batch_fields(frame)[0]
+        await asyncio.sleep(0)
+
+
+def _next_batch(data: Buffer, start: int, offset: int, end: int) -> tuple[int, Buffer] | None:
+    """Return the position and frame of the first valid batch within the offsets, from ``start`` on."""
+    for match in ANY_FRAME.finditer(data, start):
+        at = match.start()
+        with contextlib.suppress(CorruptFrame):
+            header = parse_frame(data, at)
+            if (
+                header.kind == BATCH
+                and offset <= batch_base_offset(data, at) < batch_fields(data, at)[0] <= end
+            ):
+                return at, data[at : at + header.length]
+    return None
 
 
 class _Source:

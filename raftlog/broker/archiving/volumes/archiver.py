@@ -184,7 +184,9 @@ class PartitionArchiving:
         # A replica that started from an old copy of its disk may have segments in which the state no longer
         # knows the aborted records.
         forgotten = last_index_below(self._log.segments, partition.machine.aborted_from)
-        spare = max(spare, forgotten, self._last_queue_compacted_index(volumes))
+        # Nobody can copy a log past lost entries. Once they are dropped, a new replica gets a snapshot.
+        broken = last_index if any(part.last_index <= last_index for part in self._log.missing) else 0
+        spare = max(spare, forgotten, broken, self._last_queue_compacted_index(volumes))
         self.archived_droppable_index = self.upkeep.confirmed(spare)
 
     def _last_queue_compacted_index(self, volumes: Sequence[Volume]) -> int:

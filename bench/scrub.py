@@ -1,0 +1,87 @@
+"""Measures how much scrubbing adds to the latency of single writes.
+
+Three brokers on Ray store small batches, which cost the most to verify. Scrubbing is switched on and off in
+all of them every half second, so that both states meet the same noise. A second series without scrubbing
+shows how large that noise is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import time
+from typing import Any, Final
+
+import ray
+from _ray import CLUSTER, own_cluster
+from _report import arguments, percentile, show, write
+
+from raftlog.actors.discovery import broker_actor
+from raftlog.storage import scrubber
+
+TURN_S: Final = 0.5
+RATES: Final = {
+    "off": 0.0,
+    "off again": 0.0,
+    "up to 90 GB a broker": scrubber.BYTES_PER_S_MIN,
+    "1 TB a broker": 1e12 / scrubber.PASS_S,
+}
+"""The bytes per second at which each broker scrubs."""
+
+
+def set_rate(actor: Any, bytes_per_s: float) -> None:
+    """Make a broker scrub the stored topic over and over at this rate. This runs in the broker's actor."""
+    broker = actor._broker
+
+    async def scrub() -> None:
+        (log,) = (each for each in broker.store.logs.values() if each.spec.topic == "stored")
+        broker.scrubber._paced.bytes_per_s = bytes_per_s
+        while bytes_per_s:
+            await broker.scrubber._check_segment(log.segments[0])
+
+    if hasattr(actor, "scrubbing") and not actor.scrubbing.cancel():
+        actor.scrubbing.result()
+    # The broker's own pass would disturb the series without scrubbing.
+    broker.scrubber._progress.checked = None
+    actor.scrubbing = asyncio.run_coroutine_threadsafe(scrub(), broker._loop)
+
+
+def main() -> None:
+    """Measure and report."""
+    parser = arguments(__doc__)
+    parser.add_argument("--rounds", type=int, default=80)
+    options = parser.parse_args()
+    latencies: dict[str, list[float]] = {name: [] for name in RATES}
+    with own_cluster() as log:
+        actors = [broker_actor(CLUSTER, each.id) for each in log.describe_cluster().brokers]
+        for topic in ("stored", "written"):
+            log.create_topic(topic, partitions=1)
+        with log.producer(batch_bytes=4096, compression="none") as producer:
+            for _ in range(40_000):
+                producer.send("stored", os.urandom(1000))
+            producer.flush()
+            for _ in range(options.rounds):
+                for name in random.sample(list(RATES), len(RATES)):
+                    ray.get([each.__ray_call__.remote(set_rate, RATES[name]) for each in actors])
+                    end = time.perf_counter() + TURN_S
+                    while (began := time.perf_counter()) < end:
+                        producer.send("written", b"x" * 100).result()
+                        latencies[name].append(1000 * (time.perf_counter() - began))
+    p99 = {name: percentile(each, 99) for name, each in latencies.items()}
+    rows = [
+        [
+            name,
+            f"{len(each):,}",
+            f"{percentile(each, 50):.2f}",
+            f"{p99[name]:.2f}",
+            f"{p99[name] / p99['off']:.3f}",
+        ]
+        for name, each in latencies.items()
+    ]
+    show("Writes while scrubbing", ["scrubbing", "writes", "p50 ms", "p99 ms", "p99 ratio"], rows)
+    write(options.json, {"p99_ms": p99})
+
+
+if __name__ == "__main__":
+    main()

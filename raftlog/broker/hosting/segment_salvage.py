@@ -1,0 +1,166 @@
+"""Salvages what it can of a damaged range that no single peer can supply as a whole.
+
+An ordinary repair needs an unbroken chain of entries. If one entry is damaged on every replica, there is no
+such chain, although the entries around it may be intact somewhere::
+
+    this replica   | 6 | ################# | 11 |
+    a peer         | 6 | 7 | ##### | 9 | 10 | 11 |        only 8 is lost, unless the archive has it
+
+All replicas store an entry at the same position of the same segment. Every valid entry that the archive or a
+peer has within the range is therefore copied to its position. The chain of checksums then decides, as for any
+other bytes on the disk, which of them belong to this log.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from functools import partial
+from typing import Final
+
+from raftlog.archive.cuts import CutIndex, newest_cut
+from raftlog.archive.topics import read_range
+from raftlog.broker.partitions.host import PartitionHost
+from raftlog.broker.partitions.other_copies import is_written_off, waiting_error
+from raftlog.errors import Busy, DamagedData, ProtocolError, RaftlogError
+from raftlog.net.rpc_repair import SegmentBytesRequest, SegmentBytesResponse
+from raftlog.record.frame import iter_frames
+from raftlog.state.image import Topic
+from raftlog.storage.disk import Disk, DiskFile, Write
+from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after
+from raftlog.storage.repair.missing_records import DamagedRange
+from raftlog.storage.segments.damage import BrokenLog
+from raftlog.storage.segments.segment import Segment, segment_path
+
+_TIMEOUT_S: Final = 5.0
+_POSITION_MAX: Final = 1 << 62
+
+
+class SegmentSalvage:
+    """Salvages entries for this broker's segments, and serves its segments to peers that do the same."""
+
+    def __init__(self, host: PartitionHost, disk: Disk) -> None:
+        self._host = host
+        self._disk = disk
+
+    async def salvage(self, broken: BrokenLog, topic: Topic) -> bool:
+        """Copy all entries that exist elsewhere into the damaged ranges of a segment.
+
+        Returns:
+            True if no damage is left, and False if the remaining damaged entries exist nowhere.
+
+        Raises:
+            RaftlogError: The archive, or a replica that may have the entries, does not respond.
+        """
+        host, segment, spec = self._host, broken.segment, broken.segment.spec
+        find_ranges = partial(host.store.damage.find_damaged_ranges, broken)
+        ranges, silent = await find_ranges(), set[int]()
+        with closing(await self._disk.open(segment.path)) as file:
+            for member, broker_id in topic.partitions[spec.partition].members:
+                if member == spec.replica_id:
+                    continue
+                try:
+                    copied = [
+                        await self._copy(_PeerFile(host, broker_id, member, segment, each.end), file, each)
+                        for each in ranges
+                    ]
+                except RaftlogError:
+                    if not is_written_off(host, topic, spec.partition, member):
+                        silent.add(broker_id)
+                else:
+                    ranges = await find_ranges() if any(copied) else ranges
+            if ranges and await self._copy_from_archive(segment, file, ranges):
+                ranges = await find_ranges()
+        known = host.store.damage.missing.get(spec.replica_id, ())
+        new = [each.lost for each in ranges if each.lost not in known]
+        if new and silent:
+            raise waiting_error(new[0].start_offset, new[-1].end_offset, silent)
+        return not ranges
+
+    async def _copy(self, source: _PeerFile, file: DiskFile, damaged: DamagedRange) -> bool:
+        """Copy a peer's valid entries in the range, and return whether it had any."""
+        lost, has_copied = damaged.lost, False
+        async for position, header in frames_after(source, lost.position, lost.first_index, lost.last_index):
+            frame = await source.read(position, header.length)
+            await self._disk.write([Write(file, position, (frame,))])
+            has_copied = True
+        return has_copied
+
+    async def _copy_from_archive(self, segment: Segment, file: DiskFile, ranges: list[DamagedRange]) -> bool:
+        """Copy the entries that the newest cut has in these ranges, and return whether it had any.
+
+        Older records are archived in volumes instead, which a replica reads in place of its lost entries.
+        """
+        archive, spec = self._host.archive, segment.spec
+        if archive is None and self._host.image.archive:
+            raise Busy("the archive may have the damaged records, but this broker cannot use it")
+        if archive is None or (cut := await newest_cut(archive.bucket)) is None:
+            return False
+        pieces = await CutIndex.read(archive.bucket, cut, lost=set())
+        wanted = {
+            (each.lost.first_index, each.prev_crc): (each.lost.position, each.lost.last_index)
+            for each in ranges
+        }
+        has_copied = False
+        for place in pieces.entry_places(spec.topic_id, spec.partition):
+            with suppress(DamagedData):  # The archive's copy is damaged too.
+                async for frames in read_range(archive.bucket, place):
+                    writes = []
+                    for header, at in iter_frames(frames, check=False):
+                        position, last_index = wanted.pop((header.index, header.prev_crc), (0, 0))
+                        if header.index <= last_index:
+                            writes.append(Write(file, position, (frames[at : at + header.length],)))
+                            wanted[header.index + 1, header.crc] = position + header.length, last_index
+                    await self._disk.write(writes)
+                    has_copied |= bool(writes)
+        return has_copied
+
+    async def serve_segment(self, request: SegmentBytesRequest) -> tuple[SegmentBytesResponse, bytes]:
+        """Return a chunk of a segment. An empty one promises that the replica has nothing there.
+
+        Raises:
+            Busy: The replica may have the entries in another form.
+        """
+        if not 0 <= request.position < _POSITION_MAX:
+            raise ProtocolError(f"invalid request for a segment: the position is out of range: {request}")
+        store, size = self._host.store, min(request.bytes_max, READ_BYTES)
+        log = store.logs.get(request.replica_id)
+        if log is not None:
+            await store.seal(log)  # The entries may still be only in memory and in the journal.
+            if request.base_index < log.first_index:
+                raise Busy("the replica has already deleted, compacted or archived this segment")
+            segment = log.segment_of(request.base_index)
+            end = segment.end_position if segment.base_index == request.base_index else 0
+            size = min(size, end - request.position)
+        path = segment_path(request.replica_id, request.base_index, request.base_offset)
+        try:
+            with closing(await self._disk.open(path)) as file:
+                return SegmentBytesResponse(), await file.read(request.position, max(size, 0))
+        except FileNotFoundError:
+            return SegmentBytesResponse(), b""
+
+
+class _PeerFile:
+    """Reads a peer's copy of a segment, as if the file ended at position ``end``."""
+
+    def __init__(
+        self, host: PartitionHost, broker_id: int, replica_id: int, segment: Segment, end: int
+    ) -> None:
+        self.path = segment.path
+        self._send = partial(host.router.send_for_payload, broker_id, timeout=_TIMEOUT_S)
+        self._request = partial(SegmentBytesRequest, replica_id, segment.base_index, segment.base_offset)
+        self._end = end
+
+    async def read(self, position: int, size: int) -> bytes:
+        data, size = bytearray(), min(size, self._end - position)
+        while len(data) < size:
+            _, chunk = await self._send(self._request(position + len(data), size - len(data)))
+            if not chunk:
+                break
+            data += chunk
+        return bytes(data)
+
+    def try_read(self, position: int, size: int) -> None:
+        return None
+
+    def close(self) -> None:
+        """Do nothing, because the peer keeps no file open."""

@@ -1,0 +1,34 @@
+"""Decides which replicas must respond before damaged records count as lost."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from raftlog.broker.partitions.host import PartitionHost
+from raftlog.errors import Busy
+from raftlog.net.rpc_repair import WAITS_FOR_BROKERS
+from raftlog.state.image import Topic
+
+
+def is_written_off(host: PartitionHost, topic: Topic, partition: int, replica_id: int) -> bool:
+    """Return whether a replica that does not respond will never supply its records.
+
+    Its disk is then known to be lost, or an operator has given it up, by draining its broker and letting the
+    topic accept losses. That the controller is replacing the replica is not enough, because it does so after
+    any long outage.
+    """
+    assignment = topic.partitions[partition]
+    broker = host.image.brokers.get(assignment.hosts[replica_id])
+    if broker is None or broker.broker_id in host.gone_brokers:
+        return True
+    is_drained = broker.draining and replica_id not in assignment.wanted
+    return is_drained and bool(topic.config.get("unclean_leader_election"))
+
+
+def waiting_error(start: int, end: int, brokers: Collection[int]) -> Busy:
+    """Return the error for damaged offsets that only these unresponsive brokers may still have."""
+    listed = ", ".join(map(str, sorted(brokers)))
+    return Busy(
+        f"it has damaged records between offsets {start} and {max(start, end - 1)}, and "
+        f"{WAITS_FOR_BROKERS} ({listed})"
+    )

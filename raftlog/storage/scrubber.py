@@ -1,0 +1,259 @@
+"""Scrubbing: reads all of a broker's files in the background, to find damage that no consumer would find.
+
+Without it, damage would accumulate unnoticed until the last good copy of a record is gone. A *pass* reads
+every file from the device, bypassing the page cache. Damaged records and snapshots are reported, and then
+repaired from peers. The other files are written again from memory, which is no longer possible once the
+broker has stopped.
+
+A pass begins every three days, and is paced to take at most two. Two checks of a byte are therefore less than
+a week apart. The file ``SCRUB`` stores the progress, so that a pass resumes after a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple, TypeAlias, cast
+
+import msgspec
+
+from raftlog.errors import DamagedData, RaftlogError
+from raftlog.record.volume import Volume
+from raftlog.storage.checked_file import decode_checked_as, encode_checked
+from raftlog.storage.disk import Disk
+from raftlog.storage.identity import IDENTITY_PATH, find_identity
+from raftlog.storage.journal.format import journal_path
+from raftlog.storage.journal.scan import check_journal_file
+from raftlog.storage.manifest import MANIFEST_PATH, load_manifest
+from raftlog.storage.paced_disk import READ_BYTES, PacedDisk
+from raftlog.storage.repair.missing_records import MISSING_PATH, read_missing, store_missing
+from raftlog.storage.replica_log import ReplicaLog
+from raftlog.storage.segments.index import read_index
+from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
+from raftlog.storage.snapshot_file import read_snapshot, snapshot_path
+from raftlog.storage.store import BrokerStore
+from raftlog.storage.volumes.check import check_volume
+from raftlog.storage.volumes.inputs import SealedSegment, read_segment
+from raftlog.storage.volumes.volume_file import volume_path
+from raftlog.storage.volumes.volume_list import load_volume_list, volume_list_path
+from raftlog.telemetry.logs import log_event
+
+logger = logging.getLogger("raftlog.broker")
+
+SCRUB_PATH: Final = "SCRUB"
+INTERVAL_S: Final = 3 * 86_400
+"""The time from the start of one pass to the start of the next."""
+PASS_S: Final = 2 * 86_400
+BYTES_PER_S_MIN: Final = 512 << 10
+BYTES_PER_S_MAX: Final = 32 << 20
+"""The budget of a pass. A broker reads this fast only if it stores more than 5 TiB."""
+IDLE_S: Final = 60.0
+"""How long the scrubber waits after the broker's start, and between checks of whether a pass is due."""
+_SAVE_INTERVAL_S: Final = 30.0
+_MAGIC: Final = b"RLOGSCRB"
+_VERSION: Final = 1
+
+_Place: TypeAlias = tuple[int, int, int]
+"""Orders the files of a pass, by replica id, kind of file, and log index or offset."""
+_SEGMENT, _INDEX, _SNAPSHOT, _VOLUME, _VOLUME_LIST = range(5)
+
+
+class _Progress(msgspec.Struct, array_like=True):
+    """The content of the file ``SCRUB``. The times are wall-clock times, which outlast a restart."""
+
+    began_ms: int
+    """When the latest pass began."""
+    finished_ms: int
+    """When the last full pass ended. Before the first one has ended, this is when that one began."""
+    checked: _Place | None = (-1, 0, 0)
+    """The last file that the current pass has checked, or None if no pass is running."""
+
+
+class _File(NamedTuple):
+    """One file to check."""
+
+    place: _Place
+    path: str
+    check: Callable[[], Awaitable[object]]
+    repair: Callable[[], Awaitable[None] | None]
+    is_needed: Callable[[], bool] = lambda: True
+    """Returns False if the file has been removed on purpose, for example by retention."""
+
+
+class Scrubber:
+    """Scrubs one broker's disk.
+
+    Args:
+        wall_ms: Returns the wall-clock time.
+        rewrite_identity: Writes the identity file again, whose content only the broker has.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        store: BrokerStore,
+        wall_ms: Callable[[], int],
+        rewrite_identity: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._disk = disk
+        self._store = store
+        self._wall_ms = wall_ms
+        self._rewrite_identity = rewrite_identity
+        self._paced = PacedDisk(disk, BYTES_PER_S_MIN)
+        self._device = cast(Disk, self._paced)
+        self._progress = _Progress(wall_ms(), wall_ms())
+
+    @property
+    def age_s(self) -> int:
+        """The seconds since the last full pass ended, or since the first one began if none has ended."""
+        return max(self._wall_ms() - self._progress.finished_ms, 0) // 1000
+
+    async def run(self) -> None:
+        """Run passes as they become due, until cancelled."""
+        with suppress(FileNotFoundError, RaftlogError):  # Without the file, a new pass begins.
+            data = await self._disk.read_file(SCRUB_PATH)
+            self._progress = decode_checked_as(_Progress, _MAGIC, _VERSION, data, SCRUB_PATH)
+        while True:
+            await asyncio.sleep(IDLE_S)
+            now_ms, progress = self._wall_ms(), self._progress
+            # A start in the future comes from a clock that was wrong, and must not postpone the next pass.
+            if progress.checked is None and not 0 <= now_ms - progress.began_ms < INTERVAL_S * 1000:
+                self._progress = _Progress(now_ms, min(progress.finished_ms, now_ms))
+            if self._progress.checked is not None:
+                await self._finish_pass(self._progress.checked)
+
+    async def _finish_pass(self, after: _Place) -> None:
+        loop, progress = asyncio.get_running_loop(), self._progress
+        size = sum(log.size_bytes + log.volumes.size_bytes for log in self._store.logs.values())
+        self._paced.bytes_per_s = min(max(size / PASS_S, BYTES_PER_S_MIN), BYTES_PER_S_MAX)
+        save_at = loop.time()
+        for file in self._files():
+            if file.place > after and file.is_needed():
+                await self._check(file)
+                progress.checked = file.place
+                if loop.time() >= save_at:
+                    save_at = loop.time() + _SAVE_INTERVAL_S
+                    await self._save()
+        progress.checked, progress.finished_ms = None, self._wall_ms()
+        await self._save()
+
+    async def _save(self) -> None:
+        data = encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(self._progress))
+        with suppress(RaftlogError):  # If the disk is full, some files are checked again after a restart.
+            await self._disk.replace_file(SCRUB_PATH, data)
+
+    async def _check(self, file: _File) -> None:
+        try:
+            await file.check()
+        except (RaftlogError, OSError) as error:
+            if file.is_needed():
+                log_event(
+                    logger,
+                    logging.WARNING,
+                    "scrub_damage",
+                    "scrubbing found damage: %s",
+                    error,
+                    path=file.path,
+                )
+                await self._repair(file)
+
+    async def _repair(self, file: _File) -> None:
+        # The page cache may still have the right bytes, in which case a repair would find nothing to do.
+        with suppress(OSError):
+            await self._disk.drop_cache(file.path)
+        try:
+            if file.is_needed() and (rewriting := file.repair()) is not None:
+                await rewriting
+        except (RaftlogError, OSError) as error:
+            logger.warning("cannot rewrite %s, so the next scrub will try again: %s", file.path, error)
+
+    # -- the files -------------------------------------------------------------------------------------------
+
+    def _files(self) -> Iterator[_File]:
+        """Yield all files in the order of their places. The broker's own files come first, as replica -1."""
+        store, device = self._store, self._device
+        yield _File((-1, 0, 1), IDENTITY_PATH, partial(find_identity, device), self._rewrite_identity)
+        yield _File((-1, 0, 2), MANIFEST_PATH, partial(load_manifest, device), store.rewrite_manifest)
+        if store.damage.missing:
+            rewrite = partial(store_missing, self._disk, store.damage.missing)
+            yield _File((-1, 0, 3), MISSING_PATH, partial(read_missing, device), rewrite)
+        for sequence, positions in store.journal_files.items():
+            yield self._journal_file(sequence, positions)
+        for replica_id in sorted(store.logs):
+            if (log := store.logs.get(replica_id)) is not None:
+                yield from self._files_of(log)
+
+    def _files_of(self, log: ReplicaLog) -> Iterator[_File]:
+        replica_id, segments = log.spec.replica_id, list(log.segments)
+        yield from (self._segment(log, each) for each in segments if each.end_position > SEGMENT_HEADER_BYTES)
+        yield from (
+            self._index(log, each) for each in segments if each.index_saved_position > SEGMENT_HEADER_BYTES
+        )
+        yield from (self._snapshot(log, each) for each in list(log.snapshots))
+        yield from (self._volume(log, each) for each in log.volumes.listed if each.is_on_disk)
+        yield _File(
+            (replica_id, _VOLUME_LIST, 0),
+            volume_list_path(replica_id),
+            partial(load_volume_list, self._device, replica_id),
+            log.volumes.rewrite_list,
+            lambda: bool(log.volumes.listed) and not log.removed,
+        )
+
+    def _journal_file(self, sequence: int, positions: range) -> _File:
+        return _File(
+            (-1, 1, sequence),
+            journal_path(sequence),
+            partial(check_journal_file, self._device, sequence, positions, READ_BYTES),
+            partial(self._store.replace_journal_file, sequence),
+            lambda: sequence in self._store.journal_files,
+        )
+
+    def _segment(self, log: ReplicaLog, segment: Segment) -> _File:
+        return _File(
+            (log.spec.replica_id, _SEGMENT, segment.base_index),
+            segment.path,
+            partial(self._check_segment, segment),
+            partial(self._store.damage.add_damaged_segment, segment),
+            partial(log.has_segment, segment),
+        )
+
+    def _index(self, log: ReplicaLog, segment: Segment) -> _File:
+        return _File(
+            (log.spec.replica_id, _INDEX, segment.base_index),
+            segment.index_path,
+            partial(read_index, self._device, segment.index_path),
+            partial(self._store.rewrite_index, log, segment),
+            partial(log.has_segment, segment),
+        )
+
+    def _snapshot(self, log: ReplicaLog, index: int) -> _File:
+        replica_id = log.spec.replica_id
+        return _File(
+            (replica_id, _SNAPSHOT, index),
+            snapshot_path(replica_id, index),
+            partial(read_snapshot, self._device, replica_id, index),
+            partial(self._store.damage.add_damaged_snapshot, replica_id, index),
+            lambda: log.has_snapshot(index) and not log.removed,
+        )
+
+    def _volume(self, log: ReplicaLog, volume: Volume) -> _File:
+        replica_id = log.spec.replica_id
+        path = volume_path(replica_id, volume)
+        return _File(
+            (replica_id, _VOLUME, volume.base_offset),
+            path,
+            partial(check_volume, self._device, path, READ_BYTES),
+            partial(self._store.damage.add_damaged_volume, replica_id, volume),
+            lambda: log.volumes.is_listed(volume) and not log.removed,
+        )
+
+    async def _check_segment(self, segment: Segment) -> None:
+        """Verify a segment's header and flushed entries, except those that are known to be lost."""
+        if await self._paced.read(segment.path, 0, SEGMENT_HEADER_BYTES) != segment.header.encode():
+            raise DamagedData(f"{segment.path}: the header is corrupt", path=segment.path, position=0)
+        for part in await SealedSegment.parts_of(self._device, segment):
+            async for _ in read_segment(self._device, part, part.last_index, READ_BYTES):
+                pass

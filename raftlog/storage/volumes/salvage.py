@@ -1,0 +1,84 @@
+"""Splits a volume that is damaged in every copy into intact volumes and placeholders for the lost records."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from raftlog.errors import CorruptBatch
+from raftlog.record.batch import BatchHeader
+from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, FrameHeader, encode_frame
+from raftlog.record.gap import BATCH_OFFSETS_MAX
+from raftlog.record.subset import batch_without_records
+from raftlog.record.volume import Volume
+from raftlog.storage.config import ReplicaSpec, StorageConfig
+from raftlog.storage.disk import PART_BYTES, Disk
+from raftlog.storage.segments.segment import replica_folder
+from raftlog.storage.volumes.restore import read_remains
+from raftlog.storage.volumes.volume_file import UNFINISHED_SUFFIX, ReadPart, volume_path
+from raftlog.storage.volumes.writer import VolumeWriter
+
+
+async def salvage_volume(
+    disk: Disk,
+    config: StorageConfig,
+    spec: ReplicaSpec,
+    volume: Volume,
+    sources: Sequence[ReadPart],
+    now_ms: int,
+) -> list[Volume]:
+    """Write the volumes that replace a damaged one, and return them.
+
+    Args:
+        sources: Read the other copies. A source must raise an error if it cannot be read right now.
+        now_ms: The log time, from which retention counts for lost records whose age is unknown.
+    """
+    path = f"{replica_folder(spec.replica_id)}/salvage{UNFINISHED_SUFFIX}"
+    made: list[Volume] = []
+    writer = VolumeWriter(disk, path, spec, volume.base_offset, config.volume_index_interval_bytes)
+
+    async def finish(time_ms: int, *, is_lost: bool) -> None:
+        nonlocal writer
+        if not writer.is_empty:
+            # The log was dropped up to the end of the original, so every part names that entry as its last.
+            part = await writer.finish(volume.last_index, volume.last_term, volume.last_crc)
+            made.append(msgspec.structs.replace(part, last_batch_ms=time_ms, is_lost=is_lost))
+            await disk.rename(path, volume_path(spec.replica_id, part))
+            writer = VolumeWriter(disk, path, spec, part.end_offset, config.volume_index_interval_bytes)
+
+    async def skip_to(end: int, time_ms: int) -> None:
+        if end > writer.end_offset:
+            await finish(volume.last_batch_ms, is_lost=False)
+            batch = batch_without_records(max(writer.end_offset, end - BATCH_OFFSETS_MAX), end)
+            writer.add(encode_frame(0, BATCH, volume.last_term, volume.last_index, time_ms, batch), 0, 0)
+            await finish(time_ms, is_lost=True)
+
+    lost_end = 0
+    try:
+        async for found in read_remains(disk, spec, volume, sources):
+            if isinstance(found, int):
+                lost_end = found
+                continue
+            await skip_to(lost_end, FrameHeader(found).leader_time_ms)
+            header = BatchHeader.parse(found, FRAME_HEADER_BYTES)
+            writer.add(
+                found, header.record_count, _count_tombstones(found, header) if volume.tombstone_count else 0
+            )
+            while writer.unwritten_bytes >= PART_BYTES:
+                await writer.write()
+        await skip_to(lost_end, volume.last_batch_ms or now_ms)
+        await finish(volume.last_batch_ms, is_lost=volume.is_lost)
+    finally:
+        writer.close()
+    return made
+
+
+def _count_tombstones(frame: Buffer, header: BatchHeader) -> int:
+    from raftlog.record.codec import decode_keys  # The codec is slow to import, and brokers rarely need it.
+
+    try:
+        records = decode_keys(frame[FRAME_HEADER_BYTES:], header)
+    except CorruptBatch:  # Compaction keeps a malformed batch, and counts no tombstones in it.
+        return 0
+    return sum(key is not None and is_tombstone for key, is_tombstone in records)

@@ -1,0 +1,69 @@
+"""Faults of a broker that only half works: its reads fail or hang, or some clients cannot reach it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from simulator.environment.page_cache import PAGE_BYTES
+from simulator.environment.sim_cluster import SimCluster, broker_name
+from simulator.faults.damage_map import DamageMap, Extent
+
+if TYPE_CHECKING:
+    from simulator.faults.nemesis import Nemesis
+
+_SECONDS: Final = (0.5, 3.0, 8.0)
+"""The possible durations of a fault. The longest one makes the broker hand over its leaderships."""
+
+
+def empty_caches(cluster: SimCluster, broker_id: int) -> None:
+    """Drop a broker's flushed entries from memory and close its sealed segments, as heavier load would."""
+    for log in cluster.brokers[broker_id].store.logs.values():
+        log.evict(log.flushed_index)
+        for segment in log.segments:
+            if segment.sealed:
+                log._reader.close_segment(segment)
+
+
+class HalfWorkingFaults:
+    """Injects these faults for a while. ``checks.one_bad_replica`` makes them last, and demands progress."""
+
+    def __init__(self, nemesis: Nemesis, damage_map: DamageMap, restart: Callable[[int], None]) -> None:
+        self._nemesis = nemesis
+        self._cluster = nemesis.cluster
+        self._damage_map = damage_map
+        self._perhaps_restart = restart
+        self.faults: dict[str, Callable[[int], None]] = {
+            "unreadable sector": self._make_unreadable,
+            "hanging reads": partial(self._set_for_a_while, "reads_hang"),
+            "descriptor shortage": partial(self._set_for_a_while, "lacks_descriptors"),
+            "unreachable broker": self._hide_from_client,
+        }
+
+    def _make_unreadable(self, broker_id: int) -> None:
+        nemesis, disk = self._nemesis, self._cluster.disks[broker_id]
+        for _ in range(nemesis.random.randint(1, 3)):
+            extent = self._damage_map.choose(broker_id, nemesis.random, PAGE_BYTES, PAGE_BYTES)
+            if extent is not None and self._is_whole_page(extent):
+                self._damage_map.mark_damaged(extent)
+                disk.make_unreadable(extent.path, extent.start)
+                nemesis.note(f"{extent.path} of broker {broker_id} is unreadable at {extent.start}")
+        empty_caches(self._cluster, broker_id)
+        self._perhaps_restart(broker_id)
+
+    def _is_whole_page(self, extent: Extent) -> bool:
+        """Return False if the rest of the page has newer entries, of which there may be no other copy."""
+        size = len(self._cluster.disks[extent.broker_id].content(extent.path))
+        return extent.end == min(extent.start + PAGE_BYTES, size)
+
+    def _set_for_a_while(self, fault: str, broker_id: int) -> None:
+        disk = self._cluster.disks[broker_id]
+        empty_caches(self._cluster, broker_id)
+        setattr(disk, fault, True)
+        self._cluster.loop.call_later(self._nemesis.random.choice(_SECONDS), setattr, disk, fault, False)
+
+    def _hide_from_client(self, broker_id: int) -> None:
+        cluster, link = self._cluster, (self._nemesis.random_client(), broker_name(broker_id))
+        cluster.network.cut(*link)
+        cluster.loop.call_later(self._nemesis.random.choice(_SECONDS), cluster.network.heal, *link)

@@ -1,0 +1,58 @@
+"""Planted bugs in the handling of brokers that only half work. See ``catalogue``."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from simulator.planted.mutation import Mutation
+
+_SHORT: Final = {
+    "fault_count": 3,
+    "pipeline": None,
+    "compacted": None,
+    "liveness": False,
+    "total_loss": False,
+}
+
+HALF_WORKING_BUGS: Final = (
+    Mutation(
+        "an unreadable page is an error instead of damage",
+        "raftlog.storage.unreadable",
+        "return error.errno in _ERRNOS",
+        "return False",
+        ("unreadable sector",),
+        _SHORT,
+    ),
+    Mutation(
+        "a leader whose reads hang keeps leading",
+        "raftlog.storage.store",
+        " or bool(self.watchdog.problem)",
+        "",
+        ("hanging reads",),
+        _SHORT,
+    ),
+    Mutation(
+        "a shortage of descriptors is a failure of the disk",
+        "raftlog.storage.system_calls",
+        "error.errno in _SHORTAGES",
+        "False",
+        ("descriptor shortage",),
+        _SHORT,
+    ),
+    Mutation(
+        "records without a key pile up behind an unreachable broker",
+        "raftlog.record.partitioner",
+        "self._avoided.add(partition)",
+        "pass",
+        ("unreachable broker",),
+        _SHORT,
+    ),
+    Mutation(
+        "health takes an unreachable broker for a lost one",
+        "raftlog.client.cluster.leaderless",
+        "if each.alive_brokers]",
+        "if False]",
+        ("unreachable broker",),
+        _SHORT,
+    ),
+)

@@ -1,0 +1,64 @@
+"""Damage in records that nobody reads, which only scrubbing can find."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import ExitStack
+from typing import Final, NamedTuple
+
+from simulator.environment.sim_cluster import broker_name
+from simulator.year.workloads.workload import Workload
+
+_TOPIC: Final = "unread"
+_REPAIR_DAYS_MAX: Final = 7
+
+
+class _Damage(NamedTuple):
+    day: int
+    broker_id: int
+    path: str
+    intact: bytes
+
+
+class Damage(Workload):
+    """Every week, one replica's segment gets a flipped bit or an unreadable sector. It must be repaired
+    within that week.
+    """
+
+    name = "damage"
+
+    def set_up(self, stack: ExitStack) -> None:
+        self.site.create_topic(_TOPIC, retention_ms=None)
+        self.site.run(self.writer, self._write())
+        self._damage: _Damage | None = None
+
+    async def _write(self) -> None:
+        async with self.log.producer() as producer:
+            await producer.send(_TOPIC, self.site.random.randbytes(20_000))
+
+    async def feed(self) -> None:
+        """Write nothing, because the records are kept forever."""
+
+    def _is_due(self) -> bool:
+        damage, site = self._damage, self.site
+        return not site.is_disturbed and (damage is None or site.day >= damage.day + _REPAIR_DAYS_MAX)
+
+    def unfinished(self) -> Iterable[str]:
+        if self._damage is not None and self._is_due():
+            day, broker_id, path, intact = self._damage
+            disk = self.site.cluster.disks[broker_id]
+            if not (disk.is_readable(path) and disk.content(path).startswith(intact)):
+                yield f"{path} of broker {broker_id} has been damaged since day {day}"
+
+    def visit(self) -> None:
+        if not self._is_due():
+            return
+        site, cluster = self.site, self.site.cluster
+        broker_id = site.random.choice(sorted(cluster.brokers))
+        store, disk = cluster.brokers[broker_id].store, cluster.disks[broker_id]
+        (log,) = (each for each in store.logs.values() if each.spec.topic == _TOPIC)
+        cluster.run(store.seal(log), node=broker_name(broker_id))
+        path, size = log.segments[0].path, log.segments[0].end_position
+        self._damage = _Damage(site.day, broker_id, path, disk.content(path)[:size])
+        site.random.choice([disk.flip, disk.make_unreadable])(path, site.random.randrange(size))
+        site.counts["unread files damaged"] += 1

@@ -1,0 +1,172 @@
+"""Records that are damaged on every replica are lost only if no copy is left, and never block the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from raftlog.client.admin.topics import Admin
+from raftlog.controller.reconcile import Policy
+from simulator.environment.loop import ConditionTimeout
+from simulator.environment.sim_cluster import broker_name
+from simulator.faults.half_working import empty_caches
+from simulator.faults.reassignments import Reassignments
+from tests.broker.archiving.archive_kit import Site
+from tests.broker.host_kit import TOPIC, Host
+from tests.broker.hosting.test_only_replica import read_all
+from tests.broker.hosting.test_replica_repair import RECORDS, filled, forget_indexes, restart
+from tests.broker.hosting.test_unreadable_disks import problems, scrub
+from tests.broker.partitions.test_volume_repair import compacted, damage
+
+
+@pytest.fixture
+def host() -> Iterator[Host]:
+    made = filled(41)
+    made.loop.lift_limits()
+    made.loop.on_step = None  # The invariants do not allow for lost entries.
+    yield made
+    made.close()
+
+
+def spoil(host: Host, broker_id: int, *offsets: int) -> None:
+    """Flip a bit in each of these records."""
+    disk = host.cluster.disks[broker_id]
+    empty_caches(host.cluster, broker_id)
+    for offset in offsets:
+        (segment,) = (
+            each
+            for each in host.replica(broker_id).log.segments
+            if each.base_offset <= offset < each.end_offset
+        )
+        disk.flip(segment.path, disk.content(segment.path).index(b"%d:xxxx" % offset))
+
+
+def all_but(lost: int, count: int = RECORDS) -> list[int]:
+    return [each for each in range(count) if each != lost]
+
+
+def consent(host: Host) -> None:
+    async def alter() -> None:
+        await Admin(host.client("admin")).alter_topic(TOPIC, config={"unclean_leader_election": True})
+
+    host.cluster.run(alter(), node="admin")
+    host.loop.run_for(1.0)
+
+
+@pytest.mark.quick_cases("25-False")
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("lost", [25, 75])
+def test_only_what_no_replica_has_is_lost(host: Host, lost: int, is_restarted: bool) -> None:
+    first, second = host.followers()
+    spoil(host, host.leader_id, lost - 1, lost, lost + 1)
+    spoil(host, first, lost - 1, lost)
+    spoil(host, second, lost, lost + 1, lost + 2)
+    for broker_id in range(3) if is_restarted else ():
+        host.cluster.kill_broker(broker_id)
+        forget_indexes(host, broker_id)
+    if is_restarted:
+        host.cluster.start_all()
+    assert read_all(host) == (all_but(lost), [(lost, lost + 1)])
+    assert f"offset {lost}, " in problems(host)["missing"]
+    assert "unclean_leader_election=true" in problems(host)["missing"]
+    for broker_id in range(3):
+        restart(host, broker_id)
+    host.produce(5)
+    scrub(host)
+    assert read_all(host) == (all_but(lost, host.count), [(lost, lost + 1)])
+    consent(host)
+    assert read_all(host) == (all_but(lost, host.count), [])
+    assert problems(host) == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", [25, 75])
+@pytest.mark.parametrize("fate", ["returns", "disk is lost", "given up"])
+def test_nothing_is_skipped_while_the_last_copy_is_merely_down(host: Host, fate: str, lost: int) -> None:
+    consent(host)
+    away, gone = host.leader_id, set()
+    controllers = Reassignments(host.cluster, Policy(replace_after_ms=3000), gone)
+    controllers.run_controller()
+    for broker_id in host.followers():
+        spoil(host, broker_id, lost)
+    host.cluster.kill_broker(away)
+    new = host.cluster.join_broker()
+    with pytest.raises(ConditionTimeout):
+        host.consume()
+    host.loop.kill("consumer")
+    assert f"offsets {lost} and {lost}, " in problems(host)["repair"]
+    if fate == "returns":
+        host.cluster.start_broker(away)
+        assert read_all(host) == (list(range(RECORDS)), [])
+        return
+    if fate == "given up":
+        controllers.drain([away], True)
+    else:
+        gone.add(away)
+    assert read_all(host) == (all_but(lost), [])
+    host.wait(lambda: host.find(new) and not host.replica(new).assignment.leaving, 120)
+    assert host.replica(new).log.missing_ranges() == [(lost, lost + 1)]
+    host.cluster.kill_broker(next(each for each in host.cluster.brokers if each != new))
+    host.produce(1)
+    assert read_all(host) == (all_but(lost, host.count), [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("places", [[0.5], [0.5, 0.9999]], ids=["records", "records and trailer"])
+def test_a_volume_that_is_damaged_everywhere_keeps_its_other_records(places: list[float]) -> None:
+    host = compacted(1)
+    host.loop.on_step = None
+    host.loop.run_for(30.0)
+    before, _ = read_all(host)
+    for broker_id in host.cluster.brokers:
+        for place in places:
+            damage(host, broker_id, place)
+    offsets, ((first, end),) = read_all(host)
+    assert offsets == [each for each in before if not first <= each < end]
+    assert len(offsets) > len(before) / 2
+    host.loop.run_for(20.0)
+    assert list(problems(host)) == ["missing"]
+    host.put(30)
+    host.wait(lambda: host.are_compacted(400))
+    host.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("brokers", [1, 3])
+@pytest.mark.parametrize(
+    ("suffix", "which", "config"),
+    [(".seg", -1, {}), (".seg", 0, {}), (".vol", 0, {"cleanup_policy": "compact"})],
+    ids=["in a cut", "in an archived volume", "compacted"],
+)
+def test_the_archive_supplies_what_all_replicas_have_lost(
+    brokers: int, suffix: str, which: int, config: dict[str, Any]
+) -> None:
+    site = Site(5, brokers)
+    cluster = site.cluster
+    site.create(TOPIC, segment_bytes=64 << 10, unclean_leader_election=True, **config)
+    site.write(TOPIC, range(40), 4000)
+    cluster.loop.run_for(20.0)
+    site.save()
+    for broker_id, broker in cluster.brokers.items():
+        cluster.run(broker.store.flush(), node=broker_name(broker_id))
+        empty_caches(cluster, broker_id)
+        (replica_id,) = broker.store.damage.replicas_of(site.topic_id(TOPIC), 0)
+        disk = cluster.disks[broker_id]
+        paths = [
+            each
+            for each in disk.paths()
+            if each.startswith(f"replicas/{replica_id}/") and each.endswith(suffix)
+        ]
+        disk.make_unreadable(paths[which], 10_000)
+    site.store.is_away = True
+    cluster.loop.call_later(30.0, setattr, site.store, "is_away", False)
+    assert site.read(TOPIC) == (list(range(40)), [])
+    cluster.loop.run_for(60.0)
+    assert not any(
+        log.missing or log.missing_ranges()
+        for each in cluster.brokers.values()
+        for log in each.store.logs.values()
+    )
+    cluster.close()
