@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from raftlog.api.extension import LOOKUP_TIMEOUT_S, MissedTombstones, client_of, connect
+from raftlog.api.extension import LOOKUP_TIMEOUT_S, MissedTombstones, client_of, connect, no_deadline
 from raftlog.data.group_tables import (
     GroupProgress,
     TableRange,
@@ -98,6 +98,7 @@ class Target(Protocol[W]):
         """
 
 
+@no_deadline()
 def write_table(
     ds: ray.data.Dataset, target: Target[Any], commit: Commit | None, log: Log | None
 ) -> WriteResult:
