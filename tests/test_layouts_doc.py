@@ -25,7 +25,7 @@ from raftlog.raft.types import AppendRequest, HardState
 from raftlog.record.volume import Volume
 from raftlog.state import groups, metadata_commands, partition, transactions
 from raftlog.state.command import CommandCodec, SnapshotStruct
-from raftlog.storage import identity, manifest, snapshot_file
+from raftlog.storage import identity, manifest, scrubber, snapshot_file
 from raftlog.storage.background_process import _Response
 from raftlog.storage.repair import missing_records
 from raftlog.storage.segments import index
@@ -96,6 +96,7 @@ FILES: Final[dict[str, tuple[Any, type]]] = {
     "IDENTITY": (identity, identity.Identity),
     "MANIFEST": (manifest, manifest.Manifest),
     "MISSING": (missing_records, missing_records._Missing),
+    "SCRUB": (scrubber, scrubber._Progress),
     "`.snap`": (snapshot_file, snapshot_file.LogSnapshot),
     "`.idx`, first part": (index, index.SegmentSummary),
     "a cut": (cuts, cuts.Cut),

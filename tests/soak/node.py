@@ -13,6 +13,7 @@ from tests.soak.recording import Files, Process
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _ID = re.compile(r"(?<![a-z])[0-9a-f]{8,}|\d+")
+_CRASH = re.compile(r"SIG(?:SEGV|BUS|ILL|FPE|ABRT) received|Fatal Python error.*")
 
 
 class ProcessWatch:
@@ -87,3 +88,16 @@ def kind_of(folders: tuple[str, ...], name: str) -> str:
     folder = "/".join(each for each in folders[:2] if each != "old")
     stem, *rest = _ID.split(name.partition(".")[0], maxsplit=1)
     return f"{folder}/{stem}{'*' if rest else '.*'}"
+
+
+def find_crashes(logs: Path) -> list[str]:
+    """Describe each crash of a Ray worker, such as a broker, a processor or a task.
+
+    Ray replaces such a worker, and ignores how a worker exits, so only its log shows the crash.
+    """
+    crashes = []
+    for path in sorted(logs.glob("worker-*.err*")):
+        with contextlib.suppress(FileNotFoundError):  # raftlog deletes the logs of old deployments.
+            if found := _CRASH.search(path.read_text(errors="replace")):
+                crashes.append(f"crash: {path.name}: {found[0]}")
+    return crashes

@@ -26,11 +26,12 @@ from raftlog.actors.launch import broker_actor
 from raftlog.archive.volumes import volumes_folder
 from tests.soak import pace, recording
 from tests.soak.loads import LOADS, TOPICS, Run
-from tests.soak.node import ProcessWatch, measure_folder
+from tests.soak.node import ProcessWatch, find_crashes, measure_folder
 from tests.soak.recording import Latency, Outcome, Plan, Sample
 
 SAMPLE_S = 10
 _RECOVERY_S = 60
+_LOGS = "session_latest/logs"
 _SPAWN = multiprocessing.get_context("spawn")
 
 
@@ -58,12 +59,14 @@ def soak(plan: Plan, path: Path) -> None:
             load.start()
             stack.callback(load.kill)
         sampler = _Sampler(log, folder, {load.pid: f"load {load.name}" for load in loads}, reports)
+        crashes: set[str] = set()
         while sampler.seconds < 60 * plan.minutes and all(load.is_alive() for load in loads):
             threading.Event().wait(SAMPLE_S - sampler.seconds % SAMPLE_S)
             sample = sampler.take()
             recording.append(path, sample)
             if sample.seconds % 60 < SAMPLE_S:
                 counts = ", ".join(f"{name} {count}" for name, count in sorted(sample.counts.items()))
+                crashes.update(find_crashes(folder / _LOGS))
                 print(f"minute {sample.seconds // 60:.0f}: {counts}", flush=True)
         failures = []
         stop.set()
@@ -78,6 +81,7 @@ def soak(plan: Plan, path: Path) -> None:
         with suppress(AssertionError):  # The next line reports what is still wrong.
             until("all is well", lambda: not raftlog.health(log).problems, _RECOVERY_S, every_s=2)
         failures += [f"health: {problem}" for problem in raftlog.health(log).problems]
+        failures += sorted(crashes.union(find_crashes(folder / _LOGS)))
         recording.append(path, Outcome(failures))
 
 
@@ -108,7 +112,7 @@ def _cluster(folder: Path, kept_logs: Path) -> Iterator[raftlog.Log]:
             yield log
     finally:
         node.kill()
-        shutil.copytree(folder / "session_latest/logs", kept_logs, dirs_exist_ok=True)
+        shutil.copytree(folder / _LOGS, kept_logs, dirs_exist_ok=True)
 
 
 def _run_load(run: Run) -> None:
@@ -171,7 +175,7 @@ class _Sampler:
 
     def _count_workers(self) -> int:
         """Return how many Ray workers and drivers have started, each of which leaves one such log."""
-        logs = (self._folder / "session_latest/logs").glob("python-core-*")
+        logs = (self._folder / _LOGS).glob("python-core-*")
         # raftlog deletes the logs of old deployments, so remember the names.
         self._workers.update(each.name.partition(".")[0] for each in logs)
         return len(self._workers)

@@ -14,7 +14,7 @@ from raftlog.config import BrokerConfig
 from simulator.environment.sim_cluster import SimCluster
 from tests.soak import pace, recording
 from tests.soak.loads import check_numbers
-from tests.soak.node import ProcessWatch, measure_folder, name_of
+from tests.soak.node import ProcessWatch, find_crashes, measure_folder, name_of
 from tests.soak.recording import Files, Latency, Outcome, Plan, Process, Recording, Sample
 
 LEAK = """
@@ -103,3 +103,9 @@ def test_the_smaller_cache_applies_to_a_running_broker():
         cluster.start()
         pace.shrink_entry_cache(cluster.brokers[0])
         assert cluster.brokers[0].store._flusher._config.cache_bytes == pace.ENTRY_CACHE_BYTES
+
+
+def test_a_crash_is_found_in_a_workers_log(tmp_path):
+    (tmp_path / "worker-a-1.err").write_text("*** SIGTERM received at time=1 on cpu 0 ***\n")
+    (tmp_path / "worker-b-2.err").write_bytes(b"\xff\n*** SIGSEGV received at time=1 on cpu 0 ***\n")
+    assert find_crashes(tmp_path) == ["crash: worker-b-2.err: SIGSEGV received"]

@@ -15,7 +15,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from raftlog.client.admin.broker_problems import read_problems, unreachable_brokers
+from raftlog.client.admin.broker_problems import (
+    blocked_repairs,
+    failing_reads,
+    overdue_scrubs,
+    unreachable_brokers,
+)
 from raftlog.client.admin.client_mistakes import mixed_partitioners, unprotected_queues
 from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.deployment_problems import find_deployment_problems
@@ -172,7 +177,9 @@ def judge(
         *_leaderless_problems(cluster, all_topics),
         *_disks(cluster, all_topics),
         *(Problem("unreachable", "failing", *each) for each in unreachable_brokers(cluster)),
-        *(Problem(kind, "attention", what, do) for kind, what, do in read_problems(cluster, all_topics)),
+        *(Problem("reads", "attention", *each) for each in failing_reads(cluster)),
+        *(Problem("scrub", "attention", *each) for each in overdue_scrubs(cluster)),
+        *(Problem("repair", "attention", *each) for each in blocked_repairs(all_topics)),
         *_missing_record_problems(all_topics, cluster.name),
         *(Problem("former_data", "attention", *each) for each in former_data_problems(cluster.former_data)),
         *_controller(cluster),
