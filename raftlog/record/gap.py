@@ -11,8 +11,8 @@ A loss reaches back to the newest archive cut (cluster snapshot), which is a few
 sync. It may reach further while the archive is unreachable, which ``raftlog health`` reports. A gap is large
 enough for one day of writes to one partition at 1.5 million records per second.
 
-In the log, a gap is a run of batches without records. Kafka's compaction leaves such batches too, so Kafka's
-clients skip them. All gaps have the same size, and no partition has that many records. The distance between
+In the log, a gap is a run of batches without records. Brokers leave these out of their responses to Kafka's
+clients. All gaps have the same size, and no partition has that many records. The distance between
 two offsets modulo the gap size is therefore the number of offsets outside gaps.
 """
 
