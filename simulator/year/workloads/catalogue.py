@@ -6,6 +6,7 @@ from typing import Final
 
 from simulator.year.workloads.aggregates import Aggregates
 from simulator.year.workloads.consumers import Consumers
+from simulator.year.workloads.damage import Damage
 from simulator.year.workloads.deployments import Deployments
 from simulator.year.workloads.failures import Failures
 from simulator.year.workloads.jobs import Jobs
@@ -33,5 +34,6 @@ _ALL: Final = (
     Restores,
     Kafka,
     Deployments,
+    Damage,
 )
 WORKLOADS: Final[dict[str, type[Workload]]] = {each.name: each for each in _ALL}
