@@ -1,4 +1,4 @@
-"""The long-running clients of ``test_outage``. Each reads the topic "in", and notes the values that it gets.
+"""The long-running clients of ``test_outage``. Each reads a topic, and notes the values that it gets.
 
 A client whose name ends with "busy" holds the value 2 until the brokers are down.
 """
@@ -45,11 +45,11 @@ def process(log: raftlog.Log, name: str, **settings: object) -> None:
 
 
 def queue_work(log: raftlog.Log, name: str) -> None:
-    log.queue("in", group=name).work(lambda task: note(name, task.value))
+    log.queue("tasks", group=name).work(lambda task: note(name, task.value))
 
 
 def queue_iteration(log: raftlog.Log, name: str) -> None:
-    for task in log.queue("in", group=name):
+    for task in log.queue("tasks", group=name):
         with task:
             note(name, task.value)
 

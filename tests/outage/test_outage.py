@@ -97,7 +97,7 @@ def test_everything_outlasts_ten_minutes_without_brokers(tmp_path: Path) -> None
         LocalCluster(config=config, users={"ann": "test-password"}, super_users=["ann"]) as cluster,
         ExitStack() as stack,
     ):
-        log, sources = cluster.log, ("in", "work-idle", "work-busy")
+        log, sources = cluster.log, ("in", "tasks", "work-idle", "work-busy")
         sinks = [f"{kind}-{mode}" for kind in COPYING for mode in MODES]
         for topic in (*sources, *sinks, "jobs", "produce-idle", "produce-busy"):
             log.create_topic(topic, 1)

@@ -287,6 +287,9 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
     rpc_repair.SnapshotBytesRequest: [
         Row(lambda ids: rpc_repair.SnapshotBytesRequest(ids.topic, 0, 1, 0, 1000), None)
     ],
+    rpc_repair.SegmentBytesRequest: [
+        Row(lambda ids: rpc_repair.SegmentBytesRequest(1000, 1, 0, 0, 1000), None)
+    ],
     rpc_repair.VolumesRequest: [Row(lambda ids: rpc_repair.VolumesRequest(1000), None)],
     rpc_repair.VolumeBytesRequest: [
         Row(

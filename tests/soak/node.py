@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import subprocess
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -14,6 +15,7 @@ from tests.soak.recording import Files, Process
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _ID = re.compile(r"(?<![a-z])[0-9a-f]{8,}|\d+")
 _CRASH = re.compile(r"SIG(?:SEGV|BUS|ILL|FPE|ABRT) received|Fatal Python error.*")
+_KERNEL_CRASH = re.compile(r".*\b(?:python|ray::|raftlog).*\[\d+\]:? (?:segfault|general protection|trap) .*")
 
 
 class ProcessWatch:
@@ -93,7 +95,7 @@ def kind_of(folders: tuple[str, ...], name: str) -> str:
 def find_crashes(logs: Path) -> list[str]:
     """Describe each crash of a Ray worker, such as a broker, a processor or a task.
 
-    Ray replaces such a worker, and ignores how a worker exits, so only its log shows the crash.
+    Ray replaces such a worker, and ignores how it has exited.
     """
     crashes = []
     for path in sorted(logs.glob("worker-*.err*")):
@@ -101,3 +103,11 @@ def find_crashes(logs: Path) -> list[str]:
             if found := _CRASH.search(path.read_text(errors="replace")):
                 crashes.append(f"crash: {path.name}: {found[0]}")
     return crashes
+
+
+def find_kernel_crashes() -> set[str]:
+    """Return the kernel's reports of crashed Python processes, if this user may read the kernel's log.
+
+    A worker that crashes after its interpreter has shut down leaves no other trace.
+    """
+    return set(_KERNEL_CRASH.findall(subprocess.getoutput("dmesg", errors="replace")))

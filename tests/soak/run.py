@@ -26,7 +26,7 @@ from raftlog.actors.launch import broker_actor
 from raftlog.archive.volumes import volumes_folder
 from tests.soak import pace, recording
 from tests.soak.loads import LOADS, TOPICS, Run
-from tests.soak.node import ProcessWatch, find_crashes, measure_folder
+from tests.soak.node import ProcessWatch, find_crashes, find_kernel_crashes, measure_folder
 from tests.soak.recording import Latency, Outcome, Plan, Sample
 
 SAMPLE_S = 10
@@ -45,6 +45,7 @@ class _Node(RayNodes):
 def soak(plan: Plan, path: Path) -> None:
     """Run the test and record it in ``path``. Ray's logs are copied to the folder ray-logs next to it."""
     recording.append(path, plan)
+    earlier_crashes = find_kernel_crashes()
     with ExitStack() as stack:
         folder = Path(
             stack.enter_context(tempfile.TemporaryDirectory("", "ray-", ignore_cleanup_errors=True))
@@ -82,6 +83,7 @@ def soak(plan: Plan, path: Path) -> None:
             until("all is well", lambda: not raftlog.health(log).problems, _RECOVERY_S, every_s=2)
         failures += [f"health: {problem}" for problem in raftlog.health(log).problems]
         failures += sorted(crashes.union(find_crashes(folder / _LOGS)))
+        failures += [f"crash: {line}" for line in sorted(find_kernel_crashes() - earlier_crashes)]
         recording.append(path, Outcome(failures))
 
 

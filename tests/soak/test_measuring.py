@@ -14,7 +14,7 @@ from raftlog.config import BrokerConfig
 from simulator.environment.sim_cluster import SimCluster
 from tests.soak import pace, recording
 from tests.soak.loads import check_numbers
-from tests.soak.node import ProcessWatch, find_crashes, measure_folder, name_of
+from tests.soak.node import ProcessWatch, find_crashes, find_kernel_crashes, measure_folder, name_of
 from tests.soak.recording import Files, Latency, Outcome, Plan, Process, Recording, Sample
 
 LEAK = """
@@ -109,3 +109,9 @@ def test_a_crash_is_found_in_a_workers_log(tmp_path):
     (tmp_path / "worker-a-1.err").write_text("*** SIGTERM received at time=1 on cpu 0 ***\n")
     (tmp_path / "worker-b-2.err").write_bytes(b"\xff\n*** SIGSEGV received at time=1 on cpu 0 ***\n")
     assert find_crashes(tmp_path) == ["crash: worker-b-2.err: SIGSEGV received"]
+
+
+def test_a_crash_is_found_in_the_kernels_log(monkeypatch):
+    ours = "[ 12.5] ray::IDLE[77]: segfault at 10 ip 00007f sp 00007e error 4 in libpython3.11.so.1.0"
+    monkeypatch.setattr(subprocess, "getoutput", lambda *_, **__: f"{ours}\n[ 13.0] java[78]: segfault at 0")
+    assert find_kernel_crashes() == {ours}

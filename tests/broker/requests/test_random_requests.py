@@ -78,6 +78,7 @@ from raftlog.net.rpc_queues import (
 )
 from raftlog.net.rpc_repair import (
     LogFramesRequest,
+    SegmentBytesRequest,
     SnapshotBytesRequest,
     VolumeBytesRequest,
     VolumesRequest,
@@ -184,6 +185,7 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
     BrokerStatusRequest: st.builds(BrokerStatusRequest, st.none() | st.lists(names, max_size=3)),
     LogFramesRequest: st.builds(LogFramesRequest, topic_ids, numbers, numbers, numbers, numbers),
     SnapshotBytesRequest: st.builds(SnapshotBytesRequest, topic_ids, numbers, numbers, numbers, numbers),
+    SegmentBytesRequest: st.builds(SegmentBytesRequest, numbers | st.just(1000), *[numbers] * 4),
     VolumesRequest: st.builds(VolumesRequest, numbers | st.just(1000)),
     VolumeBytesRequest: st.builds(
         VolumeBytesRequest,

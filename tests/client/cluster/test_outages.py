@@ -19,12 +19,12 @@ def test_requests_inherit_the_lack_of_a_deadline():
 
         async def work():
             (task,) = await queue.take(1)
-            await task.done(b"result")
+            task.done(b"result")
 
         world.cluster.kill_broker(0)
         waiting = [world.start(look_up(False)), world.start(queue.result(task_id, timeout=None))]
         limited = [world.start(look_up(True)), world.start(log.describe_topic("t"))]
-        world.wait(600)
+        world.wait(70)
         assert all(is_outage(each.exception()) for each in limited)
         world.cluster.start_all()
         world.run(work(), "app")
