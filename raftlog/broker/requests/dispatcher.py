@@ -612,7 +612,10 @@ class RequestDispatcher:
             alive_brokers=[
                 each
                 for each in broker.image.brokers
-                if each != broker.broker_id and broker.contacts.is_alive(each)
+                if each != broker.broker_id
+                and broker.contacts.is_alive(each)
+                # The connection to a frozen broker stays open.
+                and (broker.liveness.is_heard(each) or each not in broker.contacts.heartbeat_rates)
             ],
             read_fault=broker.store.watchdog.problem,
             scrub_age_s=broker.scrubber.age_s,

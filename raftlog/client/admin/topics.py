@@ -32,6 +32,7 @@ from raftlog.client.admin.partition_hazards import find_hazard
 from raftlog.client.admin.topic_changes import change_topic, remove_topic
 from raftlog.client.cluster.arguments import is_offset
 from raftlog.client.cluster.cluster_client import raise_if_denied
+from raftlog.client.cluster.leaderless import find_unreachable
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.retry import UncertainAttempts
 from raftlog.client.consumer.offsets import (
@@ -538,6 +539,12 @@ class TopicMethods(ClusterMethods):
         partitions = sum(len(row.partitions) for row in rows)
         timeout = STATUS_TIMEOUT_S + STATUS_TIMEOUT_PER_PARTITION_S * partitions
         answers = await asyncio.gather(*(self._status(each.id, topics, timeout) for each in brokers))
+        statuses = [answer for answer in answers if answer is not None]
+        if find_unreachable(statuses):
+            # The broker may have failed just before the others responded. By now they have noticed that.
+            answers = await asyncio.gather(
+                *(self._status(each.broker.id, topics, timeout) for each in statuses)
+            )
         return [answer for answer in answers if answer is not None]
 
     async def _status(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -204,6 +205,8 @@ def test_a_leader_that_cannot_be_repaired_steps_down() -> None:
     term = replica.node.term
     for other in host.followers():  # The followers can become leaders, but supply no frames for a repair.
         host.cluster.brokers[other].replica_repair.serve_log_frames = _lend_nothing  # type: ignore[method-assign]
+    # Otherwise the leader would salvage the frames from the followers' segment files.
+    host.cluster.brokers[old].replica_repair._salvage_or_skip = AsyncMock(return_value=False)  # type: ignore[method-assign]
     damage(host, old, 0.5, files=slice(0, 1))
     with pytest.raises(DamagedData):
         host.cluster.run(_read(replica), node=broker_name(old))

@@ -138,3 +138,21 @@ def test_a_pass_keeps_its_budget_and_resumes_after_restarts(
     assert host.cluster.disks[0].uncached_bytes_read == 0
     host.loop.leap(8 * 86_400)
     assert "scrub" in problems(host)
+
+
+@pytest.mark.parametrize("fault", ["firewall", "freeze", "power cut"])
+def test_health_blames_the_network_only_if_the_broker_runs(host: Host, fault: str) -> None:
+    async def connect() -> Admin:
+        admin = Admin(host.client("operator"))
+        await admin.survey(10.0)
+        return admin
+
+    admin = host.cluster.run(connect(), node="operator")
+    if fault == "firewall":
+        host.cluster.network.cut("operator", broker_name(2))
+    elif fault == "freeze":
+        host.loop.pause(broker_name(2))
+    else:
+        host.cluster.cut_power(2)
+    kinds = {each.kind for each in judge(*host.cluster.run(admin.survey(10.0), node="operator")).problems}
+    assert kinds & {"unreachable", "lost"} == {"unreachable" if fault == "firewall" else "lost"}
