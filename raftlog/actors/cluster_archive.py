@@ -86,8 +86,8 @@ class ClusterArchive:
             if spec.cut is not None:
                 path = "" if bucket is None else bucket.url
                 raise DataNotFound(
-                    f"cannot restore cut {spec.cut} (a cluster snapshot): no archive was given, or the "
-                    "archive does not contain that cut",
+                    f"cannot restore from point {spec.cut}: no archive was given, or the "
+                    "archive does not contain that restore point",
                     path=path,
                     hint="",
                 )

@@ -82,6 +82,8 @@ class Observer:
         """
         self._round_robin_offset = 0
         self._nodes_without_brokers: dict[str, list[str]] = {}
+        self.gone_brokers: list[int] = []
+        """The brokers whose data is known to be lost. The polls pass this to the other brokers."""
         self.former_data: list[FormerDataRow] = []
         """What earlier clusters have left on the nodes. The polls pass it to the brokers, for clients."""
         self.removed_folders: list[RemovedFolderRow] = []
@@ -184,6 +186,7 @@ class Observer:
             self._nodes_without_brokers,
             self.former_data,
             self.removed_folders,
+            self.gone_brokers,
         )
         is_reachable = broker_id in self._heard_broker_ids or broker_id in self._digests
         try:

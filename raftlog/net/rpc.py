@@ -692,6 +692,12 @@ class BrokerStatusResponse(Struct, frozen=True):
     """The time of the oldest restore point. Only the leader of the metadata reports it."""
     removed_folders: list[RemovedFolderRow] = []
     """The folders of removed brokers, as the controller last reported them."""
+    alive_brokers: list[int] = []
+    """The ids of the other brokers that this one knows to be running."""
+    read_fault: str = ""
+    """The reason why the broker cannot read from its disk, or an empty string if it can."""
+    scrub_age_s: int = -1
+    """The seconds since the broker last finished scrubbing its disk, or -1 if it does not report that."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):
@@ -1027,7 +1033,7 @@ class BrokerHeartbeat(Struct, frozen=True):
 
     retired: list[int] = []
     full: bool = False
-    """True if the sender's device is full, so that it should not lead if another replica can."""
+    """True if the sender's device is full or has trouble reading, so that another replica should lead."""
     sent_ms: int = 0
     """The time, on the sender's clock, up to which the sender has sent all messages that were due.
 

@@ -182,6 +182,8 @@ class ReportRequest(Request[ReportResponse], frozen=True):
     """What earlier clusters have left on the nodes. The broker passes this on too."""
     removed_folders: list[RemovedFolderRow] = msgspec.field(default_factory=list)
     """The folders that removed brokers have left on the nodes. The broker passes these on too."""
+    gone_brokers: list[int] = msgspec.field(default_factory=list)
+    """The ids of the brokers whose data is known to be lost, so that no repair needs to wait for them."""
 
     api = 24
     response = ReportResponse

@@ -68,6 +68,7 @@ class BrokerStore:
         fault: StorageFull while the device is out of space, in which case appends wait and are retried, and
             nothing is lost. StorageFailed from the first failed write or sync until the broker is restarted.
         on_fault: Called whenever ``fault`` changes.
+        watchdog: Reports reads that hang, and shortages of file descriptors or memory.
         was_clean: True if the previous stop was clean.
         metadata_index: The newest metadata log index at which a replica was removed here. The broker must not
             act on older metadata.
@@ -80,6 +81,7 @@ class BrokerStore:
         self.lost: dict[int, ReplicaSpec] = {}
         self.fault: RaftlogError | None = None
         self.on_fault: OnFault = _ignore
+        self.watchdog: Final = disk.watchdog
         self.was_clean = True
         self.rebooted = False
         self.metadata_index = 0
@@ -269,6 +271,11 @@ class BrokerStore:
         return not self._disk_space.is_nearly_full and not self._flusher.is_behind
 
     @property
+    def should_hand_over(self) -> bool:
+        """True if other brokers should lead, because this one cannot write to its disk or read from it."""
+        return self.fault is not None or bool(self.watchdog.problem)
+
+    @property
     def is_behind(self) -> bool:
         """True if the entries waiting to be flushed to segments have reached their memory limit."""
         return self._flusher.is_behind
@@ -390,6 +397,34 @@ class BrokerStore:
             log.close()
         self._volume_reader.close()
         await self._disk.close()
+
+    # -- for the scrubber ------------------------------------------------------------------------------------
+
+    @property
+    def journal_files(self) -> dict[int, range]:
+        """The positions of the synced records in each journal (WAL) file, by its sequence number."""
+        files = self._journal.files.on_disk
+        ends = [*(file.base for file in files[1:]), self.synced_position]
+        return {file.sequence: range(file.base, end) for file, end in zip(files, ends, strict=False)}
+
+    async def replace_journal_file(self, sequence: int) -> None:
+        """Make a damaged journal (WAL) file unnecessary, so that it is removed.
+
+        Everything that is still needed from the file is also in memory. The journal starts a new file, and
+        the flusher moves committed entries to their segments and has the others copied to that file.
+        """
+        self._journal.files.damaged_sequence = sequence
+        await self._journal.checkpoint(())
+        self._flusher.request_flush()
+
+    async def rewrite_manifest(self) -> None:
+        """Write the manifest again, because its file is damaged."""
+        async with self._manifest_lock:
+            await self._store_manifest()
+
+    async def rewrite_index(self, log: ReplicaLog, segment: Segment) -> None:
+        """Write a segment's index again, because its file is damaged."""
+        await self._flusher.rewrite_index(log, segment, await self._reader.load_index(segment))
 
     # -- recovery --------------------------------------------------------------------------------------------
 

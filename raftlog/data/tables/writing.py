@@ -32,6 +32,7 @@ from raftlog.api.extension import (
     client_of,
     connect,
     keep_group,
+    no_deadline,
 )
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.data.group_tables import (
@@ -106,6 +107,7 @@ class Target(Protocol[W]):
         """
 
 
+@no_deadline()
 def write_table(
     ds: ray.data.Dataset, target: Target[Any], commit: Commit | None, log: Log | None
 ) -> WriteResult:

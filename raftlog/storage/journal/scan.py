@@ -30,6 +30,9 @@ single damaged spot leaves one copy, and recovery also reads the copies after p.
 
 If only the previous process was killed, and not its machine, a note in shared memory records what was synced
 (:mod:`raftlog.storage.journal.confirmed`). A torn tail is then recognised with certainty.
+
+A page that the device cannot read may hide whole writes, with their marks and votes. If the valid records end
+at such a page, that is damage too, unless the note proves that nothing after them was synced.
 """
 
 from __future__ import annotations
@@ -56,8 +59,10 @@ from raftlog.storage.journal.format import (
     find_records,
     journal_path,
     parse_journal_name,
+    record_begins,
     scan_records,
 )
+from raftlog.storage.unreadable import unreadable_ranges
 from raftlog.util.ensure import ensure
 
 
@@ -81,6 +86,17 @@ class ScannedFile:
     def size(self) -> int:
         """The size of the file's valid part in bytes, including its header."""
         return FILE_HEADER_BYTES + self.end - self.base
+
+    @property
+    def ends_at_unreadable_page(self) -> bool:
+        """Whether an unreadable page may be the reason why there are no more valid records."""
+        if not self.header_valid:
+            return bool(unreadable_ranges(self.data))
+        has_begun = record_begins(self.data, self.size, self.end)
+        return any(
+            each.stop > self.size and (has_begun or each.start < self.size + RECORD_HEADER_BYTES)
+            for each in unreadable_ranges(self.data)
+        )
 
     def records(self, *, end: int | None = None) -> Iterator[Record]:
         """Yield the valid records. Their CRCs were already verified by the scan."""
@@ -182,6 +198,37 @@ async def scan_journal(
     return scan
 
 
+async def check_journal_file(disk: Disk, sequence: int, positions: range, read_bytes: int) -> None:
+    """Verify a file of a running journal, reading ``read_bytes`` at a time.
+
+    Args:
+        positions: The journal positions of the file's synced records.
+
+    Raises:
+        DamagedData: The header or a record is invalid.
+    """
+    file = await disk.open(journal_path(sequence))
+    try:
+        head = await file.read(0, FILE_HEADER_BYTES)
+        header = decode_file_header(head)
+        if header is None or header.sequence != sequence:
+            raise DamagedData(f"{file.path}: the header is corrupt", path=file.path, position=0)
+        position, wanted = positions.start, read_bytes
+        while position < positions.stop:
+            start, at = position, FILE_HEADER_BYTES + position - positions.start
+            data = await file.read(at, min(wanted, positions.stop - start))
+            for record in scan_records(memoryview(head + data), start):
+                position = record.position + RECORD_HEADER_BYTES + len(record.body)
+            if position == start and len(data) < wanted:
+                raise DamagedData(
+                    f"{file.path}: the record at byte {at} is corrupt", path=file.path, position=at
+                )
+            # If no record was valid, the first one may just be longer than the read.
+            wanted = read_bytes if position > start else 2 * wanted
+    finally:
+        file.close()
+
+
 def _add_file(scan: JournalScan, sequence: int, data: bytes, disk_id: bytes | None) -> None:
     path = journal_path(sequence)
     header = decode_file_header(data)
@@ -241,7 +288,10 @@ def _check_files(scan: JournalScan, sequence_min: int) -> None:
     if scan.sequence < sequence_min:
         scan.damage.append(_damage(journal_path(sequence_min), 0, "the journal file is missing"))
     confirmed = scan.confirmed
-    if files and not scan.damage and scan.end < scan.synced_position:
+    has_all_synced = confirmed is not None and scan.end >= confirmed.synced - SYNC_MARK_BYTES
+    if files and not has_all_synced and files[-1].ends_at_unreadable_page:
+        scan.damage.append(_damage(files[-1].path, files[-1].size, "the disk cannot read the records"))
+    elif files and not scan.damage and scan.end < scan.synced_position:
         last = files[-1]
         scan.damage.append(_damage(last.path, last.size, "bytes that had been synced are corrupt"))
     elif (
