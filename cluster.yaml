@@ -10,10 +10,10 @@
 # From then on, systemd brings the cluster back after every failure. To add a machine, list it and run `ray up` again.
 # docs/runbooks/ray-up.md says how to remove a machine, how to upgrade, and how to stop, which `ray down` does not do.
 #
-# Each machine needs rsync, the same Python (3.11 or newer, with venv), sudo without a password, and all TCP ports open to
-# the others. Your computer needs rsync and `pip install 'ray[default]==2.61.0'`.
+# Each machine needs rsync, the same Python (3.11 or newer, with venv), a package index, sudo without a password, and all
+# TCP ports open to the others. Your computer needs rsync and `pip install 'ray[default]==2.61.0'`.
 
-cluster_name: raftlog
+cluster_name: raftlog # only for Ray's launcher; raftlog's own cluster is called "default"
 
 provider:
   type: local
@@ -39,7 +39,7 @@ setup_commands:
   - rm -rf ~/raftlog-checkout && mkdir ~/raftlog-checkout && tar -xmf ~/.raftlog-upload/all.tar -C ~/raftlog-checkout
   - bash ~/raftlog-checkout/deploy/machines/prepare.sh python3 ~/raftlog-checkout/deploy/options.yaml
   # With an archive, topics outlive these machines. Put its keys into ~/.bashrc too. See docs/ARCHIVE.md.
-  # - grep -q RAFTLOG_ARCHIVE ~/.bashrc || echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2' >> ~/.bashrc
+  # - sed -i '/#archive$/d' ~/.bashrc; echo 'export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2;#archive' >> ~/.bashrc
 
 # These commands leave a running machine alone, unless its packages, its command or its environment have changed.
 head_start_ray_commands:
@@ -55,7 +55,7 @@ head_start_ray_commands:
     # There is no --autoscaling-config, because Ray's autoscaler would compete with systemd for the workers.
     unset RAY_enable_autoscaler_v2 RAY_CLOUD_INSTANCE_ID RAY_NODE_TYPE_NAME
     cd ~/raftlog-checkout/deploy/machines
-    bash service.sh start ray start --head --port=6379 --node-ip-address=$(python listed.py head-address)
+    address=$(python listed.py head-address) && bash service.sh start ray start --head --port=6379 --node-ip-address=$address
   - python ~/raftlog-checkout/deploy/machines/listed.py set-up && echo finished > ~/.raftlog-upload/.progress
 
 worker_start_ray_commands:

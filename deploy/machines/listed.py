@@ -25,6 +25,7 @@ import os
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import uuid
 from collections.abc import Callable
@@ -34,6 +35,7 @@ from typing import Any, Final
 CONFIG_PATH: Final = Path.home() / "ray_bootstrap_config.yaml"
 """The copy of cluster.yaml that ``ray up`` has written, as JSON."""
 HERE: Final = "~/raftlog-checkout/deploy/machines"
+CLUSTER: Final = os.environ.get("RAFTLOG_CLUSTER", "default")
 PATIENCE_S: Final = 180
 _CHOSEN_BY_OPTIONS: Final = ("label selector", "fixed number of brokers", "enough brokers", "offers no CPUs")
 """Parts of the reasons for which a node has no broker on purpose."""
@@ -71,7 +73,12 @@ def set_up_worker(config: Config, worker: str) -> str:
     from ray.autoscaler.tags import NODE_KIND_WORKER, TAG_RAY_NODE_KIND
 
     # The updater would retry a failing login for 15 minutes.
-    login = run_on(config, worker, "command -v rsync")
+    with tempfile.NamedTemporaryFile(dir=Path.home()) as on_head:
+        login = run_on(config, worker, f"test -e ~/{Path(on_head.name).name} && exit 2; command -v rsync")
+    if login.returncode == 2:
+        return (
+            "it shares the head's home directory. Use an ssh user whose home is on each machine's own disk."
+        )
     if login.returncode == 1:
         return "rsync is not installed"
     if login.returncode:
@@ -109,6 +116,31 @@ def set_up_worker(config: Config, worker: str) -> str:
     return ""
 
 
+def head_has_data() -> bool:
+    """Return whether the data directory that the options file names has a broker's folder on the head."""
+    from raftlog.client.cluster.options_file import configured_data_dir
+
+    data_dir = configured_data_dir(CLUSTER) or f"~/.local/share/raftlog/{CLUSTER}"
+    return any(Path(os.path.expandvars(data_dir)).expanduser().glob("broker-*"))
+
+
+def check_options() -> None:
+    """Exit if the options file is wrong. Otherwise, only the next restart would show the mistake."""
+    from raftlog.actors.node_settings import check_options_file
+    from raftlog.errors import ConfigError
+
+    advice = (
+        "Correct deploy/options.yaml and run `ray up` again, or the cluster cannot return after a failure."
+    )
+    try:
+        check_options_file(Path(os.environ["RAFTLOG_OPTIONS"]))
+    except ConfigError as error:
+        sys.exit(f"ERROR: {error}\n{advice}")
+    find_broker = subprocess.run(["pgrep", "-f", "^ray::BrokerHost"], capture_output=True, check=False)
+    if find_broker.returncode == 0 and not head_has_data():
+        sys.exit(f"ERROR: data_dir is not the directory of the running brokers.\n{advice}")
+
+
 def ray_nodes() -> dict[str, str]:
     """Return the id of each live Ray node, by its address."""
     import ray
@@ -130,21 +162,17 @@ def machines_without_ray(config: Config) -> Failures:
 
 def machines_without_brokers(config: Config, *, may_be_stopped: bool) -> Failures:
     """Return the machines that should have a broker and have none. If there are none, print a summary."""
-    import yaml
-
     import raftlog
 
     if failures := machines_without_ray(config):
         return failures
     try:
-        with raftlog.connect(os.environ.get("RAFTLOG_CLUSTER", "default")) as log:
+        with raftlog.connect(CLUSTER) as log:
             cluster = log.describe_cluster()
     except raftlog.errors.RaftlogError as error:
-        options = yaml.safe_load(Path(os.environ["RAFTLOG_OPTIONS"]).read_text())
-        data_dir = Path(os.path.expandvars(options.get("data_dir", "~"))).expanduser()
         if error.details.get("is_shut_down"):
             advice = "raftlog was shut down. To start it, run `raftlog start --recover-only` on the head."
-        elif not any(data_dir.glob("broker-*")):
+        elif not head_has_data():
             advice = (
                 "raftlog is not running. If this is a new cluster, run `raftlog start --new` on the head."
             )
@@ -195,6 +223,7 @@ def check(config: Config, *, may_be_stopped: bool = False) -> Failures:
 
 
 def set_up(config: Config) -> Failures:
+    check_options()
     failures = {}
     for worker in machines(config)[1:]:
         print(f"\n=== Setting up {worker} ===", flush=True)
@@ -217,7 +246,11 @@ def stop(config: Config) -> Failures:
 
 
 def print_head_address(config: Config) -> Failures:
-    print(socket.gethostbyname(machines(config)[0]))
+    head = machines(config)[0]
+    # Debian resolves a machine's own name to 127.0.1.1, where no worker can reach the head.
+    if (address := socket.gethostbyname(head)).startswith("127."):
+        return {head: f"the head resolves this name to {address}. Set head_ip to its address in the network."}
+    print(address)
     return {}
 
 

@@ -164,17 +164,15 @@ def test_on_aws_broker_instances_and_their_disks_are_never_reclaimed() -> None:
 
 @each_file
 def test_uncommenting_one_line_enables_the_archive(path: Path, tmp_path: Path) -> None:
-    text = re.sub(
-        r"^( *)# (- grep -q RAFTLOG_ARCHIVE|IamInstanceProfile)", r"\1\2", path.read_text(), flags=re.M
-    )
+    text = re.sub(r"^( *)# (- .*RAFTLOG_ARCHIVE|IamInstanceProfile)", r"\1\2", path.read_text(), flags=re.M)
     config = yaml.safe_load(text)
     jsonschema.validate(config, schema())
     (command,) = [each for each in config["setup_commands"] if "RAFTLOG_ARCHIVE" in each]
     assert command not in load(path)["setup_commands"]
-    for _ in range(2):  # every `ray up` runs the command again
-        subprocess.run(["bash", "-c", f"touch ~/.bashrc; {command}"], check=True, env={"HOME": str(tmp_path)})
+    for each in (command.replace("bucket", "mistyped"), command, command):  # Every `ray up` runs it again.
+        subprocess.run(["bash", "-c", f"touch ~/.bashrc; {each}"], check=True, env={"HOME": str(tmp_path)})
     (line,) = (tmp_path / ".bashrc").read_text().splitlines()
-    assert line == "export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2"
+    assert line == "export RAFTLOG_ARCHIVE=s3://bucket/folder AWS_REGION=us-west-2;#archive"
     if path.name == "aws.yaml":
         node = config["available_node_types"]["broker"]["node_config"]
         assert node["IamInstanceProfile"]["Name"] == "ray-autoscaler-v1"

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.machines, pytest.mark.usefixtures("new_hosts"), pytest
 
 
 def enable_archive():
-    edit("cluster.yaml", "# - grep -q RAFTLOG_ARCHIVE", "- grep -q RAFTLOG_ARCHIVE")
+    in_clone("sed -i '/RAFTLOG_ARCHIVE/s/# - /- /' cluster.yaml")
     edit("cluster.yaml", "s3://bucket/folder", "file:///srv/archive")
 
 
@@ -78,6 +78,17 @@ def test_the_cluster_is_upgraded_one_machine_at_a_time():
     assert_clone_is_installed()
     job = "ray job submit -- python ~/raftlog-checkout/deploy/pipeline.py --connect"
     assert "1000 orders, 1000 invoices" in on(HEAD, job)
+
+
+def test_ray_up_rejects_options_with_which_the_cluster_could_not_return():
+    for old, new, cause in (
+        ("replace_after", "replace_afer", "replace_afer"),
+        ("-data", "-dta", "data_dir is not"),
+    ):
+        edit("deploy/options.yaml", old, new)
+        assert cause in attempt(LAPTOP, RAY_UP).stdout.partition("ERROR: ")[2]
+        in_clone("git restore deploy/options.yaml")
+    ray_up()
 
 
 def test_a_broker_is_not_stopped_while_another_is_down():
