@@ -5,6 +5,7 @@ During an upgrade, this script runs with the previous release of raftlog, so it 
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 
@@ -30,7 +31,7 @@ def why_not_in_sync(log: raftlog.Log) -> str | None:
 
 if __name__ == "__main__":
     try:
-        ray.init("auto", log_to_driver=False, logging_level="ERROR")
+        ray.init("auto", log_to_driver=False, logging_level=logging.ERROR)
         with raftlog.connect(os.environ.get("RAFTLOG_CLUSTER", "default")) as connected:
             sys.exit(why_not_in_sync(connected))
     except (ConnectionError, raftlog.errors.RaftlogError) as error:

@@ -146,7 +146,7 @@ def ray_nodes() -> dict[str, str]:
     import ray
 
     if not ray.is_initialized():
-        ray.init("auto", log_to_driver=False, logging_level="ERROR")
+        ray.init("auto", log_to_driver=False, logging_level=logging.ERROR)
     return {each["NodeManagerAddress"]: each["NodeID"] for each in ray.nodes() if each["Alive"]}
 
 

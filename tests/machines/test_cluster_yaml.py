@@ -143,7 +143,7 @@ def test_another_computers_token_is_rejected():
 def test_adding_a_machine_interrupts_no_broker_and_needs_no_sudo():
     before = of_brokers("pid")
     hosts.boot(FOURTH)
-    on(FOURTH, "mv /etc/sudoers.d/ray /root", user="root")
+    on(FOURTH, "mv /etc/sudoers.d/ray /srv", user="root")
     on(LAPTOP, "rm -r /tmp/ray*")  # The launcher has forgotten the cluster, as on a colleague's computer.
     with event("a fourth machine is added"):
         edit("cluster.yaml", "192.0.2.12]", "192.0.2.12, 192.0.2.13]")
@@ -151,7 +151,7 @@ def test_adding_a_machine_interrupts_no_broker_and_needs_no_sudo():
         until("the new broker has replicas", lambda: brokers()[FOURTH]["replicas"], every_s=5)
     assert "4 of 4 machines have a broker" in output
     assert re.search("WARNING: 192.0.2.13: Ray runs without systemd.*sudo.*After a reboot", output)
-    on(FOURTH, "mv /root/ray /etc/sudoers.d", user="root")
+    on(FOURTH, "mv /srv/ray /etc/sudoers.d", user="root")
     assert "without systemd" not in ray_up()
     on(FOURTH, "systemctl is-active raftlog")
     assert before.items() <= of_brokers("pid").items()
