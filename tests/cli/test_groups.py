@@ -121,7 +121,7 @@ def test_groups_of_kafka_clients(run: Run, cluster: LocalCluster, read: tuple[st
 def test_errors_are_reported_in_one_line(run: Run, read: tuple[str, str]) -> None:
     topic, group = read
     for arguments, said in (
-        (("reset", group, topic, "--to", "yesterday"), "yesterday"),
+        (("reset", group, topic, "--to", "someday"), "someday"),
         (("reset", group, topic, "--to", "3"), "--partition"),
         (("reset", group, topic, "--to", "latest", "-p", "1"), "latest"),
         (("reset", group, topic, "--to", "11", "-p", "1"), "10"),

@@ -156,7 +156,7 @@ def test_commands_warn_about_likely_mistakes(run, cluster):
         "is an offset": "consume slips --from 1767258000000",
         "did you mean 'auditors'": "consume slips --group audtiors",
         "did you mean 'slips'": "topics describe slisp",
-        "a time is a date": "groups reset auditors slips --to yesterday",
+        "a time is a date": "groups reset auditors slips --to someday",
         "no user 'nobody' yet": "quotas set producer_byte_rate=1GB --user nobody",
         "line 1 is a list": "produce slips --jsonl",
         "still connect without logging in": "users add ann",
