@@ -96,9 +96,10 @@ def test_an_earlier_release_cannot_import_from_the_working_tree(tmp_path: Path) 
     assert run_with(code_of(RELEASES["1.2.0"], tmp_path), program).strip() == b"None"
 
 
-def test_launch_keeps_the_functions_of_the_last_release(last_release: Path) -> None:
+def test_launch_keeps_the_functions_of_earlier_releases(last_release: Path, tmp_path: Path) -> None:
     launch = importlib.import_module("raftlog.actors.launch")
-    names = names_defined_in(last_release / "raftlog/actors/launch.py")
+    releases = code_of(RELEASES["1.2.0"], tmp_path), last_release
+    names = [name for each in releases for name in names_defined_in(each / "raftlog/actors/launch.py")]
     assert "broker_actor" in names
     assert [name for name in names if not hasattr(launch, name)] == []
 

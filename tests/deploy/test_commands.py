@@ -65,12 +65,8 @@ def test_every_documented_raftlog_command_is_valid(path: Path) -> None:
 
 @pytest.mark.parametrize("path", ["cluster.yaml", "deploy/aws.yaml"])
 def test_the_instructions_create_a_cluster_once_and_afterwards_only_recover_it(path):
-    text = (ROOT / path).read_text() + (ROOT / "docs/runbooks/ray-up.md").read_text().replace(
-        "\nray", "\n$ ray"
-    )
-    first, *later = [
-        parse(each) for each in commands(text.replace("\nraftlog ", "\n$ raftlog ")) if each[0] == "start"
-    ]
+    text = (ROOT / path).read_text() + (ROOT / "docs/runbooks/ray-up.md").read_text()
+    first, *later = [parse(each) for each in commands(text) if each[0] == "start"]
     assert first["new"]
     assert later
     assert all(options["recover_only"] for options in later)

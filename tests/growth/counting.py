@@ -93,6 +93,10 @@ def counted() -> Iterator[Work]:
         if not tracemalloc.is_tracing():
             tracemalloc.start()
             stack.callback(tracemalloc.stop)
+        # tracemalloc also counts the allocations of other threads, such as a client that an earlier test has
+        # left running. With a long switch interval, those threads do not interrupt the block.
+        stack.callback(sys.setswitchinterval, sys.getswitchinterval())
+        sys.setswitchinterval(10.0)
         stack.callback(sys.settrace, sys.gettrace())
         sys.settrace(tracer.on_call)
         yield work

@@ -45,4 +45,6 @@ def test_bytes_for_disks_and_object_stores_are_counted() -> None:
     with counted() as work:
         asyncio.run(SimDisk().replace_file("file", bytes(100)))
         SimStore(random.Random(0), lambda: 0).write("object", bytes(30))
-    assert (work.lines, work.written_bytes, work.uploaded_bytes) == (0, 100, 30)
+    assert (work.written_bytes, work.uploaded_bytes) == (100, 30)
+    # The simulated disk shares the watchdog with the real one. Its own lines are not counted.
+    assert all(name.startswith("storage/disk_watchdog.py") for name in work.lines_by_function)

@@ -65,11 +65,11 @@ def follow(heading: str, **placeholders: object) -> str:
     The comment after each command says where it runs. Each question is answered with yes.
     """
     runbook = (ROOT / "docs/runbooks/ray-up.md").read_text()
-    block = re.search(rf"(?ms)^#+ {re.escape(heading)}$.*?^```sh\n(.*?)^```", runbook)[1]
+    block = re.search(rf"(?ms)^#+ {re.escape(heading)}$.*?^```console\n(.*?)^```", runbook)[1]
     for name, value in placeholders.items():
         block = block.replace(name, str(value))
     output = ""
-    for command, comment in (line.split(" # ") for line in block.splitlines()):
+    for command, comment in (line.removeprefix("$ ").split(" # ") for line in block.splitlines()):
         if comment.startswith("on your computer"):
             output += in_clone(re.sub(r"^ray (up|down)", r"\g<0> --yes --log-style=pretty", command))
         else:

@@ -223,7 +223,7 @@ def test_threads_started_during_an_outage_wait_for_their_own_timeouts(
         cluster.kill_broker(0)
         with cluster.log.queue("away") as queue:
             iterating = pool.submit(list, queue)
-            until("the worker logs that it is waiting", lambda: "is waiting for the brokers" in caplog.text)
+            until("the worker logs that it is waiting", lambda: "waiting for the brokers" in caplog.text)
             assert queue.take(timeout=0) == []
         assert iterating.result(PATIENCE_S) == []
 
