@@ -376,10 +376,22 @@ class RayBrokerProcesses:
             dict.fromkeys(undecided, uncertainty)
             | dict.fromkeys(without_cpus, "the node offers no CPUs")
             | dict.fromkeys(self.excluded_node_ids, "the node does not match the cluster's label selector")
+            | self._start_failures_by_node()
             | self._unusable_reasons,
             tuple(self.former_data),
             tuple(self.removed_folders),
         )
+
+    def _start_failures_by_node(self) -> dict[str, str]:
+        """Return why a broker keeps failing to start, by the id of each node that has its data."""
+        return {
+            # Ray's errors contain a traceback, whose last line is the broker's own message.
+            node_id: f"broker {broker_id} cannot start: {why.removesuffix(FAILED_AGAIN).splitlines()[-1]}"
+            for broker_id, why in self.start_errors.items()
+            if why.endswith(FAILED_AGAIN) and broker_id not in self.gone
+            for node_id, broker_ids in self._brokers_on_node.items()
+            if broker_id in broker_ids
+        }
 
     async def list_nodes(self) -> dict[str, RayNode]:
         """Return the live nodes that offer CPUs and match the label selector, each with its autoscaled group.

@@ -78,6 +78,16 @@ def follow(heading: str, **placeholders: object) -> str:
     return output
 
 
+def quoted_from(runbook, command):
+    """Return a command, after asserting that the runbook has it. The topic "sales" stands for "orders"."""
+    assert command.replace("sales", "orders") in (ROOT / f"docs/runbooks/{runbook}.md").read_text()
+    return command
+
+
+def numbers_in(topic, options=""):
+    return sorted(map(int, on(HEAD, f"raftlog consume {topic} {options} --format %v 2> /dev/null").split()))
+
+
 def brokers() -> dict[int, dict]:
     """Return the description of each broker that responds, by its host."""
     described = json.loads(on(HEAD, "raftlog status --json 2> /dev/null"))["cluster"]["brokers"]

@@ -1,4 +1,4 @@
-"""Runs the commands of deploy/aws.yaml, and then installs the systemd unit without ``ray up``.
+"""Runs the commands of deploy/aws.yaml, installs the systemd unit without ``ray up``, and damages data.
 
 The hosts stand in for AWS's instances through Ray's provider for listed machines. That provider works only
 with autoscaler v1. The commands that format a disk are left out, because the hosts have no block devices.
@@ -18,9 +18,12 @@ from tests.machines.operator_steps import (
     MACHINES,
     assert_clone_is_installed,
     in_clone,
+    numbers_in,
     of_brokers,
+    quoted_from,
     runs_ray,
     wait_for_output,
+    wait_until_healthy,
 )
 from tests.machines.traffic import event
 
@@ -66,3 +69,39 @@ def test_the_unit_can_be_installed_with_the_commands_in_the_manual():
     with event("all machines with a unit that was installed by hand lose power"):
         hosts.cut_power(*MACHINES)
         hosts.boot(*MACHINES)
+
+
+def test_the_runbook_for_damaged_data():
+    """This cluster has no archive, from which the broker would repair the record."""
+    traffic.stop_writer()
+    on(HEAD, "raftlog topics create orders -p 1 -r 1")
+    on(HEAD, "for each in 1 987654321 3; do echo $each | raftlog produce orders; done; raftlog shutdown")
+    for host in MACHINES:
+        on(
+            host,
+            "grep -rl 987654321 /data/raftlog/*/replicas | LC_ALL=C xargs -r sed -i s/987654321/987650321/",
+        )
+    verified = [
+        attempt(host, f"{quoted_from('damaged-data', 'raftlog verify')} /data/raftlog") for host in MACHINES
+    ]
+    assert sum(each.returncode != 0 for each in verified) == 1, verified
+    on(HEAD, "raftlog start --recover-only && echo 4 | raftlog produce orders")
+    assert attempt(HEAD, "raftlog consume orders").returncode
+    wait_for_output("raftlog health", r"orders.*offset")
+    assert numbers_in("orders", quoted_from("damaged-data", "--skip-unreadable")) == [1, 3, 4]
+    on(
+        HEAD,
+        f"raftlog topics alter orders --config {quoted_from('damaged-data', 'unclean_leader_election=true')}",
+    )
+    assert numbers_in("orders") == [1, 3, 4]
+    on(HEAD, "raftlog topics delete orders --yes")
+    wait_until_healthy()
+
+
+def test_the_runbook_for_a_broker_that_cannot_start():
+    on(11, "sudo systemctl stop raftlog && shred --iterations=1 --exact /data/raftlog/broker-*/MANIFEST")
+    on(11, "sudo systemctl start raftlog")
+    wait_for_output("raftlog health", "cannot start: .*MANIFEST")
+    on(11, "mv /data/raftlog/broker-* .")
+    wait_until_healthy()
+    traffic.check_records()

@@ -1,9 +1,8 @@
-"""Upgrades a cluster from the last release's cluster.yaml, goes back, and follows three runbooks."""
+"""Upgrades a cluster from the last release's cluster.yaml, goes back, and follows two runbooks."""
 
 import pytest
 
 from tests.machines import hosts, traffic
-from tests.machines.downloads import ROOT
 from tests.machines.hosts import LAPTOP, attempt, on
 from tests.machines.operator_steps import (
     CHECK,
@@ -16,7 +15,9 @@ from tests.machines.operator_steps import (
     edit,
     follow,
     in_clone,
+    numbers_in,
     of_brokers,
+    quoted_from,
     ray_up,
     wait_for_output,
     wait_until_healthy,
@@ -29,16 +30,6 @@ pytestmark = [pytest.mark.machines, pytest.mark.usefixtures("new_hosts"), pytest
 def enable_archive():
     in_clone("sed -i '/RAFTLOG_ARCHIVE/s/# - /- /' cluster.yaml")
     edit("cluster.yaml", "s3://bucket/folder", "file:///srv/archive")
-
-
-def quoted_from(runbook, command):
-    """Return a command, after asserting that the runbook has it."""
-    assert command in (ROOT / f"docs/runbooks/{runbook}.md").read_text()
-    return command
-
-
-def numbers_in(topic, options=""):
-    return sorted(map(int, on(HEAD, f"raftlog consume {topic} {options} --format %v 2> /dev/null").split()))
 
 
 def test_the_old_file_gives_a_cluster_with_the_workarounds_that_it_needs():
@@ -103,28 +94,6 @@ def test_a_broker_is_not_stopped_while_another_is_down():
     traffic.check_records()
 
 
-def test_the_runbook_for_damaged_data():
-    on(HEAD, "raftlog topics delete orders --yes && raftlog topics create orders -p 1 -r 1")
-    on(HEAD, "for each in 1 987654321 3; do echo $each | raftlog produce orders; done; raftlog shutdown")
-    for host in MACHINES:
-        on(host, "grep -rl 987654321 raftlog-data | LC_ALL=C xargs -r sed -i s/987654321/987650321/")
-    verified = [
-        attempt(host, f"{quoted_from('damaged-data', 'raftlog verify')} raftlog-data") for host in MACHINES
-    ]
-    assert sum(each.returncode != 0 for each in verified) == 1, verified
-    on(HEAD, "raftlog start --recover-only && echo 4 | raftlog produce orders")
-    assert attempt(HEAD, "raftlog consume orders").returncode
-    wait_for_output("raftlog health", r"orders.*offset")
-    assert numbers_in("orders", quoted_from("damaged-data", "--skip-unreadable")) == [1, 3, 4]
-    on(
-        HEAD,
-        f"raftlog topics alter orders --config {quoted_from('damaged-data', 'unclean_leader_election=true')}",
-    )
-    assert numbers_in("orders") == [1, 3, 4]
-    on(HEAD, "raftlog topics delete orders --yes")
-    wait_until_healthy()
-
-
 def lose_data_of(*lost):
     for host in lost:
         on(host, "sudo systemctl kill --signal=STOP raftlog && rm -r raftlog-data")
@@ -150,9 +119,9 @@ def test_the_runbook_for_a_lost_majority():
 def test_the_runbook_for_a_restore_when_the_head_and_another_disk_are_lost():
     on(
         HEAD,
-        "raftlog topics create orders -p 1 && seq 100 | raftlog produce orders && raftlog archive mark last",
+        "raftlog topics create sales -p 1 && seq 100 | raftlog produce sales && raftlog archive mark last",
     )
-    on(HEAD, "chmod -R a-w /srv/archive/default && seq 101 110 | raftlog produce orders")
+    on(HEAD, "chmod -R a-w /srv/archive/default && seq 101 110 | raftlog produce sales")
     lose_data_of(HEAD, 11)
     on(12, "chmod -R u+w /srv/archive/default")
     hosts.erase(HEAD)
@@ -160,16 +129,16 @@ def test_the_runbook_for_a_restore_when_the_head_and_another_disk_are_lost():
     assert "Add a blank line" in attempt(LAPTOP, RAY_UP).stdout
     enable_archive()
     ray_up()
-    assert "orders" in attempt(HEAD, quoted_from("restore-from-archive", "raftlog archive restore")).stdout
+    assert "sales" in attempt(HEAD, quoted_from("restore-from-archive", "raftlog archive restore")).stdout
     on(HEAD, quoted_from("restore-from-archive", "raftlog archive restore --yes"))
     on(HEAD, CHECK)
     on(HEAD, quoted_from("restore-from-archive", "raftlog archive verify --all-data"))
-    assert numbers_in("orders") == list(range(1, 101))
+    assert numbers_in("sales") == list(range(1, 101))
     traffic.check_records()
 
 
 def test_the_runbook_that_gets_records_back_from_an_old_disk():
-    wait_for_output("raftlog health", r"earlier cluster.*orders\[0\] from offset 100")
+    wait_for_output("raftlog health", r"earlier cluster.*sales\[0\] from offset 100")
     old = on(12, "cd raftlog-data && echo broker-*-of-*").strip()
     on(LAPTOP, "sudo install -d -o ray /rescue /rescue/data")
     on(LAPTOP, f"scp -r 192.0.2.12:raftlog-data/{old} /rescue/data/{old.partition('-of-')[0]}")
@@ -177,12 +146,12 @@ def test_the_runbook_that_gets_records_back_from_an_old_disk():
         "ray start --head --include-dashboard=false",
         "raftlog recover --data-dir /rescue/data --yes",
         "raftlog start --data-dir /rescue/data --move-archive file:///rescue/archive --take-over",
-        "raftlog consume orders --partition 0 --from 100 --json > orders-0.jsonl",
+        "raftlog consume sales --partition 0 --from 100 --json > sales-0.jsonl",
     ):
         on(LAPTOP, quoted_from("restore-from-archive", command))
-    on(LAPTOP, "scp orders-0.jsonl 192.0.2.10: && ray stop")
-    on(HEAD, quoted_from("restore-from-archive", "raftlog produce orders --json < orders-0.jsonl"))
+    on(LAPTOP, "scp sales-0.jsonl 192.0.2.10: && ray stop")
+    on(HEAD, quoted_from("restore-from-archive", "raftlog produce sales --json < sales-0.jsonl"))
     on(12, f"mv raftlog-data/{old} .")
-    assert numbers_in("orders") == list(range(1, 111))
+    assert numbers_in("sales") == list(range(1, 111))
     on(HEAD, "raftlog deployments resume live")
     wait_until_healthy()

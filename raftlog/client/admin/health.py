@@ -629,9 +629,9 @@ def _lost_broker_problems(cluster: ClusterDescription) -> Iterator[Problem]:
             f"check that Ray is running on {_nodes_phrase(lost)}; a permanently lost broker is replaced "
             "automatically"
         )
-        # During an upgrade, Ray may be running there, while the node's release keeps the broker from
-        # starting.
-        do = next((each for each in cluster.nodes_without_brokers if "same raftlog version" in each), do)
+        # Ray may be running on the node, while damaged data or another release keeps the broker down.
+        causes = ("same raftlog version", *(f"broker {each} cannot start" for each in lost))
+        do = next((why for why in cluster.nodes_without_brokers if any(one in why for one in causes)), do)
         yield Problem("lost", "attention", _unresponsive_phrase(lost), do)
 
 
