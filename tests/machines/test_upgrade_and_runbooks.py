@@ -116,7 +116,7 @@ def test_the_runbook_for_a_lost_majority():
     traffic.check_records()
 
 
-def test_the_runbook_for_a_restore_when_the_head_and_another_disk_are_lost():
+def test_ray_up_sets_up_a_new_head_after_two_disks_are_lost():
     on(
         HEAD,
         "raftlog topics create sales -p 1 && seq 100 | raftlog produce sales && raftlog archive mark last",
@@ -129,7 +129,13 @@ def test_the_runbook_for_a_restore_when_the_head_and_another_disk_are_lost():
     assert "Add a blank line" in attempt(LAPTOP, RAY_UP).stdout
     enable_archive()
     ray_up()
-    assert "sales" in attempt(HEAD, quoted_from("restore-from-archive", "raftlog archive restore")).stdout
+
+
+def test_the_runbook_for_a_restore():
+    assert (
+        "later writes are lost"
+        in attempt(HEAD, quoted_from("restore-from-archive", "raftlog archive restore")).stdout
+    )
     on(HEAD, quoted_from("restore-from-archive", "raftlog archive restore --yes"))
     on(HEAD, CHECK)
     on(HEAD, quoted_from("restore-from-archive", "raftlog archive verify --all-data"))
