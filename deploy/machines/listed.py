@@ -190,9 +190,19 @@ def machines_without_brokers(config: Config, *, may_be_stopped: bool) -> Failure
         for each in machines(config)
         if (node_id := nodes.pop(socket.gethostbyname(each), "")) not in serving
     }
-    failures = {
-        each: why for each, why in lacking.items() if not any(one in why for one in _CHOSEN_BY_OPTIONS)
+    # A machine that has lost its broker's data gets no new broker at first, because the old one still counts.
+    lost = {
+        each.address.rpartition(":")[0] for each in cluster.brokers if each.state == "lost" and each.replicas
     }
+    failures = {}
+    for machine, why in lacking.items():
+        if not any(each in why for each in _CHOSEN_BY_OPTIONS):
+            failures[machine] = why
+        elif lost:
+            failures[machine] = (
+                f"it has no broker's data, and the broker of {', '.join(sorted(lost))} is lost. If a disk "
+                "was missing, mount it and restart the unit. Otherwise, wait until replace_after has passed."
+            )
     if not failures:
         for machine, why in lacking.items():
             print(f"{machine} has no broker: {why}")

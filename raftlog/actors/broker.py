@@ -155,7 +155,19 @@ def probe_here(data_dir: str, cluster: str) -> NodeProbe:
     node_id = ray.get_runtime_context().get_node_id()
     identities, damaged = asyncio.run(_identities(folders))
     known = recorded_data_dirs(cluster, data_dir)
-    return NodeProbe(node_id, software_version(), identities, damaged, known, check_location(data_dir))
+    unsafe = _check_access(resolve_data_dir(data_dir)) or check_location(data_dir)
+    return NodeProbe(node_id, software_version(), identities, damaged, known, unsafe)
+
+
+def _check_access(folder: Path) -> str:
+    """Return why this user cannot keep data in a folder, or "". Such a folder would otherwise look empty."""
+    existing = next(each for each in (folder, *folder.absolute().parents) if os.path.exists(each))
+    if os.access(existing, os.W_OK | os.X_OK | (os.R_OK if existing == folder else 0)):
+        return ""
+    return (
+        f"the data directory {folder} on {socket.gethostname()} is not accessible: give Ray's user "
+        f"permission to read and write {existing}, or mount its disk"
+    )
 
 
 probe_node: Final = ray.remote(probe_here)

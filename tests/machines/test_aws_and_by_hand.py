@@ -98,6 +98,19 @@ def test_the_runbook_for_damaged_data():
     wait_until_healthy()
 
 
+def test_an_inaccessible_data_directory_is_named_and_used_again_once_it_is_repaired():
+    before = of_brokers("id")
+    on(12, "sudo systemctl stop raftlog && chmod 000 /data/raftlog && sudo systemctl start raftlog")
+    wait_for_output("raftlog health", "/data/raftlog on host12 is not accessible")
+    impatient = "import listed; listed.PATIENCE_S = 0; listed.main()"
+    done = attempt(HEAD, f"cd raftlog-checkout/deploy/machines && python -c '{impatient}' check")
+    on(12, "chmod 755 /data/raftlog")
+    assert done.returncode
+    assert "ERROR: 192.0.2.12: the data directory" in done.stdout
+    wait_until_healthy()
+    assert of_brokers("id") == before
+
+
 def test_the_runbook_for_a_broker_that_cannot_start():
     on(11, "sudo systemctl stop raftlog && shred --iterations=1 --exact /data/raftlog/broker-*/MANIFEST")
     on(11, "sudo systemctl start raftlog")

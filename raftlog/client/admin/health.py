@@ -629,8 +629,12 @@ def _lost_broker_problems(cluster: ClusterDescription) -> Iterator[Problem]:
             f"check that Ray is running on {_nodes_phrase(lost)}; a permanently lost broker is replaced "
             "automatically"
         )
-        # Ray may be running on the node, while damaged data or another release keeps the broker down.
-        causes = ("same raftlog version", *(f"broker {each} cannot start" for each in lost))
+        # Ray may be running on the node, while its disk or another release keeps the broker down.
+        causes = (
+            "same raftlog version",
+            "is not accessible",
+            *(f"broker {each} cannot start" for each in lost),
+        )
         do = next((why for why in cluster.nodes_without_brokers if any(one in why for one in causes)), do)
         yield Problem("lost", "attention", _unresponsive_phrase(lost), do)
 
