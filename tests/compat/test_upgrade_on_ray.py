@@ -24,7 +24,8 @@ from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from tools.release.checkout import changes, version
 from tools.release.earlier import LAST_RELEASE, RELEASES
 
-pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore")]
+# A test runs pip up to twenty times, so it needs more than the usual timeout.
+pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(2700)]
 
 WORKERS = (1, 2, 3)
 DATA = ("--data-dir", "$RAFTLOG_DISK/data")
