@@ -71,12 +71,12 @@ def test_all_rows_are_read_in_order_within_each_partition(world: SimWorld, per_b
 
 def test_small_batches_between_large_ones_keep_their_place(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
-    for start, end in ((0, 100), (100, 110), (110, 120), (120, 220), (220, 221)):
+    for start, end in ((0, 600), (600, 610), (610, 620), (620, 1220), (1220, 1221)):
         fill(partition, start, end)
 
     async def work(consumer: aio.Consumer) -> None:
         table = await consumer.poll_arrow(timeout=60)
-        assert table.column("value").to_pylist() == numbered(0, 221)
+        assert table.column("value").to_pylist() == numbered(0, 1221)
         assert table.column("value").num_chunks == 4
 
     run(world, work)
