@@ -19,7 +19,9 @@ from ray_nodes import values_of
 from waiting import PATIENCE_S, until
 
 import raftlog
+from raftlog.client.cluster.io_thread import io_thread
 from raftlog.client.cluster.producer_id_pool import process_pool
+from raftlog.client.producer.delivery import BatchDelivery, Completion
 from raftlog.errors import AuthenticationFailed, NotRunning, PermissionDenied, TopicExists
 
 
@@ -242,6 +244,35 @@ def test_delivery_ref_can_be_passed_to_a_task(log: raftlog.Log) -> None:
 
     with log.producer() as producer:
         assert ray.get(offset_of.remote(producer.send("ref-task", b"x").ref), timeout=PATIENCE_S) == 0
+
+
+def test_ref_of_send_batch_resolves_to_its_result(log: raftlog.Log) -> None:
+    log.create_topic("batch-refs", partitions=3)
+    keys = [b"%d" % n for n in range(100)]
+
+    @ray.remote(num_cpus=0)
+    def count(ranges: list[raftlog.BatchRange]) -> int:
+        return sum(each.count for each in ranges)
+
+    with log.producer() as producer:
+        pending = producer.send_batch("batch-refs", keys, keys)
+        assert ray.get(count.remote(pending.ref), timeout=PATIENCE_S) == 100
+        finished = producer.send_batch("batch-refs", keys, keys)
+        assert finished.result() == ray.get(finished.ref, timeout=PATIENCE_S)
+        assert ray.get(producer.send_batch("batch-refs", []).ref, timeout=PATIENCE_S) == []
+
+
+@pytest.mark.usefixtures("log")
+def test_refs_of_very_many_pending_batches_resolve_or_fail() -> None:
+    """During an outage, more batches are in flight than an actor runs calls at once by default."""
+    batches = [Completion("t", 0, io_thread().loop) for _ in range(1200)]
+    refs: list[Any] = [BatchDelivery([each]).ref for each in batches]
+    for offset, batch in enumerate(batches):
+        batch.complete(offset, None if offset else raftlog.errors.DeliveryTimeout("no leader"))
+        batch.run_callbacks()
+    assert [each.base_offset for (each,) in ray.get(refs[1:], timeout=PATIENCE_S)] == [*range(1, 1200)]
+    with pytest.raises(raftlog.errors.DeliveryTimeout, match="no leader"):
+        ray.get(refs[0], timeout=PATIENCE_S)
 
 
 def make_attempts() -> Callable[[raftlog.Log], dict[str, str]]:
