@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
@@ -32,7 +32,7 @@ from raftlog.actors.own_dashboard import forget_other_clusters
 from raftlog.actors.ray_internals import ray_private
 from raftlog.client.work.protocol import VARIABLE, JobIdentity
 from raftlog.deployment.declaration import Package, Program
-from raftlog.deployment.observed import NOT_STARTED, Job
+from raftlog.deployment.observed import HEAD_RESTARTED, NOT_STARTED, Job
 from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
 
 T = TypeVar("T")
@@ -46,6 +46,8 @@ LIVENESS_INTERVAL_S: Final = 5.0
 _CLUSTER_KEY: Final = "raftlog_cluster"
 _NODES_KEY: Final = "raftlog_nodes"
 """The entry of a job's metadata that lists the nodes on which it could start when it was submitted."""
+_HEAD_KEY: Final = "raftlog_head"
+"""The entry of a job's metadata with the id of the head node that accepted it. A restart changes that id."""
 _JOB_ID: Final = re.compile(r"raftlog-(.+)-([0-9a-f]+)-v(\d+)-r(\d+)-a(\d+)")
 _NODE_ID_CHARS: Final = 12
 _HEAD_RESOURCE: Final = "node:__internal_head__"
@@ -76,8 +78,8 @@ class RayJobs:
         self._placing = threading.Lock()
         self._running: Sequence[Job] = ()
         """The jobs that were running at the latest listing."""
-        self._without_actor: set[str] = set()
-        """The ids of the running jobs whose actors were gone at the latest check."""
+        self._unrecorded_ends: dict[str, str] = {}
+        """The error of each job that has ended although Ray lists it as pending or running, by job id."""
         self._check_actors_at = 0.0
         self._actors: dict[str, Any] = {}
         self._failing_calls: set[str] = set()
@@ -139,7 +141,10 @@ class RayJobs:
 
     def _delete(self, job: Job) -> None:
         client = self._connected()
-        driver_id = client.get_job_info(job.id).job_id
+        details = client.get_job_info(job.id)
+        if job.error == HEAD_RESTARTED and not details.status.is_terminal():
+            return  # Ray rejects the deletion until the job has timed out. A later pass tries again.
+        driver_id = details.job_id
         # The workers of a program that has attached to Ray may have run on any node.
         nodes = [each for each in _alive_nodes() if driver_id or job.node_id in (None, each)]
         try:  # The files go first, because nothing remembers the job afterwards.
@@ -168,20 +173,26 @@ class RayJobs:
     def _list(self) -> Sequence[Job]:
         jobs: list[Job] = []
         load: Counter[str] = Counter()
-        nodes: dict[str, Any] | None = None
+        nodes = cache(_alive_nodes)
         for details in self._connected().list_jobs():
             metadata, parts = details.metadata or {}, _JOB_ID.fullmatch(details.submission_id or "")
             if parts is None or metadata.get(_CLUSTER_KEY) != self._cluster:
                 continue
             job = self._corrected(_job_of(details, parts))
+            head = metadata.get(_HEAD_KEY)
+            if job.state == "pending" and head and head not in nodes():
+                # The call that starts the program was lost with the previous head. Ray would still list the
+                # job as pending, and let its actor reserve resources.
+                _kill_job_actor(job.id)
+                self._unrecorded_ends[job.id] = HEAD_RESTARTED
+                job = self._corrected(job)
             jobs.append(job)
             chosen = metadata.get(_NODES_KEY, "").split()
             if job.state == "running" and job.node_id:
                 load[job.node_id[:_NODE_ID_CHARS]] += 1
             elif job.state == "pending" and chosen:
                 load[chosen[0]] += 1
-                nodes = _alive_nodes() if nodes is None else nodes
-                if not any(node_id[:_NODE_ID_CHARS] in chosen for node_id in nodes):
+                if not any(node_id[:_NODE_ID_CHARS] in chosen for node_id in nodes()):
                     _kill_job_actor(job.id)  # otherwise the job would wait for a node for 15 minutes
         with self._placing:
             self._load = load
@@ -189,11 +200,10 @@ class RayJobs:
                 self._unlisted.pop(job.id, None)
         self._running = [job for job in jobs if job.state == "running"]
         listed = {job.id for job in jobs}
-        for remembered in (self._actors, self.memory_guard.reasons):
+        for remembered in (self._actors, self.memory_guard.reasons, self._unrecorded_ends):
             for job_id in set(remembered) - listed:
                 remembered.pop(job_id, None)
         self._failing_calls &= listed
-        self._without_actor &= listed
         if self._running and time.monotonic() >= self._check_actors_at:
             self._check_actors()
         return jobs
@@ -209,14 +219,14 @@ class RayJobs:
         if gone:
             # This creates the manager, which then marks all such jobs as failed, so that they can be deleted.
             self._connected().stop_job(gone[0])
-        self._without_actor.update(gone)
+        self._unrecorded_ends.update(dict.fromkeys(gone, _LOST))
 
     def _corrected(self, job: Job) -> Job:
         """Add what Ray's table does not say about the end of a job."""
         # An actor records its program's end before it exits, so a job that is listed as running after its
         # actor was found to be gone will never record one.
-        if job.state == "running" and job.id in self._without_actor:
-            job = replace(job, state="failed", error=_LOST)
+        if job.is_live and job.id in self._unrecorded_ends:
+            job = replace(job, state="failed", error=self._unrecorded_ends[job.id])
         return job if job.is_live else replace(job, error=self.memory_guard.reasons.get(job.id, job.error))
 
     def _submit(self, job: Job, program: Program, package: Package) -> None:
@@ -227,6 +237,7 @@ class RayJobs:
         variables = {"RAFTLOG_CLUSTER": self._cluster, VARIABLE: identity.encode()}
         runtime_env = runtime_env_of(package, variables, job.timeout_s)
         selector, chosen = self._place(job, program)
+        head = next((node for node, resources in _alive_nodes().items() if _HEAD_RESOURCE in resources), "")
         # Ray deletes its copy of a working directory when no job uses it, so each submission offers it again.
         with tempfile.TemporaryDirectory(prefix="raftlog-code-") as folder:
             if package.files is not None:
@@ -238,7 +249,7 @@ class RayJobs:
                     entrypoint=entrypoint_of(program, runtime_env),
                     submission_id=job.id,
                     runtime_env=runtime_env,
-                    metadata={_CLUSTER_KEY: self._cluster, _NODES_KEY: " ".join(chosen)},
+                    metadata={_CLUSTER_KEY: self._cluster, _NODES_KEY: " ".join(chosen), _HEAD_KEY: head},
                     entrypoint_num_cpus=program.num_cpus,
                     entrypoint_num_gpus=program.num_gpus,
                     # Ray puts a job that reserves nothing on the head, and its autoscaler considers the job's

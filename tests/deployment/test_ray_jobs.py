@@ -15,6 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 from ray.exceptions import RayActorError, RayTaskError
+from ray.job_submission import JobStatus
 
 from raftlog.actors import deployment_client, ray_jobs
 from raftlog.actors.deployment_client import SupervisorClient
@@ -104,6 +105,23 @@ def test_only_the_clusters_own_jobs_are_listed_and_one_whose_node_is_gone_is_end
     ray.nodes = {"new": HEAD}
     RayJobs("default")._list()
     assert ray.killed == [JOB.id]
+
+
+@pytest.mark.parametrize("num_gpus", [0, 1])
+def test_a_job_that_was_pending_when_the_head_restarted_has_failed(ray, num_gpus):
+    ray.nodes["worker"] = {"CPU": 1}
+    submit(RayJobs("default"), num_gpus=num_gpus)
+    unset = dict.fromkeys(["driver_agent_http_address", "driver_node_id", "start_time", "end_time"])
+    metadata = ray.submitted[0]["metadata"]
+    ray.listed = [SimpleNamespace(submission_id=JOB.id, metadata=metadata, status=JobStatus.PENDING, **unset)]
+    jobs = RayJobs("default")
+    assert jobs._list() == [JOB]
+    ray.nodes["restarted"] = ray.nodes.pop("head")
+    for _ in range(2):
+        (job,) = jobs._list()
+        assert (job.state, job.was_dropped, ray.killed) == ("failed", True, [JOB.id])
+    ray.get_job_info, ray.delete_job = lambda _: ray.listed[0], pytest.fail
+    jobs._delete(job)
 
 
 def test_a_duplicate_job_is_no_error_but_an_invalid_one_is(ray):

@@ -74,8 +74,11 @@ def test_the_unit_can_be_installed_with_the_commands_in_the_manual():
 def test_the_runbook_for_damaged_data():
     """This cluster has no archive, from which the broker would repair the record."""
     traffic.stop_writer()
-    on(HEAD, "raftlog topics create orders -p 1 -r 1")
-    on(HEAD, "for each in 1 987654321 3; do echo $each | raftlog produce orders; done; raftlog shutdown")
+    on(HEAD, "raftlog topics create orders -p 1 -r 1 --config segment_bytes=65536")
+    on(HEAD, "for each in 1 987654321 3; do echo $each | raftlog produce orders; done")
+    # New records are only in the write-ahead log. These fill the segment, which the broker then writes.
+    later = list(range(4, 40_000))
+    on(HEAD, f"seq 4 {later[-2]} | raftlog produce orders && raftlog shutdown")
     for host in MACHINES:
         on(
             host,
@@ -85,15 +88,15 @@ def test_the_runbook_for_damaged_data():
         attempt(host, f"{quoted_from('damaged-data', 'raftlog verify')} /data/raftlog") for host in MACHINES
     ]
     assert sum(each.returncode != 0 for each in verified) == 1, verified
-    on(HEAD, "raftlog start --recover-only && echo 4 | raftlog produce orders")
+    on(HEAD, f"raftlog start --recover-only && echo {later[-1]} | raftlog produce orders")
     assert attempt(HEAD, "raftlog consume orders").returncode
     wait_for_output("raftlog health", r"orders.*offset")
-    assert numbers_in("orders", quoted_from("damaged-data", "--skip-unreadable")) == [1, 3, 4]
+    assert numbers_in("orders", quoted_from("damaged-data", "--skip-unreadable")) == [1, 3, *later]
     on(
         HEAD,
         f"raftlog topics alter orders --config {quoted_from('damaged-data', 'unclean_leader_election=true')}",
     )
-    assert numbers_in("orders") == [1, 3, 4]
+    assert numbers_in("orders") == [1, 3, *later]
     on(HEAD, "raftlog topics delete orders --yes")
     wait_until_healthy()
 
