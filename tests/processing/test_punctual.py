@@ -63,6 +63,39 @@ def test_producers_get_a_full_idle_after_an_outage(world, kind, quiet_s):
     assert counted(world) == 3
 
 
+@pytest.mark.quick_cases("named-overdue")
+@pytest.mark.parametrize("kind", ["overdue", "failed", "restarted"])
+@pytest.mark.parametrize("function", [COUNT, NAMED], ids=["plain", "named"])
+def test_producers_of_one_partition_may_deliver_their_buffers_in_turn(world, function, kind):
+    settings = {"event_time": IDLE, "consumer": {"session_timeout_ms": 1000}}
+    world.write(at(world.loop.wall_ms()))
+    world.start(function, **settings)
+    world.loop.run_for(2)
+    buffered = at(*range(world.loop.wall_ms(), world.loop.wall_ms() + 10_000, 1000))
+    if kind == "restarted":
+        world.loop.kill("worker")
+    stop_broker(world, 40 if kind == "failed" else 10)
+    if kind == "restarted":
+        world.start(function, "next", **settings)
+    for _ in range(3):
+        world.write(buffered)
+        world.loop.run_for(2)
+    world.loop.run_for(2.5)
+    assert counted(world) == 25, "the watermark catches up before the partition is idle"
+    world.loop.run_for(5)
+    assert counted(world) == 31
+
+
+def test_a_long_backlog_closes_its_windows_during_the_grace_period(world):
+    time, began = EventTime("1s", idle="1m"), world.loop.wall_ms() - HOUR
+    world.write(at(began))
+    world.process(COUNT, event_time=time)
+    world.write(at(*range(began, began + HOUR, HOUR // 6)))
+    world.start(COUNT, event_time=time)
+    world.loop.run_for(3)
+    assert counted(world) == 6
+
+
 def test_after_a_full_idle_the_watermark_catches_up(world):
     world.write(at(0))
     world.start(windows.tumbling("1h", agg.count()), event_time=IDLE)
@@ -85,7 +118,8 @@ def test_rare_lookups_do_not_break_the_observation(world, monkeypatch):
 def test_lookups_that_keep_being_overdue_are_reported(caplog):
     observation = Observation(describe_work("in", "out", "g", COUNT, None, {"event_time": IDLE}))
     for due_ms in range(0, 90_000, 3000):
-        observation.note_response(due_ms, due_ms + 2000)
+        observation.note_scheduled(due_ms)
+        observation.note_response(due_ms + 2000)
     assert caplog.text.count("quiet partitions cannot become idle") == 1
 
 

@@ -28,6 +28,7 @@ DAY = 86_400_000
 IDLE_S = 6
 FAST_S = 15
 TIME = EventTime("3s", idle=IDLE_S)
+PRODUCERS = {f"{topic}-{number}": topic for topic in PARTITIONS for number in range(2)}
 
 
 class Run:
@@ -80,11 +81,11 @@ class Run:
                     await asyncio.sleep(rng.uniform(0.1, 0.2))
                 await asyncio.sleep(rng.uniform(0, 2))
 
-    async def produce(self, topic, seconds, fast_ms):
+    async def produce(self, node, seconds, fast_ms):
         """Send live records, which wait in the producer's buffer during an outage."""
-        rng, end = self.rng, self.loop.time() + seconds
+        rng, topic, end = self.rng, PRODUCERS[node], self.loop.time() + seconds
         keys = rng.sample(range(KEYS), rng.randint(1, KEYS))
-        async with self.world.log(topic) as log, log.producer() as producer:
+        async with self.world.log(node) as log, log.producer() as producer:
             while self.loop.time() < end:
                 await self.send(producer, topic, rng.choice(keys), self.loop.wall_ms() - rng.randrange(1000))
                 if fast_ms:
@@ -93,7 +94,8 @@ class Run:
 
     def live(self, seconds, fault=lambda: None, fast_ms=0):
         topics = ["a", *self.rng.sample(["b", "prices"], self.rng.randint(1, 2))]
-        tasks = [self.loop.run_as(each, self.produce(each, seconds, fast_ms)) for each in topics]
+        nodes = [node for node, topic in PRODUCERS.items() if topic in topics]
+        tasks = [self.loop.run_as(each, self.produce(each, seconds, fast_ms)) for each in nodes]
         self.loop.run_for(1)
         fault()
         self.loop.run_until(lambda: all(each.done() for each in tasks), 120)
@@ -108,11 +110,11 @@ class Run:
         self.loop.run_for(rng.choice([10, 35]))
         if rng.random() < 0.5:
             self.replace_worker(0)
-        cluster.network.partition([broker_name(0)], list(PARTITIONS))
+        cluster.network.partition([broker_name(0)], list(PRODUCERS))
         cluster.start_broker(0)
-        for topic in rng.sample(list(PARTITIONS), len(PARTITIONS)):
-            self.loop.run_for(rng.uniform(0.5, 1.2))
-            cluster.network.heal(topic)
+        for node in rng.sample(list(PRODUCERS), len(PRODUCERS)):
+            self.loop.run_for(rng.uniform(0.2, 0.6))
+            cluster.network.heal(node)
 
     def replace_worker(self, after_s=8):
         self.loop.kill(self.workers.pop(self.rng.randrange(len(self.workers))))

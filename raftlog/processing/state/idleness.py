@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftlog.client.work.work import Work
-from raftlog.stateful import NEVER
+from raftlog.stateful import FOREVER, NEVER
 
 log = logging.getLogger("raftlog.client")
 
@@ -20,6 +20,10 @@ OVERDUE_MS_MIN: Final = 1000
 """A lookup may always take this long, however short ``lateness`` and ``idle`` are."""
 IN_FLIGHT_MS: Final = 500
 """The batches that a producer sends together may reach their partitions this far apart."""
+BUFFERED_MS_MAX: Final = 15 * 60_000
+"""Older records advance the watermark even while a worker waits for producers' buffers. Otherwise all windows
+of a long backlog would be open at once.
+"""
 _OVERDUE_LOOKUPS_MAX: Final = 10
 _GRAIN_MS: Final = 100
 _SIGHTINGS_MAX: Final = 64
@@ -46,17 +50,40 @@ class Observation:
         # A lookup retries by itself, so a short outage shows only as a delay. A delay that the lateness
         # easily covers is ignored, or a long `idle` might never pass on a busy machine.
         self._patience_ms = max(OVERDUE_MS_MIN, min((time and time.lateness_ms) or 0, self._idle_ms) // 5)
+        self._due_ms = FOREVER
+        """When the first lookup since the latest successful one was scheduled to begin."""
+        self._grace_until_ms = NEVER
         self._has_failed = False
         self._breaks = 0
         """The number of breaks since the observation last lasted for a full ``idle``."""
+
+    def note_scheduled(self, due_ms: int) -> None:
+        """Note when the next lookup is to begin."""
+        self._due_ms = min(self._due_ms, due_ms)
+
+    def _is_broken(self, now_ms: int) -> bool:
+        return self._has_failed or now_ms - self._due_ms > self._patience_ms
+
+    def grace_ms(self, break_ms: int) -> int:
+        """Return how long producers get to deliver what they have buffered during a break of this length."""
+        # A producer's backoff grows with the outage, so it returns soon after a short one.
+        return min(break_ms, self._idle_ms)
+
+    def grace_until_ms(self, now_ms: int) -> int:
+        """Return until when producers may still deliver records from the latest break."""
+        # The first producer's records can arrive before the response to the lookup that the outage delayed.
+        if self._is_broken(now_ms):
+            return max(self._grace_until_ms, now_ms + self.grace_ms(now_ms - self._due_ms))
+        return self._grace_until_ms
 
     def note_failure(self) -> None:
         """Note that a lookup has failed."""
         self._has_failed = True
 
-    def note_response(self, due_ms: int, now_ms: int) -> None:
-        """Note the success of a lookup that was scheduled to begin at ``due_ms``."""
-        if self._has_failed or now_ms - due_ms > self._patience_ms:
+    def note_response(self, now_ms: int) -> None:
+        """Note the success of the scheduled lookup."""
+        if self._is_broken(now_ms):
+            self._grace_until_ms = self.grace_until_ms(now_ms)
             self.since_ms, self._has_failed = now_ms, False
             self._breaks += 1
             if self._breaks == _OVERDUE_LOOKUPS_MAX and self._idle_ms:
@@ -68,6 +95,7 @@ class Observation:
                 )
         elif now_ms - self.since_ms >= self._idle_ms:
             self._breaks = 0
+        self._due_ms = FOREVER
 
 
 @dataclass(frozen=True, slots=True)
