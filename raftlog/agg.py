@@ -14,7 +14,19 @@ from raftlog.errors import ConfigError
 from raftlog.processing.state import aggregates
 from raftlog.processing.state.aggregates import Aggregate
 
-__all__ = ["Aggregate", "count", "distinct", "first", "last", "max", "mean", "min", "quantile", "sum"]
+__all__ = [
+    "Aggregate",
+    "approx_distinct",
+    "count",
+    "distinct",
+    "first",
+    "last",
+    "max",
+    "mean",
+    "min",
+    "quantile",
+    "sum",
+]
 
 
 def count(field: str | None = None, *, optional: bool = False) -> Aggregate:
@@ -55,8 +67,16 @@ def last(field: str, *, optional: bool = False) -> Aggregate:
 
 
 def distinct(field: str, *, optional: bool = False) -> Aggregate:
-    """Count the different strings and integers in a field exactly. The window stores all of them."""
+    """Count the different strings and integers in a field exactly. ``7`` and ``"7"`` are the same.
+
+    The window stores all values, so use :func:`approx_distinct` if a key can have many thousands of them.
+    """
     return aggregates.Distinct(field, optional)
+
+
+def approx_distinct(field: str, *, optional: bool = False) -> Aggregate:
+    """Estimate the result of :func:`distinct`, with a standard error of 1%, in at most 16 KiB per window."""
+    return aggregates.ApproxDistinct(field, optional)
 
 
 def quantile(field: str, q: float, *, optional: bool = False) -> Aggregate:

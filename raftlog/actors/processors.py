@@ -11,7 +11,7 @@ import asyncio
 import concurrent.futures
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
@@ -21,14 +21,14 @@ from ray.exceptions import ActorUnavailableError, RayActorError, RayTaskError, R
 
 from raftlog.actors.options import Actor, processor_options
 from raftlog.client.work.gate import GatedLoop
-from raftlog.client.work.topic_lookup import look_up_topics
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import Closed, RequestTimeout
 from raftlog.net.network import ignore_exception
 from raftlog.processing.caller import Caller, NeedsMainThread
-from raftlog.processing.gating import gated_outcome, topics_of
+from raftlog.processing.gating import check_before_gate, gated_outcome
 from raftlog.processing.meter import Backlog, measure_backlog, renew_offsets, showing_progress
 from raftlog.processing.outcome import STOP_S, Processing
+from raftlog.processing.stages import PlannedStage
 from raftlog.processing.supervisor import LoadFailed, Report, Supervisor, WorkerLost
 from raftlog.processing.sync_processing import ThreadProcessing
 
@@ -211,6 +211,7 @@ class ActorProcessing(Processing):
         function: The user's function or class. It is pickled and sent to each worker.
         workers: The minimum and maximum number of workers.
         reserves_cpu: Whether each actor reserves a CPU by default, so that Ray's autoscaler adds nodes.
+        checked: The stages to check before the gate of a deployment.
     """
 
     def __init__(
@@ -221,6 +222,7 @@ class ActorProcessing(Processing):
         workers: tuple[int, int],
         *,
         reserves_cpu: bool,
+        checked: Sequence[PlannedStage] = (),
     ) -> None:
         if not ray.is_initialized():
             ray.init()
@@ -237,9 +239,10 @@ class ActorProcessing(Processing):
 
         self._log = log
         self._work = work
+        self._checked = checked
         self._supervisor = Supervisor(work, workers, launch, self._measure, self._recommit)
         self._loop = asyncio.new_event_loop()
-        self._supervisor.join_gate(lambda: self._call_soon(self._supervisor.stop), self._look_up_topics)
+        self._supervisor.join_gate(lambda: self._call_soon(self._supervisor.stop), self._check)
         self._run = self._loop.create_task(self._supervisor.run())
         # The supervisor logs its error in one line, so asyncio need not if the program never calls wait().
         self._run.add_done_callback(ignore_exception)
@@ -258,10 +261,10 @@ class ActorProcessing(Processing):
         measuring = measure_backlog(client.cluster, self._work)
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(measuring, client.io.loop))
 
-    async def _look_up_topics(self) -> None:
+    async def _check(self, gated: GatedLoop) -> None:
         client = self._log._connected()
-        looking = look_up_topics(client.cluster, topics_of(self._work), self._ended.done)
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(looking, client.io.loop))
+        checking = check_before_gate(client.cluster, gated, self._checked, self._ended.done)
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(checking, client.io.loop))
 
     async def _recommit(self, backlog: Backlog) -> None:
         client = self._log._connected()

@@ -94,11 +94,12 @@ def after_gate(version: Version, jobs: Sequence[Job], watch: Watch, timeout_s: f
         return Verdict(waits_for=f"has until --timeout ({limit}) to show progress in group {names}")
     if any(not job.loops for job in jobs) and watch.watched_s < CONFIRM_S + timeout_s:
         return Verdict(waits_for="has to report from every replica")
-    if not (missing := ", ".join(map(_reader, guard_of(version, jobs).missing))):
-        return Verdict()
-    if watch.watched_s < (limit_s := min(MISSING_S, timeout_s)):
-        return Verdict(waits_for=f"has {format_rounded_duration(limit_s)} to create a loop for {missing}")
-    return Verdict(warning=storable(f"warning: unlike the previous version, it has no loop for {missing}"))
+    warnings = list(dict.fromkeys(each for job in jobs for loop in job.loops for each in loop.warnings))
+    if missing := ", ".join(map(_reader, guard_of(version, jobs).missing)):
+        if watch.watched_s < (limit_s := min(MISSING_S, timeout_s)):
+            return Verdict(waits_for=f"has {format_rounded_duration(limit_s)} to create a loop for {missing}")
+        warnings.insert(0, f"unlike the previous version, it has no loop for {missing}")
+    return Verdict(warning=storable(f"warning: {'; '.join(warnings)}") if warnings else None)
 
 
 def _early_failure(group: Group) -> str | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
@@ -19,6 +19,7 @@ from raftlog.processing.meter import showing_progress
 from raftlog.processing.outcome import STOP_S, log_failure
 from raftlog.processing.process_loop import ProcessLoop
 from raftlog.processing.source import MakeSource
+from raftlog.processing.stages import PlannedStage
 
 
 @pickled_under_original_path
@@ -31,6 +32,7 @@ class AioProcessing:
         function: the user's function or class. It may be asynchronous. Unless ``threads`` is above 1, a
             regular function runs on the event loop, and should return quickly.
         make_source: creates the source of the records.
+        checked: the stages to check before the gate of a deployment.
     """
 
     def __init__(
@@ -39,11 +41,12 @@ class AioProcessing:
         work: Work,
         function: Callable[..., Any],
         make_source: MakeSource,
+        checked: Sequence[PlannedStage] = (),
     ) -> None:
         self._work = work
         self._loop = ProcessLoop(cluster, work, make_source, Caller(function, work, may_use_loop=True))
         self._event_loop = asyncio.get_running_loop()
-        self._loop.join_gate(self._stop_from_thread)
+        self._loop.join_gate(self._stop_from_thread, checked)
         self._run = self._event_loop.create_task(self._loop.run())
 
     def _stop_from_thread(self) -> None:

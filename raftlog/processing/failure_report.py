@@ -61,6 +61,8 @@ class FailureReport:
         """Those of the skipped records that the metadata has stored as a loss."""
         self.state_size: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """Returns the number of entries in the worker's keyed state, and their size in bytes."""
+        self.doubt: Callable[[], str | None] = lambda: None
+        """Returns why the worker's results may be wrong although nothing has failed."""
         self._has_scattered_keys = False
         self._last_error_at = 0.0
         self._current = Activity()
@@ -206,7 +208,7 @@ class FailureReport:
         """Return what the worker is doing."""
         for_s = 0.0 if self._since is None else now - self._since
         counts = self.skipped.at(now), self.skipped_stored.at(now), *self.state_size()
-        details = *counts, self._current.has_tried_all, self._has_scattered_keys
+        details = *counts, self._current.has_tried_all, self._has_scattered_keys, self.doubt()
         if self._last_error is None:
             return Activity(self._current.state, for_s, self._current.record, None, 0.0, *details)
         return Activity(

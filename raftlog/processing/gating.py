@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Sequence
 
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.work import gate
 from raftlog.client.work.gate import GatedLoop, Progress
 from raftlog.client.work.protocol import LoopId
+from raftlog.client.work.topic_lookup import look_up_topics
 from raftlog.client.work.work import ProcessStats, Work
+from raftlog.errors import RaftlogError
 from raftlog.processing.meter import Meter
 from raftlog.processing.outcome import outcome
+from raftlog.processing.reshaping import preview_pipeline
+from raftlog.processing.stages import PlannedStage
+
+log = logging.getLogger("raftlog.client")
 
 
 def join_gate(
@@ -38,9 +47,33 @@ def join_gate(
         failed_calls = max(stats.retries + stats.dead_letters, int(error is not None))
         idle_checks = None if meter.backlog is None else meter.idle_samples
         counts = stats.succeeded, failed_calls, stats.dead_letters
-        return Progress(*counts, error or obstacle(), stats.late, stats.timers_fired, idle_checks)
+        only_regroups = work.group != work.pipeline and work.config.state is None and not stats.routed
+        details = stats.late, stats.timers_fired, idle_checks, only_regroups
+        return Progress(*counts, error or obstacle(), *details)
 
     return gate.join(loop_id_of(work), stop, progress)
+
+
+async def check_before_gate(
+    cluster: ClusterClient, gated: GatedLoop, stages: Sequence[PlannedStage], is_stopped: Callable[[], bool]
+) -> None:
+    """Raise if a pipeline lacks a topic, or if its state cannot continue. The old version keeps running.
+
+    Args:
+        stages: all stages for the first one, and none for the others. With ``until``, the later stages start
+            only after the gate has opened, and so could not check themselves in time.
+    """
+    await look_up_topics(cluster, [name for each in stages for name in topics_of(each.work)], is_stopped)
+    while stages and not is_stopped():
+        try:
+            gated.warnings = tuple(await preview_pipeline(cluster, stages))
+        except RaftlogError as error:
+            if not error.retriable:
+                log.warning("group %s cannot start: %s", stages[-1].work.group, error)
+                raise
+            await asyncio.sleep(BACKOFF.most_s)
+        else:
+            return
 
 
 def loop_id_of(work: Work) -> LoopId:

@@ -25,6 +25,7 @@ from raftlog.processing.output_check import (
     ReturnedError,
 )
 from raftlog.processing.private_copies import FreshValues, fixed_bytes
+from raftlog.processing.regroup_functions import CopyRecord
 from raftlog.processing.state.layout import WATERMARK_HEADER
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.rows import as_bytes
@@ -41,6 +42,7 @@ CallResult: TypeAlias = bytes | list[Output] | Raised
 _NOT_INHERITED: Final = frozenset({DUE_HEADER, ID_HEADER, TIMER_HEADER, WATERMARK_HEADER})
 """These headers are instructions about the input record itself, and would be obeyed again on an output."""
 _BYTES: Final = (bytes, bytearray, memoryview)
+_SCALARS: Final = (str, int, float)
 _FIXED: Final = frozenset({bytes, type(None)})
 _NO_HEADERS: Final = ()
 
@@ -123,6 +125,8 @@ class Converter:
         self.keeps_bytes = self._serializer is None and not self._inherits
         """Whether plain bytes need no conversion, and stand for one output with the input's key."""
         self._has_seen_pair = False
+        self._may_mean_keys = work.group != work.pipeline and config.state is None
+        """Whether this is the function of a ``regroup``, which users mistake for a key or a predicate."""
 
     def input_of(self, record: Record) -> Record:
         """Return the record as the function receives it.
@@ -161,6 +165,8 @@ class Converter:
         """Return a function that calls this one with the deserialized record."""
         if self._deserializer is None:
             return function
+        if type(function) is CopyRecord:  # this function needs the stored value too
+            return partial(function, deserialized=self.input_of)
         return lambda record: function(self.input_of(record))
 
     def result_of(self, made: Any, record: Record) -> bytes | list[Output]:
@@ -189,6 +195,8 @@ class Converter:
         """
         if isinstance(made, BaseException):
             raise ReturnedError(made)
+        if self._may_mean_keys and isinstance(made, _SCALARS):
+            self._warn_of_bare_value(made)
         if self._serializer is not None:
             outputs = self._serialized(made, record, self._serializer)
         else:
@@ -202,6 +210,15 @@ class Converter:
                     self._group,
                 )
         return [_inheriting(each, record) for each in outputs] if self._inherits else outputs
+
+    def _warn_of_bare_value(self, made: object) -> None:
+        self._may_mean_keys = False
+        log.warning(
+            "group %s: the function of regroup returned a bare %s, which is taken as the record's new value, "
+            "while the key stays the same. You probably meant raftlog.regroup(source, %s=function). If you "
+            "do mean the value, return raftlog.Output(value, record.key)",
+            *(self._group, type(made).__name__, "where" if isinstance(made, bool) else "key"),
+        )
 
     def _serialized(self, made: Any, record: Record, serializer: Callable[[Any], bytes]) -> list[Output]:
         """Convert a return value whose values are objects. A list is one value, and a generator several."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -55,8 +55,10 @@ from raftlog.processing.internal_topics import (
     partitions_for,
 )
 from raftlog.processing.stage_start import Start, read_start
-from raftlog.processing.state.topic import sources_of_state, stored_progress
-from raftlog.record.state_records import REGROUPED_SUFFIX, STATE_SUFFIX, pipeline_of, stage_of
+from raftlog.processing.stages import PlannedStage
+from raftlog.processing.state.function import operator_for
+from raftlog.processing.state.topic import StateTopic, sources_of_state, stored_progress
+from raftlog.record.state_records import REGROUPED_SUFFIX, REPLAY_EFFECTS, STATE_SUFFIX, pipeline_of, stage_of
 from raftlog.record.types import TopicPartition
 from raftlog.util.names import name_with_suffix
 from raftlog.util.visible import shell_command
@@ -132,6 +134,32 @@ async def prepare_pipeline(cluster: ClusterClient, work: Work, is_stopped: Calla
             if await reshaper.survey() == survey:
                 raise
     return False
+
+
+async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage]) -> list[str]:
+    """Check that all stages can continue, without changing anything. Return the warnings for the deploy.
+
+    Raises:
+        ConfigError, NeedsUpgrade, StateMismatch, UnknownTopic: a worker would stop with this error.
+    """
+    reshaper = _Reshaper(cluster, stages[-1].work)
+    has_stages = len(stages) > 1 or await reshaper.has_other_offsets()
+    while True:
+        survey = await reshaper.survey() if has_stages else None
+        try:
+            if survey is not None:
+                survey.running.clear()  # the old version will have stopped before the plan is applied
+                await reshaper.plan(survey)
+            return [
+                warning
+                for work, function in stages
+                if work.config.is_stateful
+                for warning in await StateTopic(cluster, work, operator_for(work, function)).preview()
+            ]
+        except (StateMismatch, UnknownGroup, UnknownTopic):
+            # If the gate is already open, another stage or replica may be changing the pipeline's shape.
+            if survey is None or await reshaper.survey() == survey:
+                raise
 
 
 class _Reshaper:
@@ -353,8 +381,9 @@ class _Reshaper:
         )
         return StateMismatch(
             problem,
-            hint=f"{first_advice}stop all workers; then, to continue with empty state, run {current}; or, to "
-            f"process the sources again, run {earliest}",
+            hint=f"{first_advice}stop all workers; then, to continue with empty state, which leaves the open "
+            f"windows incomplete, run {current}; or, to process the sources again, run {earliest}; "
+            + REPLAY_EFFECTS,
         )
 
     # -- the change ------------------------------------------------------------------------------------------

@@ -174,10 +174,10 @@ class _StateBuilder(RowBuilder):
             owner = msgspec.json.decode(record.value or b"", type=_Owner)
         except msgspec.DecodeError:
             raise _foreign(record) from None
-        if owner.version > layout.NEW_FORMAT:
+        if owner.version > layout.CONVERTED_FORMAT:
             raise StateMismatch(
                 f"{record.topic!r} has format version {owner.version}, but this release reads "
-                f"{layout.NEW_FORMAT}",
+                f"{layout.CONVERTED_FORMAT}",
                 hint="install the newer release of raftlog",
             )
         self._format.check_identity(owner.identity)

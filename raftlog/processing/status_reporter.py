@@ -162,6 +162,7 @@ class _Reporter:
             now.state_bytes,
             now.has_tried_all,
             now.has_scattered_keys,
+            _wire_text(now.doubt),
         )
 
     async def _send(self, broker_id: int, report: WorkerReport) -> None:

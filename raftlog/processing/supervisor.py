@@ -143,25 +143,25 @@ class Supervisor:
         self._busy_s = 0.0
         self._loading_s = 0.0
         self.gated: GatedLoop | None = None
-        self._look_up_topics: Callable[[], Awaitable[None]] | None = None
+        self._check: Callable[[GatedLoop], Awaitable[None]] | None = None
         self._gate_passed = asyncio.Event()
         self._last_error: str | None = None
         """In a deployment, why no record has succeeded yet."""
         self._has_placed = False
 
-    def join_gate(self, stop: Callable[[], object], look_up_topics: Callable[[], Awaitable[None]]) -> None:
+    def join_gate(self, stop: Callable[[], object], check: Callable[[GatedLoop], Awaitable[None]]) -> None:
         """In a deployment, make the pool wait at the gate as soon as one worker has loaded.
 
         The others need not be awaited: there may be no room for them until the old version has stopped.
 
         Args:
             stop: calls :meth:`stop` thread-safely.
-            look_up_topics: raises if a topic does not exist.
+            check: raises if a topic does not exist, or if the state cannot continue.
         """
         self.gated = join_gate(
             self._work, stop, self.stats, self.meter, lambda: self._last_error, self._obstacle
         )
-        self._look_up_topics = look_up_topics
+        self._check = check
 
     @property
     def has_reached_end(self) -> bool:
@@ -378,8 +378,8 @@ class Supervisor:
         return True
 
     async def _wait_at_gate(self, slot: _Slot) -> None:
-        if self.gated is not None and self._look_up_topics is not None and not self._gate_passed.is_set():
-            await self._look_up_topics()
+        if self.gated is not None and self._check is not None and not self._gate_passed.is_set():
+            await self._check(self.gated)
             await self.gated.wait_async(lambda: slot.is_leaving or self._is_stopping)
             if not (slot.is_leaving or self._is_stopping):
                 self._gate_passed.set()

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+from collections.abc import Sequence
 from dataclasses import replace
 
 from raftlog.client.cluster.process_client import ProcessClient
@@ -18,6 +19,7 @@ from raftlog.processing.meter import showing_progress
 from raftlog.processing.outcome import STOP_S, Processing
 from raftlog.processing.process_loop import ProcessLoop
 from raftlog.processing.source import MakeSource
+from raftlog.processing.stages import PlannedStage
 from raftlog.processing.supervisor import Report
 
 _running: set[Processing] = set()
@@ -35,6 +37,7 @@ class ThreadProcessing(Processing):
         make_source: creates the source of the records.
         is_in_pool: whether a supervisor runs this worker. The supervisor then measures the group's lag, and
             waits at the gate of a deployment.
+        checked: the stages to check before the gate of a deployment.
     """
 
     def __init__(
@@ -46,13 +49,14 @@ class ThreadProcessing(Processing):
         make_source: MakeSource,
         *,
         is_in_pool: bool,
+        checked: Sequence[PlannedStage] = (),
     ) -> None:
         self._owner = owner
         self._io = client.io
         self._work = work
         self._loop = ProcessLoop(client.cluster, work, make_source, caller, measures_lag=not is_in_pool)
         if not is_in_pool:
-            self._loop.join_gate(self.request_stop)
+            self._loop.join_gate(self.request_stop, checked)
         self._run = asyncio.run_coroutine_threadsafe(self._loop.run(), client.io.loop)
         _running.add(self)
         self._run.add_done_callback(lambda _: _running.discard(self))

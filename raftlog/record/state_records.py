@@ -10,6 +10,12 @@ STATE_SUFFIX: Final = ".state"
 PROGRESS_KEY: Final = b"p"
 NO_STATE: Final = "function without state"
 """The identity that a pipeline stores if it has event time but no keyed state."""
+REPLAY_EFFECTS: Final = (
+    "processing records again writes their results again: a table that appends then has them twice, and one "
+    "that upserts replaces its rows; if the table appends, or if the keys, the windows or a filter have "
+    "changed, rebuild it from a new output topic"
+)
+"""Follows every piece of advice to rewind a pipeline."""
 STAGE_PREFIX: Final = "raftlog.stage."
 """A stage of ``regroup`` has the group ``raftlog.stage.<pipeline>.<name>``, and its topics add suffixes.
 

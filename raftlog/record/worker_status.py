@@ -32,6 +32,8 @@ class Activity(msgspec.Struct, frozen=True):
     """Whether a waiting worker has tried every record that it can reach, so that those may all be bad."""
     has_scattered_keys: bool = False
     """Whether equal keys were seen to arrive in different partitions, which makes results incomplete."""
+    doubt: str | None = None
+    """Describes a join that has never matched, or an optional field that has never had a value."""
 
 
 PASS_BAD_RECORDS: Final = (
@@ -87,6 +89,7 @@ class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
     state_bytes: int = 0
     has_tried_all: bool = False
     has_scattered_keys: bool = False
+    doubt: str | None = None
 
     def aged(self, seconds: float) -> WorkerReport:
         """Return the report as it reads ``seconds`` after it was made."""

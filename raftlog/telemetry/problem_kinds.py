@@ -59,6 +59,7 @@ PROBLEM_KINDS: Final = {
     "ids": ProblemKind("A queue forgets task ids early."),
     "partitioner": ProblemKind("Producers send the same key to different partitions."),
     "keys": ProblemKind("Equal keys do not meet in a window, a join or a function with state."),
+    "unmatched": ProblemKind("A join has never matched, or an optional field has never had a value."),
     "late": ProblemKind("Many of a processor's recent records were late."),
     # Programs.
     "deployment": ProblemKind(

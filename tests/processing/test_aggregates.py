@@ -79,7 +79,7 @@ def test_results_without_values():
         (agg.max("x"), [1.5, 2, 2.0], 2),
         (agg.first("x"), [False, "a"], False),
         (agg.last("x"), ['["agg.mean",1,0]'], '["agg.mean",1,0]'),
-        (agg.distinct("x"), [1, "1", 1, "", 0], 4),
+        (agg.distinct("x"), [1, "1", 1, "", 0], 3),
         (agg.quantile("x", 0.07), [0] * 7 + [5] * 93, 0.0),
         (agg.quantile("x", 0.5), [1.7976931348623157e308] * 3, 1.7976931348623157e308),
         (agg.quantile("x", 0.5), [-5e-324] * 3, -5e-324),
@@ -173,7 +173,7 @@ def test_large_batches_are_only_a_default():
         )
 
 
-def test_state_shows_results_and_belongs_to_its_aggregates(world):
+def test_state_shows_results_and_belongs_to_its_window(world):
     world.write(rows([1, 2]))
     world.process(windows.tumbling("1s", {"n": agg.count(), "mean": agg.mean("x")}), event_time=TIME)
     expected, stored = [{"start": 0, "end": 1000, "value": {"n": 2, "mean": 1.5}}], world.records("g.state")
@@ -184,8 +184,8 @@ def test_state_shows_results_and_belongs_to_its_aggregates(world):
     assert StateFormat("g", True, None, None).decode_value(b"k", builder.rows[b"k"]) == expected
 
     world.write(rows([6]))
-    with pytest.raises(StateMismatch, match=r'mean\("x"\).*mean\("at"\)'):
-        world.process(windows.tumbling("1s", {"n": agg.count(), "mean": agg.mean("at")}), event_time=TIME)
+    with pytest.raises(StateMismatch, match=r"size=1000ms.*size=2000ms.*writes their results again"):
+        world.process(windows.tumbling("2s", {"n": agg.count(), "mean": agg.mean("x")}), event_time=TIME)
     reordered = windows.tumbling("1s", {"mean": agg.mean("x", optional=True), "n": agg.count()})
     world.process(reordered, "drain", event_time=TIME)
     assert values_of(world.records()) == [{"n": 3, "mean": 3}]
@@ -298,7 +298,7 @@ def test_a_later_run_knows_that_the_names_are_right(world, count):
 @pytest.mark.slow
 def test_a_table_that_lacks_the_time_field_does_not_become_dead_letters(world):
     world.ask(lambda log: log.create_topic("prices"))
-    world.write([(b"k", b'{"since":0}', 0)], "prices")
+    world.write([(b"k", b'{"since":0}', 1)], "prices")
     world.write(rows([1, 2, 3]))
     with pytest.raises(ProcessingFailed, match=r"prices\[0\] offset 0.*'at' is missing"):
         world.process(joins.as_of(lambda *_: b""), "drain", (["in", "prices"], "out", "g"), event_time=TIME)

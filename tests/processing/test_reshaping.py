@@ -152,14 +152,14 @@ def problems(world: World) -> list[tuple[str, str]]:
 
 
 SPOILT = regroup("in", spoil)
-NAMED = regroup("in", by_value, "named")
+NAMED = regroup("in", by_value, name="named")
 TIMED = {"event_time": ON_TIME}
 CHANGES = {
     "added": ("in", {}, SPOILT, broken, {}),
     "added in event time": ("in", TIMED, SPOILT, broken, TIMED),
     "two added": ("in", {}, regroup(SPOILT), broken, {}),
     "added behind": (NAMED, TIMED, regroup(NAMED, spoil), broken, TIMED),
-    "added in front": (NAMED, TIMED, regroup(SPOILT, broken, "named"), by_value, TIMED),
+    "added in front": (NAMED, TIMED, regroup(SPOILT, broken, name="named"), by_value, TIMED),
     "renamed": (NAMED, {}, SPOILT, broken, {}),
     "removed": (NAMED, TIMED, "in", broken, TIMED),
     "window in the stage": ("in", {}, regroup("in", COUNT), broken, TIMED),
@@ -336,7 +336,7 @@ def test_a_deployment_stops_the_stages_in_order(
 @pytest.mark.parametrize("seed", range(6))
 def test_two_replicas_go_through_good_and_failed_deploys_while_records_arrive(seed: int) -> None:
     rng, sent = random.Random(seed), []
-    shapes = ["in", BY_VALUE, NAMED, regroup(NAMED), regroup(regroup("in"), by_value, "named")]
+    shapes = ["in", BY_VALUE, NAMED, regroup(NAMED), regroup(regroup("in"), by_value, name="named")]
     settings = {"event_time": EventTime("1h", idle="2s")} if seed % 2 else {}
 
     async def keep_feeding() -> None:
@@ -363,7 +363,7 @@ def test_two_replicas_go_through_good_and_failed_deploys_while_records_arrive(se
         world.loop.run_as("feeder", keep_feeding())
         for shape in rng.sample(shapes, 3):
             deploy(shape, by_value)
-            deploy(rng.choice([regroup("in", spoil, "bad"), regroup(shape, spoil, "bad")]), broken)
+            deploy(rng.choice([regroup("in", spoil, name="bad"), regroup(shape, spoil, name="bad")]), broken)
             deploy(shape, by_value)
         is_over = True
         deploy(shape, by_value)

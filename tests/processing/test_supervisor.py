@@ -63,7 +63,7 @@ class Pool:
             lambda: asyncio.ensure_future(measure()),
             recommit,
         )
-        self.supervisor.join_gate(self.supervisor.stop, lambda: asyncio.sleep(0))
+        self.supervisor.join_gate(self.supervisor.stop, lambda _: asyncio.sleep(0))
         self.run = self.loop.run_as("driver", run())
 
     def sizes(self, seconds: int, arriving: int = 0) -> list[int]:

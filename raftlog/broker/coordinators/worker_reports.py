@@ -148,6 +148,7 @@ class Processor:
         summary = replace(
             summary,
             has_scattered_keys=self._has_scattered_keys,
+            doubt=next(filter(None, (each.report.doubt for each in workers)), None),
             skipped=self._skipped.at(now),
             skipped_stored=self._skipped_stored.at(now),
             state_entries=min(sum(each.report.state_entries for each in workers), _COUNT_MAX),
@@ -231,8 +232,8 @@ class WorkerReports:
 
 def _check(request: ReportWorkerRequest) -> None:
     setup, report = request.setup, request.report
-    texts = request.group_id, request.worker, report.state, report.record or "", report.error or ""
-    if (longest := max(map(len, texts))) > TEXT_CHARS_MAX:
+    texts = request.group_id, request.worker, report.state, report.record, report.error, report.doubt
+    if (longest := max(len(each or "") for each in texts)) > TEXT_CHARS_MAX:
         raise ConfigError(
             f"a string in a worker's report must have at most {TEXT_CHARS_MAX} characters, got {longest}"
         )

@@ -7,7 +7,13 @@ from typing import Final
 
 from raftlog.client.admin.descriptions import GroupDescription
 from raftlog.errors import ConfigError
-from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of, pipeline_of_stage, stage_of
+from raftlog.record.state_records import (
+    REGROUPED_SUFFIX,
+    REPLAY_EFFECTS,
+    pipeline_of,
+    pipeline_of_stage,
+    stage_of,
+)
 from raftlog.record.worker_status import FAILED, LOST, RUNNING, STUCK, WAITING
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import shell_command, visible
@@ -91,5 +97,6 @@ def scattered_keys(groups: Iterable[GroupDescription], cluster: str) -> Iterator
                 f"equal keys do not meet in group {visible(stages[0].name)}, so its results are incomplete: "
                 "its sources are partitioned differently, or one of them has gained partitions",
                 "pass raftlog.regroup(topic) in place of each source topic, and run "
-                + _command("raftlog groups rewind", stages[0].name, cluster, to="earliest"),
+                + _command("raftlog groups rewind", stages[0].name, cluster, to="earliest")
+                + f"; {REPLAY_EFFECTS}",
             )

@@ -74,6 +74,12 @@ def find_wrong_results(
     for group in groups:
         yield from _unstored_table_findings(group)
         yield from _long_history(group)
+        if group.processor is not None and group.processor.doubt:
+            yield Finding(
+                "unmatched",
+                f"in group {visible(group.name)}, {visible(group.processor.doubt)}",
+                "correct the program or its input; this report ends at the first match or value",
+            )
         yield from _expiring_tombstones(group, by_name)
     for topic in topics:
         if count := sum(each.forgets_task_ids for each in topic.partitions):

@@ -64,6 +64,7 @@ class Progress(NamedTuple):
     late: int = 0
     timers_fired: int = 0
     idle_checks: int | None = None
+    only_regroups: bool = False
 
     def plus(self, later: Progress) -> Progress:
         """Return the sum of this loop's counters and those of a later loop."""
@@ -75,6 +76,7 @@ class Progress(NamedTuple):
             self.late + later.late,
             self.timers_fired + later.timers_fired,
             later.idle_checks,
+            later.only_regroups and (self.only_regroups or not (self.succeeded or self.timers_fired)),
         )
 
 
@@ -93,6 +95,8 @@ class GatedLoop:
         self.state: LoopState = "loading"
         self.was_stopped = False
         """Whether the supervisor has stopped the loop."""
+        self.warnings: tuple[str, ...] = ()
+        """See :attr:`LoopReport.warnings`."""
         self._gate = gate
         self._stop = stop
         self._progress = progress
@@ -192,6 +196,17 @@ class GatedLoop:
             self._enter("stopping")
         self._stop()
 
+    def _report(self, state: LoopState, progress: Progress, now: float) -> LoopReport:
+        return LoopReport(
+            self.id,
+            state,
+            now - self._since,
+            **progress._asdict(),
+            is_retrieved=state != "ended" and self._is_retrieved,
+            is_finished=state != "ended" or self._is_finished,
+            warnings=tuple(map(_wire_text, self.warnings)),
+        )
+
     def _current_progress(self) -> Progress:
         progress = self._progress()
         error = self._error or progress.error
@@ -270,13 +285,8 @@ class Gate:
                     earlier, _ = self._ended.get(loop.id, (Progress(), None))
                     self._ended[loop.id] = earlier.plus(progress), loop
                 else:
-                    reports.append(
-                        LoopReport(loop.id, state, now - loop._since, *progress, loop._is_retrieved)
-                    )
-            ended = [
-                LoopReport(last.id, "ended", now - last._since, *sums, is_finished=last._is_finished)
-                for sums, last in self._ended.values()
-            ]
+                    reports.append(loop._report(state, progress, now))
+            ended = [last._report("ended", sums, now) for sums, last in self._ended.values()]
             if self._error_at is not None and (dead_s := now - self._error_at) >= _EXIT_S:
                 reports.append(LoopReport(LoopId("own"), "failed", dead_s, error=self.error))
             is_working = any(each.state in ("running", "stopping") for each in reports)

@@ -15,7 +15,7 @@ async def look_up_topics(
 ) -> None:
     """Check that the topics exist, and wait for the brokers if they are unreachable.
 
-    This is all that a loop may do before the gate. Opening its source would join the group or replace the
+    Before the gate, a loop must not change anything. Opening its source would join the group or replace the
     queue's settings, and so disturb the version that is still running.
 
     Raises:

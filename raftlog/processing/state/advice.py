@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from raftlog.client.work.work import Work
 from raftlog.errors import ConfigError, StateMismatch
 from raftlog.processing.state.layout import Forwarded, forwarded_in
+from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import Record, TopicPartition
 from raftlog.util.visible import shell_command
 
@@ -17,6 +18,7 @@ class Advice:
     def __init__(self, work: Work, state_topic: str) -> None:
         self._work = work
         self._group = work.group
+        self._state_topic = state_topic
         self._delete_group = shell_command("raftlog groups delete", work.group)
         self._delete_state = shell_command("raftlog topics delete", state_topic)
         self._rewind_to_point = shell_command("raftlog groups rewind", work.pipeline, to_point="POINT")
@@ -30,13 +32,13 @@ class Advice:
             return StateMismatch(
                 f"the state of group {self._group} cannot be used: {problem}",
                 hint=f"to rebuild it from the start of the sources, stop all workers and run "
-                f"{self._rewind('earliest')}",
+                f"{self._rewind('earliest')}; {REPLAY_EFFECTS}",
             )
         first = "" if is_state_deleted else f"run {self._delete_state}, "
         return StateMismatch(
             f"the state of group {self._group} cannot be used: {problem}",
             hint=f"to rebuild it from the start of the source, stop all workers, {first}and, if the group "
-            f"exists, run {self._delete_group}",
+            f"exists, run {self._delete_group}; {REPLAY_EFFECTS}",
         )
 
     def deleted(self, problem: str, topic: str, *, is_state: bool) -> StateMismatch:
@@ -69,6 +71,22 @@ class Advice:
             hint=self._start_afresh(),
         )
 
+    def other_key_function(self, former: str, name: str) -> str:
+        """Return the warning for state that continues although its keys may have changed."""
+        return (
+            f"the keys of its state came from the function {former}, and now come from {name}. If the two "
+            f"give different keys, the results will mix both kinds: {self._start_afresh()}"
+        )
+
+    def no_room(self, size: int, bytes_max: int) -> StateMismatch:
+        """Build the error for an entry that would be too large with the new aggregates."""
+        return StateMismatch(
+            f"with the new aggregates, the open windows of a key in group {self._group} would have {size} "
+            f"bytes, but the limit is {bytes_max}",
+            hint="replace agg.distinct with agg.approx_distinct, or raise max_message_bytes of "
+            + self._state_topic,
+        )
+
     def other_clock(self, *, had_event_time: bool) -> StateMismatch:
         """Build the error for timers that would fire by another clock than they were set for."""
         if had_event_time:
@@ -97,7 +115,7 @@ class Advice:
     def _start_afresh(self) -> str:
         return (
             "use another group, or, to discard the state and process the source again, stop all workers "
-            f"and run {self._rewind('earliest')}"
+            f"and run {self._rewind('earliest')}; {REPLAY_EFFECTS}"
         )
 
     def drained(self, record: Record) -> StateMismatch:
@@ -117,7 +135,7 @@ class Advice:
             f"group {self._group} was drained, which has closed all of its windows and fired all of its "
             f"timers, but {record.topic}[{record.partition}] has a new record at offset {record.offset}",
             hint=f"stop all workers; then, to continue with the new records and empty state, {resume}; "
-            f"or, to process all records again, {replay}",
+            f"or, to process all records again, {replay}; {REPLAY_EFFECTS}",
         )
 
     def offsets_behind(self, place: TopicPartition, committed: int, stored: int) -> StateMismatch:
@@ -128,7 +146,7 @@ class Advice:
             f"group {self._group} is at offset {committed} of {place.topic}[{place.partition}], but its "
             f"state already includes the records below offset {stored}",
             hint=f"stop all workers; then, to continue from the state, run {self._delete_group}; or, to "
-            f"replay from the group's offsets with empty state, run {self._delete_state}",
+            f"replay from the group's offsets with empty state, run {self._delete_state}; {REPLAY_EFFECTS}",
         )
 
     def second_writer(self, record: Record, known: Forwarded) -> StateMismatch:

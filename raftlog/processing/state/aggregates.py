@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from math import ceil, copysign, isfinite, log
 from types import NoneType
 from typing import Any, ClassVar, Final, TypeAlias
 
 from raftlog.errors import ConfigError
+from raftlog.processing.state import held_sets, hyperloglog
 from raftlog.record.fields import Field, name_of, path_of
 
 ByKey: TypeAlias = dict[bytes, Any]
 """The stored form that each key has in one window."""
+
+UNKNOWN: Final = ["agg.unknown"]
+"""The stored form of an aggregate that was added after its window had opened. Its result stays null."""
 
 _NUMBERS: Final[frozenset[type]] = frozenset({int, float, NoneType})
 _SCALARS: Final[frozenset[type]] = _NUMBERS | {str, bool}
@@ -187,13 +191,18 @@ class Last(First):
 
 
 class Distinct(Aggregate):
-    """Stored as the tag and a list of the values, in the order in which they first arrived."""
+    """Stored as the tag and a list of the values, in the order in which they first arrived.
+
+    The list may have both 7 and "7", as in release 1.3. They count as one value in the result.
+    """
 
     _types, _empty = frozenset({int, str, NoneType}), 0
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         if not stored:
             return ["agg.distinct", [value]]
+        if stored[0] == held_sets.HELD:
+            return held_sets.current.get().add(stored, value)
         if value not in stored[1]:
             stored[1].append(value)
         return stored
@@ -208,7 +217,44 @@ class Distinct(Aggregate):
             by_key[key] = ["agg.distinct", list(some)]
 
     def _merge(self, earlier: Any, later: Any) -> Any:
-        return ["agg.distinct", list(dict.fromkeys(earlier[1] + later[1]))]
+        first, second = (
+            held_sets.current.get().values_of(each) if each[0] == held_sets.HELD else each[1]
+            for each in (earlier, later)
+        )
+        return ["agg.distinct", list(dict.fromkeys(first + second))]
+
+
+def _count_distinct(values: list[str | int]) -> int:
+    return len(values) if len(set(map(type, values))) == 1 else len(set(map(str, values)))
+
+
+class ApproxDistinct(Aggregate):
+    """Stored as the tag and a sketch."""
+
+    _types, _empty = Distinct._types, 0
+
+    def __repr__(self) -> str:
+        return super().__repr__().replace("approxdistinct", "approx_distinct", 1)
+
+    def _add(self, stored: Any, value: Any, at: int) -> Any:
+        return self._with(stored, [value])
+
+    def _fold(
+        self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
+    ) -> None:
+        seen: defaultdict[bytes, set[Any]] = defaultdict(set)
+        for key, value in zip(keys, values, strict=True):
+            seen[key].add(value)
+        for key, some in seen.items():
+            by_key[key] = self._with(by_key[key], some)
+
+    @staticmethod
+    def _with(stored: Any, values: Iterable[Any]) -> Any:
+        codes = map(hyperloglog.code_of, values)
+        return ["agg.approx_distinct", hyperloglog.with_codes(stored[1] if stored else [], codes)]
+
+    def _merge(self, earlier: Any, later: Any) -> Any:
+        return ["agg.approx_distinct", hyperloglog.union(earlier[1], later[1])]
 
 
 class Quantile(Aggregate):
@@ -260,7 +306,10 @@ _RESULTS: Final[dict[str, Callable[..., Any]]] = {
     "agg.mean": lambda total, count: total / count,
     "agg.first": lambda value, at: value,
     "agg.last": lambda value, at: value,
-    "agg.distinct": len,
+    "agg.distinct": _count_distinct,
+    held_sets.HELD: lambda mark, number, length, result, size: result,
+    "agg.approx_distinct": hyperloglog.estimate,
+    "agg.unknown": lambda: None,
     "agg.quantile": _quantile_of,
 }
 TAG_START: Final = b'["agg.'

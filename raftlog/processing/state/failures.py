@@ -71,7 +71,9 @@ class StateFailures:
     def _has_had_valid_record(self, topic: str) -> bool:
         # The progress names a former owner until a call of this operator has succeeded.
         return any(
-            part.input_of(topic).newest > NEVER and (part.has_succeeded or part.saved.former is UNSET)
+            part.input_of(topic).newest > NEVER
+            and not part.is_converted
+            and (part.has_succeeded or part.saved.former is UNSET)
             for part in self._parts.values()
         )
 

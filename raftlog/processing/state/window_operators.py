@@ -150,6 +150,10 @@ class WindowOperator(Window, Operator):
         """Whether the window has a serde of the user's."""
         return not self._is_json
 
+    def _adder(self, scope: Scope, record: Record) -> tuple[Add, Record]:
+        """Return the function that adds a raw record to an aggregate, and the record to pass to it."""
+        return self._add, scope.deserialized(record)
+
     def _slot_of(self, end: int) -> bytes:
         return time_slot(end - end % self._block_ms)
 
@@ -467,11 +471,13 @@ class SessionWindows(WindowOperator):
             (touched if row[0] <= at + self._gap_ms and at <= row[1] else others).append(row)
         return touched, others
 
-    def _merged(self, touched: Rows, record: Record, load: Callable[[Any], Any]) -> tuple[int, int, Any]:
+    def _merged(
+        self, touched: Rows, add: Add, record: Record, load: Callable[[Any], Any]
+    ) -> tuple[int, int, Any]:
         start, end = record.timestamp_ms, record.timestamp_ms + self._gap_ms
         if not touched:
-            return start, end, self._add(self._new_aggregate(), record)
-        aggregate = self._add(load(touched[0][2]), record)
+            return start, end, add(self._new_aggregate(), record)
+        aggregate = add(load(touched[0][2]), record)
         for row in touched[1:]:
             aggregate = self._merge(aggregate, load(row[2]))
         return min(start, touched[0][0]), max(end, touched[-1][1]), aggregate
@@ -479,7 +485,7 @@ class SessionWindows(WindowOperator):
     def __call__(self, record: Record, state: KeyState) -> list[Output] | None:
         """Add a record to its session, and return the early result, if there is one."""
         touched, rows = self._partition(state.value or [], record.timestamp_ms)
-        insort(rows, row := list(self._merged(touched, record, _unchanged)), key=by_end)
+        insort(rows, row := list(self._merged(touched, self._add, record, _unchanged)), key=by_end)
         state.value, state.timer_ms = rows, rows[0][1] - 1
         return self._early_results(record.key, [row], _unchanged)
 
@@ -496,7 +502,7 @@ class SessionWindows(WindowOperator):
             blocks[slot] = others
         if not touched and at + self._gap_ms <= scope.watermark:
             return LATE
-        start, end, aggregate = self._merged(touched, scope.deserialized(record), codec.load)
+        start, end, aggregate = self._merged(touched, *self._adder(scope, record), codec.load)
         row = [start, end, codec.dump(aggregate)]
         insort(blocks.setdefault(MAIN if is_old else self._slot_of(end), []), row, key=by_end)
         for slot, rows in blocks.items():

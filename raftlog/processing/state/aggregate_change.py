@@ -1,0 +1,73 @@
+"""Carries open windows over to other named aggregates.
+
+Aggregates are matched by their *definitions*, such as ``sum("amount")``, and not by their names. A worker
+converts a partition's entries in memory when it loads them, and stores them all with the first transaction
+that changes one. Until then the stored state is untouched, so a version that fails loses nothing.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from raftlog.processing.state.aggregates import UNKNOWN
+from raftlog.processing.state.named_windows import IDENTITY_START, NamedWindows
+from raftlog.processing.state.operator import Operator
+
+_STRING: Final = r'"(?:[^"\\]|\\.)*"'
+_MEMBER: Final = re.compile(rf"(?:({_STRING}): )?(\w+\((?:{_STRING})?[^)]*\))")
+
+
+def window_in(identity: str) -> str | None:
+    """Return the window's own identity, given that of named aggregates. Return None for other identities."""
+    return identity.rpartition(" of ")[2] if identity.startswith(IDENTITY_START) else None
+
+
+@dataclass(frozen=True, slots=True)
+class AggregateChange:
+    """The definitions of a window's aggregates by name, before and after a change."""
+
+    old: Mapping[str | None, str]
+    new: Mapping[str | None, str]
+
+    @classmethod
+    def of(cls, stored: str | None, operator: Operator) -> AggregateChange | None:
+        """Return the change if a stored identity differs from the operator's only in the aggregates."""
+        if not isinstance(operator, NamedWindows) or stored is None or stored == operator.identity:
+            return None
+        if window_in(stored) != window_in(operator.identity):
+            return None
+        members = _MEMBER.findall(stored.rpartition(" of ")[0])
+        old = {json.loads(name) if name else None: definition for name, definition in members}
+        return cls(old, operator.aggregates.definitions)
+
+    def describe(self) -> list[str]:
+        """Return clauses that name the aggregates which will be null, and those which are dropped."""
+        effects = {
+            "windows that are already open will have null for": _only_in(self.new, self.old),
+            "open windows drop": _only_in(self.old, self.new),
+        }
+        return [f"{effect} {names}" for effect, names in effects.items() if names]
+
+    def converted(self, entry: bytes) -> bytes:
+        """Return the entry of a block of windows with the new aggregates."""
+        head, _, forms = entry.partition(b";")
+        return b"%s;%s" % (head, msgspec.json.encode(list(map(self._window, msgspec.json.decode(forms)))))
+
+    def _window(self, stored: Any) -> Any:
+        known = {each: stored if name is None else stored[name] for name, each in self.old.items()}
+        forms = {name: known.get(each, UNKNOWN) for name, each in self.new.items()}
+        return forms.get(None, forms)
+
+
+def _only_in(some: Mapping[str | None, str], others: Mapping[str | None, str]) -> str:
+    return ", ".join(
+        each if name is None else f"{name}={each}"
+        for name, each in some.items()
+        if each not in others.values()
+    )

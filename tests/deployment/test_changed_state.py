@@ -1,0 +1,58 @@
+"""A deploy checks a pipeline's state before the old version stops, and says how the state continues."""
+
+import pytest
+
+from raftlog import EventTime, Output, agg, regroup
+from raftlog.windows import tumbling
+from tests.deployment.program_kit import pipeline, stage
+
+BY_SHOP = regroup("in", key="shop")
+FIRST = {"n": agg.count(), "low": agg.min("x")}
+
+
+def totals(aggregates=FIRST, size="1000d", source=BY_SHOP, **settings):
+    def decode(value):
+        return {"shop": "a", "x": int(value)}
+
+    window = tumbling(size, aggregates)
+    return stage("g", window, source, event_time=EventTime("1s"), value_deserializer=decode, **settings)
+
+
+@pytest.mark.slow
+def test_state_that_cannot_continue_fails_before_the_old_version_stops(site):
+    site.start_traffic()
+    other = stage("other", sink="middle")
+    assert site.deploy(pipeline(other, totals()))[0] == 0
+    for changed, message in (
+        (totals(size="1h"), "this pipeline has tumbling(size=3600000ms)"),
+        (totals(size="1h", until="end"), "this pipeline has tumbling(size=3600000ms)"),
+        (totals(source=regroup("in", key="x")), "cannot carry over"),
+        (totals(source="in"), "cannot carry over"),
+    ):
+        code, output = site.deploy(pipeline(other, changed))
+        assert code == 1
+        assert message in output
+        assert "rebuild it from a new output topic" in output
+        assert "version 1 is still running" in output
+
+
+@pytest.mark.slow
+def test_a_deploy_and_its_rollback_name_the_aggregates(site):
+    site.start_traffic()
+    assert site.deploy(pipeline(totals())) == (0, "version 1 is running")
+    changed = site.deploy(pipeline(totals({"records": agg.count(), "top": agg.max("x")})))
+    low, top = 'low=min("x")', 'top=max("x")'
+    for (code, output), added, dropped in ((changed, top, low), (site.rollback(), low, top)):
+        assert code == 0
+        assert output.endswith(f"will have null for {added}; group g: open windows drop {dropped}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("topics", "version"), [([None], 1), ([None, "middle"], 2)])
+def test_a_failed_version_that_has_only_regrouped_is_rolled_back(site, topics, version):
+    source = regroup("in", lambda _: [Output(b"1", b"a", topic) for topic in topics])
+    site.start_traffic()
+    assert site.deploy(pipeline(totals(source=source)))[0] == 0
+    code, output = site.deploy(pipeline(totals(FIRST | {"top": agg.max("y")}, source=source)))
+    assert (code, site.kit.status().version) == (1, version)
+    assert "'y' is missing" in output
