@@ -61,8 +61,15 @@ def queue_result(log: raftlog.Log, name: str) -> None:
         note(name, queue.result(task_id))
 
 
+def run_steps(log: raftlog.Log, name: str) -> None:
+    with log.run(name) as run:
+        for record in log.consumer("in"):
+            run.step(record.value.decode(), note, name, record.value)
+
+
 def stream(log: raftlog.Log, name: str, write: str = "") -> None:
-    batches = raftlog.stream("in", group=name, log=log, max_rows=1)
+    # Unordered processors write transaction markers to "in", so its offsets do not equal its values.
+    batches = raftlog.stream("streamed", group=name, log=log, max_rows=1)
     for ds in batches:
         offsets = raftlog.offsets_of(ds)
         if offsets == offsets.starts:
@@ -98,6 +105,7 @@ CLIENTS = COPYING | {
     "queue-work": queue_work,
     "queue-iteration": queue_iteration,
     "queue-result": queue_result,
+    "run": run_steps,
     "stream": stream,
     "stream-read": partial(stream, write="memory"),
     "stream-table": partial(stream, write="table"),

@@ -28,7 +28,7 @@ from tests.outage.clients import CLIENTS, COPYING, MODES
 
 pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore")]
 
-OUTAGE_S = 600
+OUTAGE_S = 660
 VALUES = [b"1", b"2", b"3"]
 COMMANDS = {
     "produce-idle": "produce produce-idle",
@@ -97,7 +97,7 @@ def test_everything_outlasts_ten_minutes_without_brokers(tmp_path: Path) -> None
         LocalCluster(config=config, users={"ann": "test-password"}, super_users=["ann"]) as cluster,
         ExitStack() as stack,
     ):
-        log, sources = cluster.log, ("in", "tasks", "work-idle", "work-busy")
+        log, sources = cluster.log, ("in", "streamed", "tasks", "work-idle", "work-busy")
         sinks = [f"{kind}-{mode}" for kind in COPYING for mode in MODES]
         for topic in (*sources, *sinks, "jobs", "produce-idle", "produce-busy"):
             log.create_topic(topic, 1)

@@ -35,10 +35,6 @@ from raftlog.util.units import Span, number_in
 log = logging.getLogger("raftlog.client")
 
 NAME_LENGTH_MAX: Final = 200
-STORE_TIMEOUT_S: Final = 600.0
-"""How long to keep trying to store a result while the cluster is unavailable. This is generous because the
-step may have taken hours.
-"""
 _RESULTS_PER_TRANSACTION_MAX: Final = 1_000
 """Maximum number of concurrently finished steps whose results are committed in one transaction."""
 _BATCHED_RESULT_BYTES_MAX: Final = 64 * 1024
@@ -127,7 +123,7 @@ class RunCore:
             async with self._write_lock:
                 try:
                     if store.renewal_in_s <= 0:
-                        await store.write({}, STORE_TIMEOUT_S)
+                        await store.write({}, None)
                 except ProducerFenced:  # the current step raises this error when it stores its result
                     return
                 except RaftlogError as error:
@@ -208,10 +204,11 @@ class RunCore:
     async def keep(self, step: str, kept: StoredResult) -> None:
         """Commit a step's result, together with those of other steps that have finished meanwhile.
 
+        The call waits out an outage of any length, because the step may have taken hours.
+
         Raises:
             ProducerFenced: another program has taken over the run.
             RecordTooLarge: the result is too large.
-            RaftlogError: the cluster was unavailable for :data:`STORE_TIMEOUT_S` seconds.
         """
         self._pending_results[step] = kept
         try:
@@ -257,7 +254,7 @@ class RunCore:
             self.stale_steps[:] = [each for each in self.stale_steps if each not in changes]
 
     async def _write(
-        self, changes: Changes, consequence: str, seconds: float = STORE_TIMEOUT_S, renew: bool = False
+        self, changes: Changes, consequence: str, seconds: float | None = None, renew: bool = False
     ) -> None:
         if self._is_closed:
             raise Closed(f"run {self.name!r} is closed: {consequence}")

@@ -102,11 +102,11 @@ class RunStore:
             return 0.0
         return self._renewed_at + self.renewal_s - asyncio.get_running_loop().time()
 
-    async def write(self, changes: Changes, seconds: float, *, renew: bool = False) -> None:
+    async def write(self, changes: Changes, seconds: float | None, *, renew: bool = False) -> None:
         """Commit changes to the results. The first call takes over the run and loads its results.
 
         Args:
-            seconds: how long to keep retrying.
+            seconds: how long to keep retrying, or None for no limit.
             renew: rewrite all results, even if that is not due yet.
 
         Raises:
