@@ -48,8 +48,9 @@ def join_gate(
         idle_checks = None if meter.backlog is None else meter.idle_samples
         counts = stats.succeeded, failed_calls, stats.dead_letters
         only_regroups = work.group != work.pipeline and work.config.state is None and not stats.routed
-        details = stats.late, stats.timers_fired, idle_checks, only_regroups
-        return Progress(*counts, error or obstacle(), *details)
+        return Progress(
+            *counts, error or obstacle(), stats.late, stats.timers_fired, idle_checks, only_regroups
+        )
 
     return gate.join(loop_id_of(work), stop, progress)
 
