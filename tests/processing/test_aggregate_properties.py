@@ -126,6 +126,7 @@ class Engine:
         work = describe_work("in", "out", "g", window, None, settings)
         self.call = make_call(work, window, Converter(work, None), lambda outputs: outputs, lambda *_: True)
         self.call.update_limits(2 * 10**12, bytes_max)
+        self.call.output_bytes_max = 1 << 20
         self.part, self.verdicts = PartitionState.empty(0, work, window), Verdicts()
         self.shortcuts = Counter()
 
