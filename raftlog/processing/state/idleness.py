@@ -16,6 +16,9 @@ from raftlog.stateful import FOREVER, NEVER
 
 log = logging.getLogger("raftlog.client")
 
+QUIET_LOOKUP_MS: Final = 5000
+"""The longest interval between lookups. A window may need two of them to close through ``idle``."""
+_QUIET_SHARE: Final = 10
 OVERDUE_MS_MIN: Final = 1000
 """A lookup may always take this long, however short ``lateness`` and ``idle`` are."""
 IN_FLIGHT_MS: Final = 500
@@ -36,6 +39,30 @@ class Lookup(NamedTuple):
     """The time by a clock that does not jump while the worker runs, for measuring silence."""
     wall_ms: int
     """The time by the wall clock, for comparing with event times and with the times of other workers."""
+
+
+def lookup_interval_ms(work: Work, quiet_ms: int, *, owns_all: bool) -> int:
+    """Return how rarely a worker may look up its inputs, or 0 if it must keep the usual interval.
+
+    A lookup wakes the replicas of quiet partitions. It also advances idle watermarks, which then cost a
+    transaction in every stage.
+
+    Args:
+        quiet_ms: for how long the worker has observed all its inputs without finding a record.
+        owns_all: whether the worker has all partitions of its stage.
+    """
+    time, interval_ms = work.config.event_time, min(quiet_ms // _QUIET_SHARE, QUIET_LOOKUP_MS)
+    if work.until_end:
+        return 0
+    if time is None or time.idle_ms is None:
+        return interval_ms
+    # A later stage passes idle inputs only as often as they are looked up. That would delay its results if it
+    # also receives records that this worker cannot see: from another worker, source or program.
+    sources = {name for stage in work.stages for name in stage.source}.difference(work.internal_topics)
+    if time.forward and not (owns_all and work.ends_watermarks and sources <= set(work.source)):
+        return 0
+    # A partition's outage between two lookups goes unnoticed, so the lateness must cover it.
+    return min(interval_ms, (time.lateness_ms or 0) // 2)
 
 
 class Observation:
