@@ -2,6 +2,7 @@
 
 import json
 import random
+import zlib
 from statistics import fmean
 
 import pytest
@@ -48,7 +49,7 @@ def test_a_record_does_not_decode_the_earlier_values_even_at_the_limit(shape, de
     assert all("agg.distinct stores every value" in each.reason[0] for each in dead)
     assert "agg.approx_distinct" in str(held_sets.too_many_values(1))
     for item in engine.process([], LongRuns()):
-        assert json.loads(item.value)["value"] == dict.fromkeys(USERS, 1000 - len(dead))
+        assert json.loads(item.all_outputs()[0].value)["value"] == dict.fromkeys(USERS, 1000 - len(dead))
 
 
 @pytest.mark.parametrize("seed", seeds(3, 24))
@@ -70,14 +71,15 @@ def test_holding_the_sets_changes_nothing_that_is_committed(seed, monkeypatch):
 
 
 def sketch_of(items):
-    return hyperloglog.with_codes([], map(hyperloglog.code_of, items))
+    return hyperloglog.with_codes([], hyperloglog.codes_of(items))
 
 
 @pytest.mark.parametrize(
     "count", [600, *(pytest.param(n, marks=pytest.mark.slow) for n in (30_000, 150_000))]
 )
-def test_the_standard_error_is_about_one_percent(count):
-    sketches = [sketch_of(range(trial * count, (trial + 1) * count)) for trial in range(20)]
+@pytest.mark.parametrize("text", ["{}", "user-{:012}@example.com"])
+def test_the_standard_error_is_about_one_percent(count, text):
+    sketches = [sketch_of(map(text.format, range(trial * count, (trial + 1) * count))) for trial in range(20)]
     errors = [hyperloglog.estimate(each) / count - 1 for each in sketches]
     assert abs(fmean(errors)) < 0.005
     assert fmean(each**2 for each in errors) ** 0.5 < 0.012
@@ -91,7 +93,8 @@ def test_merged_sketches_equal_the_sketch_of_all_values(first, second):
 
 
 def test_the_stored_form_and_the_identity_of_a_sketch():
-    assert sketch_of(["ada", 7]) == [271022785, 276842305]
+    assert sketch_of(["ada", 7]) == [0x2E616461, 0x2E37]
+    assert zlib.crc32(sketch_of(f"a long name {n}" for n in range(600)).encode()) == 1199515419
     assert repr(agg.approx_distinct("x")) == 'approx_distinct("x")'
 
 

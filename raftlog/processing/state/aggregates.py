@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from math import ceil, copysign, isfinite, log
 from types import NoneType
 from typing import Any, ClassVar, Final, TypeAlias
@@ -237,20 +237,19 @@ class ApproxDistinct(Aggregate):
         return super().__repr__().replace("approxdistinct", "approx_distinct", 1)
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
-        return self._with(stored, [value])
+        return self._with(stored, hyperloglog.codes_of([value]))
 
     def _fold(
         self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
     ) -> None:
-        seen: defaultdict[bytes, set[Any]] = defaultdict(set)
-        for key, value in zip(keys, values, strict=True):
-            seen[key].add(value)
+        seen = defaultdict[bytes, list[int]](list)
+        for key, code in zip(keys, hyperloglog.codes_of(values), strict=True):
+            seen[key].append(code)
         for key, some in seen.items():
             by_key[key] = self._with(by_key[key], some)
 
     @staticmethod
-    def _with(stored: Any, values: Iterable[Any]) -> Any:
-        codes = map(hyperloglog.code_of, values)
+    def _with(stored: Any, codes: list[int]) -> Any:
         return ["agg.approx_distinct", hyperloglog.with_codes(stored[1] if stored else [], codes)]
 
     def _merge(self, earlier: Any, later: Any) -> Any:
