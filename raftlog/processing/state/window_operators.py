@@ -142,6 +142,7 @@ class WindowOperator(Window, Operator):
     converts_main_entries = True
     has_fixed_timers = True
     timer_kind = b"window"
+    _encode_list: Callable[[list[Any]], bytes] = staticmethod(values.encode_list)
     _block_ms = 1
     """The windows in a block are those whose ends fall into one multiple of this span."""
 
@@ -386,7 +387,7 @@ class FixedWindows(WindowOperator):
                 stored = [first, *[add(each, record) for each in stored[1:]]]
                 if before is not None and add is self._add and before != fingerprint(first):
                     raise _ReusedAggregate
-                scope.put_entry(address, entry_start + values.encode_list(stored))
+                scope.put_entry(address, entry_start + self._encode_list(stored))
         return results or None
 
     def _empty_block(self, entry_start: bytes, count: int) -> bytes | None:
@@ -419,7 +420,7 @@ class FixedWindows(WindowOperator):
             else:  # the record is late, or its key has to be converted from the old format
                 return False
             aggregate = add(aggregate, record if deserialized is None else deserialized(record))
-            entry = entry_start + values.encode_list([aggregate])
+            entry = entry_start + self._encode_list([aggregate])
             if len(entry) + len(address) > bytes_max:
                 raise entry_too_large(len(entry) + len(address), bytes_max)
             return address, entry
