@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 from urllib.parse import unquote
 from uuid import UUID
 
+import msgspec
+
 from raftlog.errors import ConfigError, ConnectionLost, PermissionDenied
 from raftlog.util.visible import redact_address, redact_error
 
@@ -76,7 +78,8 @@ class UnknownSchema(ConfigError):
 
 @dataclass(frozen=True)
 class Registry:
-    """A schema registry, for use as ``schema=`` in :func:`raftlog.read_topic` and related functions.
+    """A schema registry, for use as ``schema=`` in :func:`raftlog.read_topic` and related functions,
+    or as the ``value_deserializer`` of a consumer or of ``log.process``. It can be passed to Ray actors.
 
     The values may be Avro, JSON or Protobuf. The columns are the fields of the subject's latest schema, and
     values written with earlier schemas are converted to it.
@@ -98,6 +101,32 @@ class Registry:
 
     def __repr__(self) -> str:
         return f"Registry({redact_address(self.url)!r})"
+
+    def deserialize(self, value: bytes) -> Any:
+        """Decode a value by the schema whose id it begins with. Protobuf gives a ``message``, and Avro and
+        JSON give plain values with the fields that the producer wrote.
+
+        Raises:
+            ValueError: The value has no schema id, has an unknown one, or does not match its schema.
+            ConnectionLost, PermissionDenied: The registry does not respond, or rejects the credentials.
+        """
+        if not isinstance(key := key_of(value), int):
+            raise ValueError("the value must begin with a zero byte and a schema id; headers are not read")
+        if self.message is not None:
+            from raftlog.schemas.protobuf_schema import message_in
+
+            return message_in(value, self.message)
+        if isinstance(schema := self.connection().named([key], self.subject or "")[key], str):
+            raise UnknownSchema(schema)
+        if schema.kind == "JSON":
+            return msgspec.json.decode(value[ID_BYTES:])
+        if schema.kind != "AVRO":
+            raise ConfigError(
+                f"schema {key} is {schema.kind}: pass its message class, as in Registry(url, message=Order)"
+            )
+        from raftlog.schemas.avro_schema import value_in
+
+        return value_in(value[ID_BYTES:], schema)
 
     def connection(self) -> Connection:
         """Return this process's cached connection to the registry."""
@@ -170,7 +199,7 @@ class Connection:
                         self._known[name] = self._by_key(key, subject)
                     except UnknownSchema as error:
                         misses[name] = now, error.message
-                elif not has_versions:
+                elif subject and not has_versions:
                     has_versions = True
                     self._learn_versions(subject)
             if name in self._known:
@@ -178,11 +207,10 @@ class Connection:
             elif name in misses:
                 found[key] = misses[name][1]
             else:
+                known = f"a version of subject {subject!r}" if subject else "cached, subject= is not set"
                 found[key] = (
-                    f"schema {key} is not a version of subject {subject!r}, and other lookups in registry "
-                    f"{self._shown_url} are paused, because values have referred to {MISSES_MAX} schemas "
-                    "that "
-                    "it does not have"
+                    f"schema {key} is not {known}, and other lookups in registry {self._shown_url} are "
+                    f"paused, because values have referred to {MISSES_MAX} schemas that it does not have"
                 )
         return found
 
