@@ -21,6 +21,7 @@ import msgspec
 
 from raftlog.cli.csv_layout import SAMPLE_ROWS, Layout, column_names, find_layout, fits
 from raftlog.cli.csv_spaces import spaces_after_separators
+from raftlog.cli.csv_types import ColumnTypes
 from raftlog.cli.lines import LINE_MAX_BYTES, BadLine, Line
 from raftlog.cli.time_column import TimeColumn, UntimedRow
 from raftlog.errors import ConfigError
@@ -40,6 +41,7 @@ class Rows:
         warn: Is called with a message when lines are skipped, or when spaces may or may not be data.
         trims_spaces: Whether to drop the spaces around cells, or None to detect it.
         times: Parses the timestamps.
+        types: Converts the cells. By default, they stay strings.
 
     Attributes:
         number: The number of the last line of the row that was yielded most recently.
@@ -56,6 +58,7 @@ class Rows:
         *,
         trims_spaces: bool | None = None,
         times: TimeColumn | None = None,
+        types: ColumnTypes | None = None,
     ) -> None:
         self._lines = lines
         self._separator = separator
@@ -65,6 +68,7 @@ class Rows:
         self._warn = warn
         self._trims_spaces = trims_spaces
         self._times = times or TimeColumn(warn=warn)
+        self._types = types
         self.number = 0
 
     def __iter__(self) -> Iterator[Line]:
@@ -162,7 +166,8 @@ class Rows:
                     continue
                 raise _misfit_error(number, cells, header_number, header)
             key, time = (None if place is None else cells[place] for place in places)
-            value = encode(dict(zip(names, cells, strict=False)))
+            row = dict(zip(names, cells, strict=False))
+            value = encode(row if self._types is None else self._types.convert(row))
             yield UntimedRow(number, Line(None if key is None else key.encode(), value), time)
         if empty_rows:
             self._warn(f"skipped {empty_rows} row{'' if empty_rows == 1 else 's'} with only empty cells")

@@ -18,6 +18,7 @@ from raftlog.cli.session import ClusterOption, JsonOption, connected, console, p
 from raftlog.cli.tables import Table
 from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, say_time
 from raftlog.errors import ConfigError, UnknownGroup
+from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.util.times import parse_time
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
@@ -341,6 +342,9 @@ def rewind(
         typer.echo(f"rewinding to the first records at or after {say_time(target)}", err=True)
     with connected(ctx, cluster) as log:
         pipeline = Rewind(log, group)
+        if to != "latest":
+            effects = "the open windows will be written incomplete" if to == "current" else REPLAY_EFFECTS
+            typer.echo(f"note: {effects}", err=True)
         if not yes:
             typer.confirm(f"Delete all state of group {group}, and move its offsets?", abort=True, err=True)
         found = with_restore_point(partial(pipeline.run, target), asks=not yes)

@@ -6,14 +6,19 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sys
+import tempfile
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
+import msgspec
 import typer
 
 from raftlog.cli.csv_layout import SEPARATORS
 from raftlog.cli.csv_rows import Rows
+from raftlog.cli.csv_types import ColumnTypes
 from raftlog.cli.flags import flag_option
 from raftlog.cli.format import unescape
 from raftlog.cli.interrupts import warn_if_interrupted
@@ -24,6 +29,7 @@ from raftlog.cli.lines import (
     Line,
     MissingSeparator,
     TextLines,
+    parse_timestamp_ms,
     split_lines,
 )
 from raftlog.cli.progress import Progress
@@ -99,9 +105,26 @@ def produce(
         flag_option(
             "--csv",
             help="The input is CSV with a header row. Each row becomes a JSON object whose values are "
-            "strings.",
+            "strings, unless you pass --typed.",
         ),
     ] = False,
+    typed: Annotated[
+        bool,
+        flag_option(
+            "--typed",
+            help="With --csv: write numbers, booleans and nulls, with one type for each column. The whole "
+            "input is read first. A column with values such as 00501 or 1,234 is written as strings.",
+        ),
+    ] = False,
+    timestamp: Annotated[
+        str | None,
+        typer.Option(
+            "--timestamp",
+            metavar="TIME",
+            help="The timestamp of every record, such as 2024-03-15. Pass 0 for a lookup table, so that "
+            "records of any age can be joined with it. Default: now.",
+        ),
+    ] = None,
     time: Annotated[
         str | None,
         typer.Option(
@@ -190,6 +213,10 @@ def produce(
         raise typer.BadParameter("--header-line requires --csv")
     if spaces is not None and not csv:
         raise typer.BadParameter("--spaces requires --csv")
+    if typed and not csv:
+        raise typer.BadParameter("--typed requires --csv")
+    if timestamp is not None and (json or time is not None):
+        raise typer.BadParameter("--timestamp cannot be used with --time or --json")
     if time_format is not None and time is None:
         raise typer.BadParameter("--time-format requires --time")
     if separator_name is not None and separator_name not in SEPARATORS:
@@ -202,9 +229,12 @@ def produce(
     )  # ``fsencode`` recovers the exact bytes that the shell passed.
     separator = None if key_separator is None else unescape(key_separator)
     times = TimeColumn(time_format, say)
+    fixed_ms = None if timestamp is None else _parse_timestamp(timestamp)
+    stream = sys.stdin.buffer
+    types: ColumnTypes | None = None
 
     def read_lines() -> TextLines:
-        return TextLines(sys.stdin.buffer, universal_newlines=csv or json or jsonl, keep_endings=csv)
+        return TextLines(stream, universal_newlines=csv or json or jsonl, keep_endings=csv)
 
     def read_rows(warn: Callable[[str], None]) -> Rows | JsonLines:
         if jsonl:
@@ -212,7 +242,15 @@ def produce(
         cell_separator = SEPARATORS.get(separator_name or "")
         trims = None if spaces is None else spaces == "trim"
         return Rows(
-            read_lines(), cell_separator, key, time, header_line, warn, trims_spaces=trims, times=times
+            read_lines(),
+            cell_separator,
+            key,
+            time,
+            header_line,
+            warn,
+            trims_spaces=trims,
+            times=times,
+            types=types,
         )
 
     names_partitions = json and partition is None and not by_key
@@ -220,6 +258,7 @@ def produce(
     placed_keys: list[tuple[bytes, int]] = []
     was_sending = False
     with (
+        ExitStack() as files,
         connected(ctx, cluster, explain=False) as log,
         Progress(say, lambda: explain(log)) as progress,
         log.producer(compression=compression, **ENDLESS_DELIVERY) as producer,
@@ -227,13 +266,24 @@ def produce(
     ):
         # Check the partition numbers in advance only if stdin is a file, because that requires reading the
         # input twice.
-        if names_partitions and sys.stdin.buffer.seekable():
-            _check_partitions(log, topic, partitions_needed(sys.stdin.buffer))
-        if time is not None and sys.stdin.buffer.seekable():
-            start = sys.stdin.buffer.tell()
+        if names_partitions and stream.seekable():
+            _check_partitions(log, topic, partitions_needed(stream))
+        if typed:
+            # The last row can change a column's type. A pipe cannot be read twice, and a file may still grow.
+            log.describe_topic(topic)
+            stream = files.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(sys.stdin.buffer, stream)
+            stream.seek(0)
+            rows = read_rows(lambda message: None).untimed()
+            types = ColumnTypes(((at, msgspec.json.decode(row.value or b"")) for at, row, _ in rows), say)
+            stream.seek(0)
+            if not quiet:
+                say(f"columns: {types}")
+        if time is not None and stream.seekable():
+            start = stream.tell()
             times.scan(read_rows(lambda message: None).untimed())
-            sys.stdin.buffer.seek(start)
-        if sys.stdin.isatty():
+            stream.seek(start)
+        if sys.stdin.isatty() and not typed:
             log.describe_topic(topic)  # Fail on an unknown topic before the user types anything.
             if not quiet:
                 say("each line that you type becomes a record; press Ctrl-D to finish")
@@ -258,7 +308,7 @@ def produce(
                     key=fixed_key if fixed_key is not None else line.key,
                     headers=line.headers or headers,
                     partition=to,
-                    timestamp_ms=line.timestamp_ms,
+                    timestamp_ms=line.timestamp_ms if fixed_ms is None else fixed_ms,
                 )
                 count += 1
                 sent.add(source.number, progress.latest)
@@ -309,6 +359,13 @@ def parse_header(text: str) -> tuple[str, bytes]:
     if not equals or not name:
         raise ConfigError(f"a header must be written as NAME=VALUE, got {text!r}")
     return name, os.fsencode(value)
+
+
+def _parse_timestamp(text: str) -> int:
+    try:
+        return 0 if text == "0" else parse_timestamp_ms(text)
+    except ValueError as error:
+        raise typer.BadParameter(f"--timestamp must be 0 or a time: {error}") from None
 
 
 def _check_partitions(log: Log, topic: str, needed: int) -> None:

@@ -1,0 +1,89 @@
+"""Chooses one type for each column of a CSV file, for ``raftlog produce --csv --typed``.
+
+A column gets a type other than string only if every cell of the whole file has that type beyond doubt.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from math import isfinite
+from typing import Any, Final
+
+_KINDS: Final = re.compile(
+    r"""
+    (?P<integer> -?(?:0|[1-9]\d{0,14}) )  # readers that use floats would round a longer number
+    | (?P<id> \+?\d+ )
+    | (?P<thousands> -?[1-9]\d{0,2}\.\d{3} )  # a float, unless the dot groups digits
+    | (?P<float> -?(?:0|[1-9]\d{0,14})?\.\d+(?:e[-+]?\d+)? | -?\de[-+]\d+ )  # 12e3 may be a hash
+    | (?P<boolean> true | false )
+    | (?P<missing> na | \#?n/a | nan | null | \\n )
+    | (?P<formatted> [-+($€£ ]* \d[\d.,'\ \xa0\u202f]* [%)$€£]? )
+    """,
+    re.VERBOSE | re.IGNORECASE | re.ASCII,
+)
+_NUMBERS: Final = frozenset({"integer", "float", "thousands"})
+_PARSERS: Final[dict[str, Callable[[str], Any]]] = {
+    "integer": int,
+    "float": float,
+    "boolean": lambda cell: cell.lower() == "true",
+}
+
+
+def _kind_of(cell: str) -> str:
+    kind = "text" if (match := _KINDS.fullmatch(cell)) is None else str(match.lastgroup)
+    return "text" if kind == "float" and not isfinite(float(cell)) else kind
+
+
+class ColumnTypes:
+    """The types of a file's columns.
+
+    Args:
+        rows: The number of each row's line, and its cells by column.
+        warn: Is called with a message for each column whose type may not be the intended one.
+    """
+
+    def __init__(self, rows: Iterable[tuple[int, Mapping[str, str]]], warn: Callable[[str], None]) -> None:
+        examples: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        for number, row in rows:
+            for name, cell in row.items():
+                if (text := cell.strip()) and (kind := _kind_of(text)) not in examples[name]:
+                    examples[name][kind] = f"line {number} has {text!r:.40}"
+        self._types = {name: _type_of(name, kinds, warn) for name, kinds in examples.items()}
+
+    def __str__(self) -> str:
+        return ", ".join(f"{name!r} {kind}" for name, kind in self._types.items())
+
+    def convert(self, row: Mapping[str, str]) -> dict[str, Any]:
+        """Return the values of one of the rows."""
+        return {name: _value_of(cell, self._types.get(name, "string")) for name, cell in row.items()}
+
+
+def _type_of(name: str, examples: Mapping[str, str], warn: Callable[[str], None]) -> str:
+    """Return the type of a column, given the first example of each kind of cell in it."""
+    kinds = examples.keys() - {"missing"}
+    if kinds in ({"boolean"}, {"integer"}):
+        return kinds.pop()
+    if kinds and kinds <= _NUMBERS:
+        if "float" not in kinds:
+            warn(
+                f"warning: in column {name!r}, {examples['thousands']}, whose dot is read as a decimal point"
+            )
+        return "float"
+    if kinds & {*_NUMBERS, "formatted"} and not kinds <= {"id", "integer"}:
+        obstacle = next(each for kind, each in examples.items() if kind in kinds - _NUMBERS)
+        warn(
+            f"warning: column {name!r} is written as strings, because {obstacle}; if it holds numbers, "
+            "save them in the form 1234.5"
+        )
+    elif "missing" in examples:
+        warn(f"warning: in column {name!r}, {examples['missing']}, which stays a string instead of null")
+    return "string"
+
+
+def _value_of(cell: str, kind: str) -> Any:
+    if kind == "string":
+        return cell or None
+    text = cell.strip()
+    return None if not text or _kind_of(text) == "missing" else _PARSERS[kind](text)
