@@ -10,6 +10,7 @@ import ast
 import inspect
 import re
 from collections.abc import Callable, Iterable, Sequence
+from types import EllipsisType
 from typing import Any, Generic, Literal, TypedDict, TypeVar
 
 from raftlog.record.types import TopicPartition
@@ -49,12 +50,14 @@ class ProducerSettings(TypedDict, total=False):
 
     - semantics = None: The delivery semantics, which imply other settings. A setting that contradicts them is
       rejected.
-    - acks = 'all': With "all", a majority of the replicas acknowledges each record, and the producer is
-      idempotent. With 0, records are sent once and not acknowledged.
+    - acks = ...: With "all", a majority of the replicas acknowledges each record, and the producer is
+      idempotent. With 0, records are sent once and not acknowledged. If nothing else determines the value, it
+      is 'all'.
     - linger_ms = 5: How long a batch that is not full waits for more records. The batch is sent immediately
       if a caller is waiting for its result or for room in the buffer.
-    - batch_bytes = 262144: A batch is sent when it reaches this size before compression. A larger record gets
-      its own batch. Unless this is set, ``send_batch`` builds batches of up to 1 MiB.
+    - batch_bytes = ...: A batch is sent when it reaches this size before compression. A larger record gets
+      its own batch. Unless this is set, ``send_batch`` builds batches of up to 1 MiB. If nothing else
+      determines the value, it is 262144.
     - buffer_bytes = 67108864: The maximum total size of unacknowledged records, across all partitions.
       ``send`` blocks when the limit is reached.
     - compression = 'lz4': How batches are compressed: lz4, zstd or none.
@@ -78,9 +81,9 @@ class ProducerSettings(TypedDict, total=False):
     """
 
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"] | None
-    acks: Literal["all", 0]
+    acks: Literal["all", 0] | EllipsisType
     linger_ms: Span
-    batch_bytes: Size
+    batch_bytes: Size | EllipsisType
     buffer_bytes: Size
     compression: Literal["none", "lz4", "zstd"]
     delivery_timeout_ms: Span
@@ -108,13 +111,14 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
       committed offset no longer exists (for example, after the topic was deleted and recreated). "none"
       raises OffsetOutOfRange. A group that starts at the latest record commits that offset, and reads
       partitions that are added later from their beginning.
-    - auto_commit = False: Commit offsets automatically after processing, which gives at-least-once semantics.
+    - auto_commit = ...: Commit offsets automatically after processing, which gives at-least-once semantics.
       Records count as processed when the program polls for the next ones or closes the consumer. Offsets are
       committed every few seconds, and before a partition is revoked. Without this setting, only ``commit()``
-      commits them.
-    - enable_auto_commit = False: Deprecated, because it does not mean what Kafka's ``enable.auto.commit``
+      commits them. If nothing else determines the value, it is False.
+    - enable_auto_commit = ...: Deprecated, because it does not mean what Kafka's ``enable.auto.commit``
       means. Makes ``poll`` commit the offsets of its records before it returns them, so a crash can skip
-      records. Use ``auto_commit`` for Kafka's behaviour, or ``semantics="at-most-once"`` for this one.
+      records. Use ``auto_commit`` for Kafka's behaviour, or ``semantics="at-most-once"`` for this one. If
+      nothing else determines the value, it is False.
     - session_timeout_ms = 30000: A member that sends no heartbeats for this long is removed from the group.
       Heartbeats are sent in the background. When a process exits, its connection breaks and the member is
       removed after a second, so this setting matters only if a process hangs or the network fails.
@@ -148,8 +152,8 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
     assign: Iterable[tuple[str, int]] | None
     isolation: Literal["read_committed", "read_uncommitted"]
     auto_offset_reset: Literal["earliest", "latest", "none"]
-    auto_commit: bool
-    enable_auto_commit: bool
+    auto_commit: bool | EllipsisType
+    enable_auto_commit: bool | EllipsisType
     session_timeout_ms: Span
     rebalance_timeout_ms: Span
     assignor: Literal["uniform", "sticky", "range"]
@@ -169,10 +173,10 @@ class ProcessSettings(TypedDict, total=False):
     """Settings, as in :class:`raftlog.config.ProcessConfig`:
 
     - semantics = 'exactly-once': The delivery semantics.
-    - retries = 3: How many times the function is retried for a record on which it raised an exception. By
+    - retries = ...: How many times the function is retried for a record on which it raised an exception. By
       default, the worker also waits out outages, and retries for as long as they last. If you set
       ``retries``, a record is a dead letter after that many, even in an outage. With "at-most-once" the
-      default is 0, because each call may have side effects.
+      default is 0, because each call may have side effects. If nothing else determines the value, it is 3.
     - retry_delay = None: The delay in seconds before a failed record is retried. It doubles with each retry,
       but does not grow beyond an hour. By default, the first retries take a tenth of a second in all.
     - rate_limit = None: The maximum number of records per second for which the function is called, across all
@@ -188,11 +192,11 @@ class ProcessSettings(TypedDict, total=False):
       in order.
     - dead_letters = None: The dead-letter topic, for records on which the function still raises after all
       retries. Defaults to the source's name with ".dead" appended. The topic is created if it does not exist.
-    - batch_records = 500: The maximum number of input records in one batch. If you set this, each batch has
+    - batch_records = ...: The maximum number of input records in one batch. If you set this, each batch has
       its own transaction. Otherwise an exactly-once worker with a backlog may commit several batches
       together. During a commit, a worker may already call the function for one further batch. The default
       rises to ``2 * batch_size * threads`` if that is larger, and to 10,000 for a window with named
-      aggregates.
+      aggregates. If nothing else determines the value, it is 500.
     - batch_size = None: If set, the function receives lists of up to this many records, and returns one
       result for each. A result that is an exception makes its record a dead letter.
     - threads = 1: The number of simultaneous calls in each worker, also for ``async`` functions.
@@ -200,7 +204,7 @@ class ProcessSettings(TypedDict, total=False):
       a class.
     - fn_constructor_kwargs = {}: The keyword arguments from which each worker constructs ``fn``, if that is a
       class.
-    - failures_max = None: If you set this, a worker does not wait out outages, and exits after this many
+    - failures_max = ...: If you set this, a worker does not wait out outages, and exits after this many
       consecutive records have failed. The default is 10 with a class, ``batch_size``, ``threads``, ``state``,
       ``event_time`` or ``workers=(min, max)``, but applies only once a worker does not wait, as with
       ``retries`` or ``until``. None turns off the exit, and the search for records that kill the process.
@@ -214,8 +218,8 @@ class ProcessSettings(TypedDict, total=False):
       See ``raftlog.State``.
     - event_time = None: Makes timers and windows follow the timestamps of the records. See
       ``raftlog.EventTime``.
-    - batch_bytes = 1048576: A batch stops waiting for more records once its values total this many bytes.
-      With ``batch_size``, the default is 64 MiB.
+    - batch_bytes = ...: A batch stops waiting for more records once its values total this many bytes. With
+      ``batch_size``, the default is 64 MiB. If nothing else determines the value, it is 1048576.
     - batch_ms = 5: How long a batch that is not full waits for more records.
     - transaction_timeout_ms = 15000: The transaction timeout. A transaction is open only while its results
       are being written. If a worker dies during that time, readers of the topic wait for this long, unless a
@@ -232,25 +236,25 @@ class ProcessSettings(TypedDict, total=False):
     """
 
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"]
-    retries: int
+    retries: int | EllipsisType
     retry_delay: Span | None
     rate_limit: float | None
     time_limit: Span | None
     on_error: Literal["dead-letters", "raise"]
     order: Literal["partition", "none", "key"]
     dead_letters: str | None
-    batch_records: int
+    batch_records: int | EllipsisType
     batch_size: int | None
     threads: int
     fn_constructor_args: Sequence[Any]
     fn_constructor_kwargs: dict[str, Any]
-    failures_max: int | None
+    failures_max: int | EllipsisType | None
     value_deserializer: Deserializes[Any] | Callable[[bytes], Any] | None
     value_serializer: Any
     inherit_metadata: bool
     state: State | None
     event_time: EventTime | None
-    batch_bytes: Size
+    batch_bytes: Size | EllipsisType
     batch_ms: Span
     transaction_timeout_ms: Span
     transactional_id: str | None
@@ -263,36 +267,39 @@ class ProcessSettings(TypedDict, total=False):
 class QueueSettings(TypedDict, Generic[ValueT], total=False):
     """Settings, as in :class:`raftlog.config.QueueConfig`:
 
-    - group = 'workers': The worker group. Each task is delivered to one worker in each group.
+    - group = ...: The worker group. Each task is delivered to one worker in each group. If nothing else
+      determines the value, it is 'workers'.
     - serde = None: Converts tasks and results to and from bytes. Pass a serde from ``raftlog.serde``, or an
       object with ``serialize`` and ``deserialize``. By default, tasks and results are bytes.
-    - retries = 3: How many times a failed task is retried before it goes to the dead-letter topic.
-    - retry_delay = 1.0: The delay in seconds before a failed task is retried. It doubles with each retry, but
-      does not grow beyond an hour.
-    - time_limit = None: The number of seconds after which a task counts as failed and is delivered to another
+    - retries = ...: How many times a failed task is retried before it goes to the dead-letter topic. If
+      nothing else determines the value, it is 3.
+    - retry_delay = ...: The delay in seconds before a failed task is retried. It doubles with each retry, but
+      does not grow beyond an hour. If nothing else determines the value, it is 1.0.
+    - time_limit = ...: The number of seconds after which a task counts as failed and is delivered to another
       worker. By default, a worker keeps its tasks for as long as it is alive.
-    - dead_letters = None: The dead-letter topic, for tasks that fail permanently. Defaults to the queue's
-      name with ".dead" appended. The topic is created if it does not exist. To change this setting, a user
-      needs the permission to write to the new topic, and to create it if it does not exist.
-    - order = 'none': The order in which tasks are delivered. With "key", tasks with the same key run one at a
+    - dead_letters = ...: The dead-letter topic, for tasks that fail permanently. Defaults to the queue's name
+      with ".dead" appended. The topic is created if it does not exist. To change this setting, a user needs
+      the permission to write to the new topic, and to create it if it does not exist.
+    - order = ...: The order in which tasks are delivered. With "key", tasks with the same key run one at a
       time, in the order in which they were enqueued. With "priority", tasks with a higher priority go first.
-    - rate_limit = None: The maximum number of tasks that start per second, across all workers.
-    - key_rate_limit = None: The maximum number of tasks that start per second for each key. A throttled key
+      If nothing else determines the value, it is 'none'.
+    - rate_limit = ...: The maximum number of tasks that start per second, across all workers.
+    - key_rate_limit = ...: The maximum number of tasks that start per second for each key. A throttled key
       does not delay other keys.
-    - results = 'keep': Whether the results of tasks are kept. With "none" they are discarded, and no results
-      topic is created.
+    - results = ...: Whether the results of tasks are kept. With "none" they are discarded, and no results
+      topic is created. If nothing else determines the value, it is 'keep'.
     - result_serde = None: Converts results to and from bytes, if they have another type than the tasks.
       Defaults to ``serde``.
     """
 
-    group: str
+    group: str | EllipsisType
     serde: Deserializes[ValueT] | None
-    retries: int
-    retry_delay: Span
-    time_limit: Span | None
-    dead_letters: str | None
-    order: Literal["none", "key", "priority"]
-    rate_limit: float | None
-    key_rate_limit: float | None
-    results: Literal["keep", "none"]
+    retries: int | EllipsisType
+    retry_delay: Span | EllipsisType
+    time_limit: Span | EllipsisType | None
+    dead_letters: str | EllipsisType | None
+    order: Literal["none", "key", "priority"] | EllipsisType
+    rate_limit: float | EllipsisType | None
+    key_rate_limit: float | EllipsisType | None
+    results: Literal["keep", "none"] | EllipsisType
     result_serde: Any

@@ -24,6 +24,8 @@ import raftlog
 from raftlog import aio
 from raftlog.client import settings as written_settings
 from raftlog.config import ConsumerConfig, ProcessConfig, ProducerConfig, QueueConfig, Settings
+from raftlog.processing.stages import plan_stages
+from raftlog.record.queue_settings import STORED_NAMES
 
 MODULE = Path(written_settings.__file__)
 BEGIN = "# -- written by tests/client/test_typed_settings.py, from the models in raftlog/config.py --\n"
@@ -93,15 +95,19 @@ def source() -> str:
             "",
         ]
         for field_name, field in fields.items():
-            text = f"- {field_name} = {field.default!r}"
+            text = f"- {field_name} = {'...' if field_name in model.matter_if_given else repr(field.default)}"
             if field_name in texts:
                 text += f": {texts[field_name]}"
+            if field_name in model.matter_if_given and field.default is not None:
+                text += f" If nothing else determines the value, it is {field.default!r}."
             lines += textwrap.wrap(text, 110, initial_indent="    ", subsequent_indent="      ")
         lines += ['    """', ""]
         for field_name, field in fields.items():
             kind = wider.get(field_name) or type_of(field.annotation)
             if (unit := model.unit_of(field_name)) is not None:
                 kind = re.sub("int|float", "Size" if unit == "bytes" else "Span", kind)
+            if field_name in model.matter_if_given:
+                kind = re.sub(r"( \| None)?$", r" | EllipsisType\1", kind, count=1)
             lines.append(f"    {field_name}: {kind}")
         parts.append("\n\n" + "\n".join(lines) + "\n")
     return "".join(parts)
@@ -134,9 +140,40 @@ def test_signatures_list_the_settings_for_notebooks(log: Any, method: str, model
     """IPython autocompletes the arguments that appear in a signature."""
     found = inspect.signature(getattr(log, method)).parameters
     defaults = {name: field.default for name, field in model.model_fields.items()}
+    defaults |= dict.fromkeys(model.matter_if_given, ...)
     assert {name: found[name].default for name in defaults if name in found} == defaults
     assert found["settings"].kind is inspect.Parameter.VAR_KEYWORD, (
         "the signature should still accept Kafka's setting names, which have dots"
+    )
+
+
+def displayed(method: str, model: type[Settings]) -> dict[str, Any]:
+    found = inspect.signature(getattr(raftlog.Log, method)).parameters
+    return {name: found[name].default for name in model.model_fields}
+
+
+@pytest.mark.parametrize(
+    "given", [{}, {"batch_size": 999}, {"semantics": "at-most-once"}, {"event_time": raftlog.EventTime(0)}]
+)
+def test_a_processor_with_the_displayed_defaults_equals_one_without(given: dict[str, Any]) -> None:
+    def plan(settings: dict[str, Any]) -> list[Any]:
+        stages = plan_stages(raftlog.regroup("in", "x"), "out", "g", repr, None, settings, actors=(2, 2))
+        return [
+            (dict(work.config), work.waits_out_outages, work.finds_crashes) for work, _ in stages[-1:]
+        ] + [(work.config.model_fields_set & ProcessConfig.matter_if_given) for work, _ in stages]
+
+    omitted, passed = plan(given), plan(displayed("process", ProcessConfig) | given)
+    for each in (omitted, passed):
+        del each[0][0]["event_time"]  # each plan has its own instance
+    assert passed == omitted
+
+
+def test_the_displayed_defaults_of_clients_contradict_and_replace_nothing() -> None:
+    lossy = {"semantics": "at-most-once"}
+    assert ProducerConfig(**displayed("producer", ProducerConfig) | lossy).acks == 0
+    assert ConsumerConfig(**displayed("consumer", ConsumerConfig) | lossy | {"group": "g"}).enable_auto_commit
+    assert QueueConfig(**displayed("queue", QueueConfig)).model_fields_set.isdisjoint(
+        ["group", *STORED_NAMES]
     )
 
 

@@ -49,7 +49,8 @@ _DERIVED_DEFAULTS: Final = {
     ("process", "dead_letters"): "the name of the source topic, followed by `.dead`",
     ("process", "failures_max"): f"{FAILURES_MAX} if the function is a class, or if you use `batch_size`, "
     "more than one thread, `state`, `event_time` or `workers=(min, max)`. Otherwise, there is no limit",
-    ("process", "retries"): '{default}, or 0 with `semantics="at-most-once"`',
+    ("process", "retries"): "`...`, which waits out outages, and retries a bad record {default} times. With "
+    '`semantics="at-most-once"`, the default is 0',
     ("process", "transactional_id"): "a new id at each start",
     ("queue", "dead_letters"): "the name of the queue, followed by `.dead`",
     ("queue", "result_serde"): "the value of `serde`",
