@@ -20,7 +20,7 @@ from raftlog.queues.task import TaskId
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.rows import as_bytes
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER, PRIORITY_HEADER, PRIORITY_MAX
-from raftlog.record.types import BatchRange, RecordMetadata
+from raftlog.record.types import BatchRange, GivenHeaders, RecordMetadata
 from raftlog.util.units import Span, seconds_of
 
 Header: TypeAlias = tuple[str, bytes | None]
@@ -46,7 +46,7 @@ class TaskEncoder:
         value: Any,
         key: Any = None,
         delay: Span | datetime = 0.0,
-        headers: Iterable[Header] = (),
+        headers: GivenHeaders = (),
         priority: int = 0,
     ) -> tuple[str, bytes | None, Any, Iterable[Header]]:
         """Build the record for a task, as (topic, value, key, headers).
@@ -54,19 +54,20 @@ class TaskEncoder:
         Raises:
             ConfigError, InvalidRecord, SerializationError: an argument is invalid or cannot be serialised.
         """
+        pairs: list[Header] = []
         if headers:
             sized = (
                 headers
                 if hasattr(headers, "__len__")
                 else read_headers(headers, BATCH_BYTES_LIMIT, above_all_limits)
             )
-            headers = [each for each in check_headers(sized) if each[0] not in _ARGUMENT_HEADERS]
+            pairs = [each for each in check_headers(sized) if each[0] not in _ARGUMENT_HEADERS]
         if due_ms := self._due_ms(delay):
-            headers = (*(headers or ()), (DUE_HEADER, b"%d" % due_ms))
+            pairs.append((DUE_HEADER, b"%d" % due_ms))
         if priority:
             _check_priority(priority)
-            headers = (*(headers or ()), (PRIORITY_HEADER, b"%d" % priority))
-        return self._context.topic, self._serialize(value, "a task", self._serde), key, headers or ()
+            pairs.append((PRIORITY_HEADER, b"%d" % priority))
+        return self._context.topic, self._serialize(value, "a task", self._serde), key, pairs or ()
 
     def _due_ms(self, delay: Span | datetime) -> int:
         """Return the wall-clock time at which a task may start, or 0 if it may start now."""

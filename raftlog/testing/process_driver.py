@@ -26,7 +26,7 @@ from raftlog.processing.state.verdicts import Verdicts
 from raftlog.processing.state_table import StateFormat
 from raftlog.record.codec import check_timestamp
 from raftlog.record.rows import as_bytes
-from raftlog.record.types import Headers, Record
+from raftlog.record.types import GivenHeaders, Record
 from raftlog.stateful import FOREVER, span_ms
 from raftlog.util.units import Span
 from raftlog.windows import Window
@@ -115,7 +115,7 @@ class ProcessDriver:
         *,
         topic: str | None = None,
         timestamp_ms: int | None = None,
-        headers: Headers = (),
+        headers: GivenHeaders = (),
     ) -> list[Record[bytes]]:
         """Process a record, and return the outputs of the record and of the timers that it makes due.
 
@@ -124,7 +124,7 @@ class ProcessDriver:
             key: The key. A record needs one to have state.
             topic: The record's source topic. It is only needed if there are several.
             timestamp_ms: The record's timestamp. The default is the time of the clock.
-            headers: Pairs of (str, bytes or None).
+            headers: A dict or pairs of names and values. A value is bytes, a string or None.
 
         Raises:
             ConfigError: ``topic`` is not one of the sources.

@@ -75,7 +75,9 @@ def test_invalid_partition_is_shown_in_the_error(world: SimWorld, wrong: Any) ->
         ({"value": "text"}, InvalidRecord, "a value_serializer"),
         ({"key": 7}, InvalidRecord, "a key_serializer"),
         ({"timestamp_ms": 1.5}, InvalidRecord, "integer of milliseconds, got 1.5"),
-        ({"headers": {"h": 1}}, InvalidRecord, "header value must be bytes or None, not int"),
+        ({"headers": {"h": 1}}, InvalidRecord, "header value must be bytes, a string or None, not int"),
+        ({"headers": ("id", "42")}, InvalidRecord, "pairs"),
+        ({"headers": {"h": "\ud800"}}, InvalidRecord, "cannot encode"),
     ],
 )
 def test_error_advice_matches_the_invalid_argument(

@@ -131,3 +131,14 @@ def test_an_outage_of_the_deserializer_makes_no_dead_letters(world, settings):
     names = regroup("in", "shop"), "out", "g"
     stats = world.process(lambda _: b"", names=names, value_deserializer=decode, **settings)
     assert (stats.records_out, stats.dead_letters) == (100, 0)
+
+
+def test_headers_may_be_strings(world):
+    async def send(log):
+        async with log.producer() as producer:
+            await producer.send("in", SALE, headers={"traceparent": "00-é"})
+
+    world.ask(send)
+    names = regroup("in", key="shop"), "out", "g"
+    world.process(lambda _: Output(b"", headers={"step": "two"}), names=names, inherit_metadata=True)
+    assert world.records()[0].headers == (("traceparent", "00-é".encode()), ("step", b"two"))

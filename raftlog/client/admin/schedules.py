@@ -9,15 +9,14 @@ import asyncio
 import math
 from collections.abc import Iterable, Mapping
 from datetime import UTC, tzinfo
-from typing import Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 from zoneinfo import ZoneInfo
-
-import msgspec
 
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.producer.headers import check_headers
 from raftlog.errors import (
     ConfigError,
     IncompatibleVersion,
@@ -262,20 +261,11 @@ def _missed_max(missed: object, given: object) -> int:
     return given
 
 
-def _record(value: object, headers: object) -> tuple[bytes | None, Headers]:
+def _record(value: object, headers: Any) -> tuple[bytes | None, Headers]:
     """Validate a task's value and headers, and convert them to the types that the request uses."""
     if not isinstance(value, bytes | bytearray | memoryview | None):
         raise InvalidRecord(f"a task's value must be bytes, got {type(value).__name__}")
-    pairs = headers.items() if isinstance(headers, Mapping) else headers
-    try:
-        given = list(pairs) if isinstance(pairs, Iterable) else pairs
-        checked = msgspec.convert(given, tuple[tuple[str, bytes | None], ...], builtin_types=(bytes,))
-    except msgspec.ValidationError as error:
-        raise InvalidRecord(
-            "headers must be a list of (name, value) pairs or a dict, where each name is a str and each "
-            "value is bytes or None"
-        ) from error
-    return None if value is None else bytes(value), checked
+    return None if value is None else bytes(value), tuple(check_headers(headers))
 
 
 def _describe(topic: str, row: ScheduleRow) -> ScheduleDescription:

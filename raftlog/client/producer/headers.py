@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 
 from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.rows import as_bytes
+from raftlog.record.types import GivenHeaders
 
 Pairs: TypeAlias = list[tuple[str, bytes | None]]
 """Record headers as (name, value) pairs, the form that the codec takes."""
@@ -15,20 +16,25 @@ Pairs: TypeAlias = list[tuple[str, bytes | None]]
 NO_HEADERS: Final[Pairs] = []
 HEADER_BYTES: Final = 10
 """The maximum encoded size of the two length fields of a header."""
-_NOT_PAIRS: Final = "headers must be (str, bytes or None) pairs, or a dict with such items"
+_NOT_PAIRS: Final = "headers must be (name, value) pairs or a dict, whose values are bytes, strings or None"
 
 
-def check_headers(headers: Iterable[tuple[str, bytes | None]]) -> Pairs:
+def check_headers(headers: GivenHeaders) -> Pairs:
     """Validate headers, given as pairs or as a dict, and return them as a list of pairs.
 
     Raises:
-        InvalidRecord: The headers are not pairs of (str, bytes or None).
+        InvalidRecord: The headers are not pairs of a string and bytes, a string or None.
     """
-    pairs = headers.items() if isinstance(headers, dict) else headers
+    pairs: Any = (
+        headers.items() if type(headers) not in (list, tuple) and isinstance(headers, Mapping) else headers
+    )
     try:
-        checked = [
-            (name, None if value is None else as_bytes(value, "header value")) for name, value in pairs
-        ]
+        checked: Pairs = []
+        for pair in pairs:
+            if type(pair) is str:  # otherwise ("id", "42") would be taken for the headers i=d and 4=2
+                raise InvalidRecord(_NOT_PAIRS)
+            name, value = pair
+            checked.append((name, value if type(value) is bytes else _encoded(value)))
     except (TypeError, ValueError) as error:
         if isinstance(error, RaftlogError):
             raise
@@ -42,6 +48,19 @@ def check_headers(headers: Iterable[tuple[str, bytes | None]]) -> Pairs:
             except UnicodeEncodeError as error:
                 raise InvalidRecord(f"cannot encode the header's name {name!r}: {error}") from error
     return checked
+
+
+def _encoded(value: Any) -> bytes | None:
+    if not isinstance(value, str):
+        try:
+            return None if value is None else as_bytes(value, "header value")
+        except InvalidRecord:
+            kind = type(value).__name__
+            raise InvalidRecord(f"a header value must be bytes, a string or None, not {kind}") from None
+    try:
+        return value.encode()
+    except UnicodeEncodeError as error:
+        raise InvalidRecord(f"cannot encode a header's value: {error}") from error
 
 
 def read_headers(headers: Iterable[Any], bytes_max: int, too_large: Callable[[int], RecordTooLarge]) -> Pairs:
