@@ -1,18 +1,19 @@
-"""A window with named aggregates, whose records have their time in a field and are sometimes bad."""
+"""A window with changing aggregates, whose records have their time in a field and are sometimes bad."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from typing import Any, Final
 
 import raftlog
-from raftlog import agg
+from raftlog import agg, aio
 from raftlog.client.admin.health import Problem
 from simulator.year.dead_letters import remove_dead_letters
 from simulator.year.site import HOUR_MS, RETENTION
-from simulator.year.workloads.workload import Workload
+from simulator.year.workloads.workload import CONSUMER, OUTPUTS, Workload
 
 _TOPIC: Final = "receipts"
 _REVENUE: Final = "takings"
@@ -21,13 +22,18 @@ _AGGREGATES: Final = {
     "revenue": agg.sum("order.cents"),
     "average": agg.mean("order.cents"),
     "buyers": agg.distinct("buyer"),
+    "visitors": agg.approx_distinct("buyer", optional=True),
 }
+_CHANGING: Final = agg.count("buyer"), agg.count("order.cents")
+"""Each version has one of these. Its result must be null or the number of orders, and never a part of it."""
 _BAD_CHANCE: Final = 0.3
+_CHANGE_CHANCE: Final = 0.3
 
 
 def _start_and_results(value: bytes) -> tuple[Any, ...]:
     window = json.loads(value)
-    return window["start"], *(window["value"][name] for name in _AGGREGATES)
+    is_whole = window["value"]["changing"] in (None, window["value"]["orders"])
+    return window["start"], is_whole, *(window["value"][name] for name in _AGGREGATES)
 
 
 class Aggregates(Workload):
@@ -40,8 +46,34 @@ class Aggregates(Workload):
         self.site.create_topic(f"{_TOPIC}.dead", retention_ms=RETENTION)
         self._bad: list[bytes] = []
         self._results = self.add_outputs(_REVENUE, _REVENUE, decode=_start_and_results)
-        window = raftlog.windows.hopping("2h", "1h", _AGGREGATES, key=lambda *_: _REVENUE.encode())
-        self.add_processor(_REVENUE, _TOPIC, window, event_time=raftlog.EventTime("1h", "at", idle="1s"))
+        self._version, self._edited = 0, asyncio.Event()
+        self._with_idle_time.add(_REVENUE)
+        self.site.add_program(_REVENUE, self._run_versions)
+
+    async def _run_versions(self, log: aio.Log) -> None:
+        time = raftlog.EventTime("1h", "at", idle="1s")
+        while True:
+            self._edited = asyncio.Event()
+            named = _AGGREGATES | {"changing": _CHANGING[self._version % 2]}
+            window = raftlog.windows.hopping("2h", "1h", named, key=lambda *_: _REVENUE.encode())
+            work = log.process(_TOPIC, OUTPUTS, _REVENUE, window, event_time=time, consumer=CONSUMER)
+            edit = asyncio.create_task(self._stop_when_edited(work))
+            try:
+                await work.wait()
+            finally:
+                edit.cancel()
+
+    async def _stop_when_edited(self, work: aio.Processing) -> None:
+        await self._edited.wait()
+        work.request_stop()
+
+    async def _change_aggregates(self) -> None:
+        """Replace the version between two orders. The pauses let each version process some of them."""
+        await asyncio.sleep(0.5)
+        self.site.counts["changes of aggregates"] += 1
+        self._version += 1
+        self._edited.set()
+        await asyncio.sleep(0.5)
 
     async def feed(self) -> None:
         rng, now_ms, (shop,) = self.site.random, self.site.now_ms, self.new_values(1)
@@ -50,7 +82,7 @@ class Aggregates(Workload):
             self._bad.append(b'{"at":%d,"order":{"cents":"12"},"buyer":0}' % now_ms)
             await self.producer.send(_TOPIC, self._bad[-1], key=shop)
         prices = [rng.randrange(10_000) for _ in range(rng.randint(2, 8))]
-        results = len(prices), sum(prices), sum(prices) / len(prices), 2
+        results = True, len(prices), sum(prices), sum(prices) / len(prices), 2, 2
         hour_ms = now_ms - now_ms % HOUR_MS
         for start_ms in (hour_ms - HOUR_MS, hour_ms):
             self._results.expect((start_ms, *results), start_ms + 3 * HOUR_MS, needs_watermark=True)
@@ -58,6 +90,8 @@ class Aggregates(Workload):
         for number, cents in enumerate(prices):
             order = {"at": rng.choice(times), "order": {"cents": cents}, "buyer": number % 2}
             await self.producer.send(_TOPIC, json.dumps(order).encode(), key=shop)
+            if number == 0 and rng.random() < _CHANGE_CHANCE:
+                await self._change_aggregates()
         await self.producer.flush()
 
     def visit(self) -> None:

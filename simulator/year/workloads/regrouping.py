@@ -31,7 +31,7 @@ def _start_and_total(value: bytes) -> tuple[int, int]:
 
 
 class Regrouping(Workload):
-    """On a busy day, two items get new prices, and three new customers buy them."""
+    """On a busy day, two items get new prices, and three new customers buy them. Gifts are left out."""
 
     name = "regrouping"
 
@@ -39,7 +39,10 @@ class Regrouping(Workload):
         for topic in (_PURCHASES, _PRICES):
             self.site.create_topic(topic)
         self._revenue = self.add_outputs(_REVENUE, _REVENUE, decode=_start_and_total)
-        priced = raftlog.regroup([raftlog.regroup(_PURCHASES, "item"), _PRICES], raftlog.joins.as_of(_price))
+        paid = raftlog.regroup(
+            _PURCHASES, key="item", where=lambda purchase: b"gift" not in (purchase.value or b"")
+        )
+        priced = raftlog.regroup([paid, _PRICES], raftlog.joins.as_of(_price))
         self.add_processor(_REVENUE, priced, raftlog.windows.tumbling("1h", _add, 0), event_time=EVENT_TIME)
 
     async def feed(self) -> None:
@@ -52,4 +55,5 @@ class Regrouping(Workload):
             await self.producer.send(_PRICES, b"%d" % price, key=item, timestamp_ms=now_ms)
         for customer, item in zip(self.new_values(3), items, strict=True):
             await self.producer.send(_PURCHASES, b'{"item": "%s"}' % item, key=customer, timestamp_ms=now_ms)
+        await self.producer.send(_PURCHASES, b'{"item": "tea", "gift": true}', timestamp_ms=now_ms)
         await self.producer.flush()

@@ -19,7 +19,7 @@ from simulator.year.results import Results
 from simulator.year.site import OPERATOR, Site
 
 OUTPUTS: Final = "outputs"
-_CONSUMER: Final = {"fetch_wait_ms": 5_000}
+CONSUMER: Final = {"fetch_wait_ms": 5_000}
 """Idle fetches would otherwise be a quarter of all requests."""
 
 
@@ -126,7 +126,7 @@ class Workload(ABC):
     ) -> None:
         """Add a program that runs ``log.process``. Its group has the same name."""
         if "order" not in settings:  # With an order, the processor reads a queue and has no consumer.
-            settings["consumer"] = _CONSUMER
+            settings["consumer"] = CONSUMER
         if "event_time" in settings and settings["event_time"].idle_ms is not None:
             self._with_idle_time.add(name)
 
