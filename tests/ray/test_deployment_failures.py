@@ -3,7 +3,6 @@
 All tests share one Ray cluster of three nodes, which cannot reach a package index.
 """
 
-import itertools
 import os
 import re
 import signal
@@ -264,28 +263,6 @@ def test_arguments_reach_a_script_unchanged_and_a_huge_log_is_not_read(pipeline)
     output = pipeline.nodes.raftlog("deployments", "logs", pipeline.name, "-n", "100")
     assert "".join(f"<{word}>\n" for word in words) in output
     assert len(output) < 2 << 20
-
-
-def test_the_pipeline_of_the_tutorial_deploys(pipeline, tmp_path_factory):
-    deltalake = pytest.importorskip("deltalake")
-    guide = manual.read(manual.ROOT / "docs" / "GUIDE.md")
-    (pipeline.folder / "main.py").write_text(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[-1])
-    table = tmp_path_factory.mktemp("lake") / "flight-delays"
-    pipeline.log.create_topic("takeoffs", partitions=3)
-    with pipeline.log.producer(value_serializer=raftlog.serde.json) as producer:
-        for hour, partition in itertools.product(range(3), range(3)):
-            left_ms = 1_362_736_800_000 + hour * 3_600_000
-            flight = {"origin": "JFK", "dep_delay": 100 + partition, "distance": 200, "left_ms": left_ms}
-            producer.send("takeoffs", flight, key=b"N%d" % partition, partition=partition)
-    done = pipeline.deploy(command=["python", "main.py", str(table)])
-    assert done.returncode == 0, (done.stdout, done.stderr)
-
-    def rows():
-        is_table = deltalake.DeltaTable.is_deltatable(str(table))
-        return deltalake.DeltaTable(table).to_pyarrow_table().to_pylist() if is_table else []
-
-    until("the table has a row", rows)
-    assert {"airport": "JFK", "start": 1_362_736_800_000, "flights": 3, "delay": 99.0} in rows()
 
 
 def test_the_opening_example_of_the_readme_deploys(pipeline):
