@@ -20,9 +20,12 @@ from typing import Any, Final
 
 import _single_records as load
 import uvloop
+from _clicks import PARTITIONS, clicks, send_clicks, start_pipeline, steadily, wait_for_records
 from _records import orders
 
 import raftlog
+from raftlog.data.planning import find_spans
+from raftlog.data.reading import read_span
 
 BROKERS: Final = 3
 TIMEOUT_S: Final = 60.0
@@ -126,6 +129,41 @@ def _read(consumer: Any, left: int) -> None:
         if not records:
             raise TimeoutError(f"{left} records did not arrive within {TIMEOUT_S:g} s")
         left -= len(records)
+
+
+def unique_keys(run: Run) -> None:
+    """Call ``send_batch`` with keys that the partitioner has not seen before."""
+    count, topic = 5_000, run.create_topic("keyed", 6)
+    keys = [b"%036d" % number for number in range(count)]
+    with run.producer() as producer, run.measure(count):
+        producer.send_batch(topic, [SMALL] * count, keys).result(TIMEOUT_S)
+
+
+def _write_in_batches(run: Run, count: int, size: int) -> None:
+    keys, values = orders(count)
+    with run.log.producer() as producer:
+        for at in range(0, count, size):
+            producer.send_batch(run.topic, values[at : at + size], keys[at : at + size])
+
+
+def poll_arrow(run: Run) -> None:
+    """Read batches of 300 records as Arrow tables."""
+    _write_in_batches(run, left := 6_000, 300)
+    with run.log.consumer(run.topic) as consumer, run.measure(left):
+        while left:
+            if not (count := len(consumer.poll_arrow(timeout=TIMEOUT_S))):
+                raise TimeoutError(f"{left} records did not arrive within {TIMEOUT_S:g} s")
+            left -= count
+
+
+def read_topic(run: Run) -> None:
+    """Read batches of five records, as a task of ``read_topic`` does."""
+    _write_in_batches(run, count := 1_000, 5)
+    (span,) = find_spans(run.log, [run.topic], "earliest", "latest", None, "read_committed")
+    with run.measure(count):
+        found = sum(map(len, read_span(run.log, span, ["key", "value"], "read_committed")))
+    if found != count:
+        raise RuntimeError(f"{found} records were read, expected {count}")
 
 
 def kafka_produce(run: Run) -> None:
@@ -237,6 +275,69 @@ def process_state(run: Run) -> None:
     _process(run, 3_000, count, state=raftlog.State())
 
 
+def _create_topics(run: Run, *names: str) -> None:
+    for name in names:
+        run.log.create_topic(name, partitions=PARTITIONS, replication_factor=BROKERS)
+
+
+def pipeline_backlog(run: Run, headers: Any = ()) -> None:
+    """Run the README's pipeline on a backlog."""
+    _create_topics(run, "clicks", "totals")
+    send_clicks(run.log, "clicks", clicks(count := 5_000), headers)
+    with run.measure(count):
+        start_pipeline(run.log, "clicks", "totals", until="drain").wait(TIMEOUT_S)
+
+
+@contextmanager
+def _running_pipeline(run: Run) -> Iterator[Any]:
+    """Run the README's pipeline, which has already processed one click in each partition."""
+    _create_topics(run, "clicks", "totals")
+    send_clicks(run.log, "clicks", clicks(PARTITIONS))
+    wait_for_records(work := start_pipeline(run.log, "clicks", "totals"), PARTITIONS)
+    yield work
+    work.stop()
+
+
+def pipeline_live(run: Run) -> None:
+    """Send 20 clicks a second to the README's pipeline."""
+    some = clicks(40)
+    with _running_pipeline(run) as work:
+        with run.measure(len(some)):
+            send_clicks(run.log, "clicks", steadily(some, 20))
+        wait_for_records(work, PARTITIONS + len(some), timeout_s=1)
+
+
+def pipeline_idle(run: Run) -> None:
+    """Leave the README's pipeline running after its inputs have become idle. A second counts as a record."""
+    with _running_pipeline(run):
+        time.sleep(80)
+        with run.measure(seconds := 10):
+            time.sleep(seconds)
+
+
+def _drain(run: Run, sources: list[str], operator: Any, count: int) -> None:
+    """Write the same clicks, keyed by user, to each source, and process them with event time."""
+    _create_topics(run, *sources, "out")
+    with run.log.producer() as producer:
+        for source, each in itertools.product(sources, clicks(count)):
+            producer.send(source, each.value, b"%d" % each.user, timestamp_ms=each.timestamp_ms)
+    event_time = raftlog.EventTime("10s")
+    with run.measure(count * len(sources)):
+        run.log.process(sources, "out", "g", operator, until="drain", event_time=event_time).wait(TIMEOUT_S)
+
+
+def many_keys(run: Run) -> None:
+    """Open and close a window for nearly every record."""
+    _drain(run, ["clicks"], raftlog.windows.tumbling("1m", raftlog.agg.sum("user")), 5_000)
+
+
+def join(run: Run) -> None:
+    """Join each record with one of another topic."""
+    _drain(
+        run, ["left", "right"], raftlog.joins.interval(lambda left, _: left.value, before=0, after=1), 1_000
+    )
+
+
 def queue_work(run: Run) -> None:
     """Run a backlog of empty tasks with ``queue.work``."""
     count, numbers = 2_000, itertools.count(1)
@@ -253,6 +354,9 @@ WORKLOADS: Final[dict[str, Callable[[Run], None]]] = {
     "small-batches": small_batches,
     "large-values": large_values,
     "consume": consume,
+    "unique-keys": unique_keys,
+    "poll-arrow": poll_arrow,
+    "read-topic": read_topic,
     "kafka-produce": kafka_produce,
     "producers-kafka": partial(_single_records, port="kafka", per_s=None),
     "producers-native": partial(_single_records, port="native", per_s=None),
@@ -264,5 +368,11 @@ WORKLOADS: Final[dict[str, Callable[[Run], None]]] = {
     "process-threads": process_threads,
     "process-bad-records": process_bad_records,
     "process-state": process_state,
+    "pipeline-backlog": pipeline_backlog,
+    "pipeline-headers": partial(pipeline_backlog, headers=[("traceparent", SMALL[:55])]),
+    "pipeline-live": pipeline_live,
+    "pipeline-idle": pipeline_idle,
+    "many-keys": many_keys,
+    "join": join,
     "queue-work": queue_work,
 }

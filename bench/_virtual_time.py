@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import _thread
 import asyncio
+import concurrent.futures.thread
 import math
 import os
 import queue
@@ -192,5 +193,7 @@ def install() -> None:
     # The locks and queues that are written in C would block without passing the turn.
     vars(threading).update(Lock=_Lock, _allocate_lock=_Lock, _CRLock=None, _time=time.monotonic)
     vars(queue).update(SimpleQueue=vars(queue)["_PySimpleQueue"], time=time.monotonic)
+    # This lock already exists, and an executor holds it while it waits for a new thread to start.
+    vars(concurrent.futures.thread).update(_global_shutdown_lock=_Lock())
     vars(uvloop).update(new_event_loop=_Loop)
     _schedule_threads()

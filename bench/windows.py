@@ -121,7 +121,13 @@ def follow(log: Log, batches: int, workload: tuple[Any, ...]) -> Metrics:
     given, steps = Workload(*workload), queue.SimpleQueue[str]()
     log.create_topic(source := uuid4().hex)
     work = log.process(
-        source, "out", source, window_of(given), event_time=raftlog.EventTime("200ms"), on_step=steps.put
+        source,
+        "out",
+        source,
+        window_of(given),
+        event_time=raftlog.EventTime("200ms"),
+        on_step=steps.put,
+        batch_ms=0,
     )
     with log.producer() as producer:
         for number in range(batches + 1):
@@ -160,7 +166,7 @@ def compare_with_flink(log: Log, records: int, rounds: int, warm_ups: int) -> di
         return in_new_process(drain, log, source, sink, records, ())
 
     results = {}
-    with on_flink.window_job(str(log.kafka_servers), records, CHECKPOINT_S) as theirs:
+    with on_flink.job("WindowJob", str(log.kafka_servers), records, CHECKPOINT_S) as theirs:
         # The JVM stays the same, so with many keys only the code that closes windows still has to warm up.
         for keys, count in zip(KEY_COUNTS, (warm_ups, warm_ups // 3), strict=True):
             log.create_topic(source := f"keys-{keys}", PARTITIONS)

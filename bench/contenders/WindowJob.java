@@ -6,6 +6,7 @@
 
 import com.fasterxml.jackson.databind.ObjectMapper;
 import java.io.IOException;
+import java.io.Serializable;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -46,6 +47,18 @@ public class WindowJob {
 
   static void run(String servers, String sourceTopic, String sinkTopic, long records, long checkpointMs)
       throws Exception {
+    var environment = environment(checkpointMs);
+    var source = source(servers, sourceTopic, sinkTopic, new Parse(), false);
+    environment
+        .fromSource(source, WatermarkStrategy.forBoundedOutOfOrderness(Duration.ofMillis(200)), "source")
+        .keyBy(record -> record.f0, Types.STRING)
+        .window(TumblingEventTimeWindows.of(Duration.ofMinutes(1)))
+        .aggregate(new Sum(records), new Format<Long>())
+        .sinkTo(sink(servers, sinkTopic));
+    environment.execute();
+  }
+
+  static StreamExecutionEnvironment environment(long checkpointMs) {
     var options = Configuration.fromMap(Map.of(
         "execution.checkpointing.dir", Path.of("checkpoints").toUri().toString(),
         "pipeline.object-reuse", "true",
@@ -53,30 +66,29 @@ public class WindowJob {
         "jobmanager.bind-host", "127.0.0.1",
         "taskmanager.bind-host", "127.0.0.1",
         "rest.bind-address", "127.0.0.1"));
+    return StreamExecutionEnvironment.createLocalEnvironment(1, options).enableCheckpointing(checkpointMs);
+  }
+
+  static KafkaSource<Tuple2<String, Long>> source(
+      String servers, String sourceTopic, String group, Parse parse, boolean isLive) {
     var source = KafkaSource.<Tuple2<String, Long>>builder()
         .setBootstrapServers(servers)
         .setTopics(sourceTopic)
-        .setGroupId(sinkTopic)
+        .setGroupId(group)
         .setProperty("isolation.level", "read_committed")
         .setStartingOffsets(OffsetsInitializer.earliest())
-        .setBounded(OffsetsInitializer.latest())
-        .setDeserializer(new Parse())
-        .build();
-    var sink = KafkaSink.<Tuple2<byte[], byte[]>>builder()
+        .setDeserializer(parse);
+    return (isLive ? source : source.setBounded(OffsetsInitializer.latest())).build();
+  }
+
+  static KafkaSink<Tuple2<byte[], byte[]>> sink(String servers, String sinkTopic) {
+    return KafkaSink.<Tuple2<byte[], byte[]>>builder()
         .setBootstrapServers(servers)
         .setRecordSerializer((result, context, time) -> new ProducerRecord<>(sinkTopic, result.f0, result.f1))
         .setDeliveryGuarantee(DeliveryGuarantee.EXACTLY_ONCE)
         .setTransactionalIdPrefix(sinkTopic)
         .setProperty("transaction.timeout.ms", "60000")
         .build();
-    var environment = StreamExecutionEnvironment.createLocalEnvironment(1, options);
-    environment.enableCheckpointing(checkpointMs)
-        .fromSource(source, WatermarkStrategy.forBoundedOutOfOrderness(Duration.ofMillis(200)), "source")
-        .keyBy(record -> record.f0, Types.STRING)
-        .window(TumblingEventTimeWindows.of(Duration.ofMinutes(1)))
-        .aggregate(new Sum(records), new Format())
-        .sinkTo(sink);
-    environment.execute();
   }
 
   static class Parse implements KafkaRecordDeserializationSchema<Tuple2<String, Long>> {
@@ -91,16 +103,16 @@ public class WindowJob {
     }
   }
 
-  /** Sums the records, and measures the time from the first to the last, like the Stopwatch in state.py. */
-  static class Sum implements AggregateFunction<Tuple2<String, Long>, Long, Long> {
+  /** Measures the time from the first record to the last, like the Stopwatch in state.py. */
+  static class Stopwatch implements Serializable {
     final long records;
     long seen, beganNanos, beganCpuNanos;
 
-    Sum(long records) {
+    Stopwatch(long records) {
       this.records = records;
     }
 
-    public Long add(Tuple2<String, Long> record, Long total) {
+    void tick() {
       if (++seen == 1) {
         beganCpuNanos = cpuNanos();
         beganNanos = System.nanoTime();
@@ -109,6 +121,20 @@ public class WindowJob {
             "per_s", records * 1e9 / (System.nanoTime() - beganNanos),
             "per_cpu_s", records * 1e9 / Math.max(cpuNanos() - beganCpuNanos, 1));
       }
+    }
+
+    static long cpuNanos() {
+      return ProcessHandle.current().info().totalCpuDuration().orElseThrow().toNanos();
+    }
+  }
+
+  static class Sum extends Stopwatch implements AggregateFunction<Tuple2<String, Long>, Long, Long> {
+    Sum(long records) {
+      super(records);
+    }
+
+    public Long add(Tuple2<String, Long> record, Long total) {
+      tick();
       return total + record.f1;
     }
 
@@ -123,14 +149,10 @@ public class WindowJob {
     public Long merge(Long first, Long second) {
       return first + second;
     }
-
-    static long cpuNanos() {
-      return ProcessHandle.current().info().totalCpuDuration().orElseThrow().toNanos();
-    }
   }
 
-  static class Format implements WindowFunction<Long, Tuple2<byte[], byte[]>, String, TimeWindow> {
-    public void apply(String key, TimeWindow window, Iterable<Long> totals, Collector<Tuple2<byte[], byte[]>> out)
+  static class Format<T> implements WindowFunction<T, Tuple2<byte[], byte[]>, String, TimeWindow> {
+    public void apply(String key, TimeWindow window, Iterable<T> totals, Collector<Tuple2<byte[], byte[]>> out)
         throws IOException {
       var result = Map.of("start", window.getStart(), "end", window.getEnd(), "value", totals.iterator().next());
       out.collect(Tuple2.of(key.getBytes(StandardCharsets.UTF_8), JSON.writeValueAsBytes(result)));

@@ -1,4 +1,4 @@
-"""Runs ``WindowJob.java`` on Apache Flink. Maven fetches the jars of ``flink.pom.xml`` once."""
+"""Runs the Java jobs in this folder on Apache Flink. Maven fetches the jars of ``flink.pom.xml`` once."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from contenders.base import Unavailable
 
 VERSION: Final = "2.2.1"
 POM: Final = Path(__file__).parents[1] / "flink.pom.xml"
-JOB: Final = Path(__file__).with_name("WindowJob.java")
+JOBS: Final = [Path(__file__).with_name(f"{name}.java") for name in ("WindowJob", "ClickJob")]
 JAVA_OPTIONS: Final = ("-Xms1g", "-Xmx1g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error")
 
 
@@ -35,21 +35,21 @@ def jars() -> Path:
 
 
 @contextmanager
-def window_job(
-    servers: str, records: int, checkpoint_s: float
-) -> Iterator[Callable[[str, str], dict[str, float]]]:
+def job(
+    name: str, servers: str, records: int, checkpoint_s: float
+) -> Iterator[Callable[..., dict[str, float]]]:
     """Start a JVM, and yield a function that runs the job from a source to a sink, and returns its rates."""
     with tempfile.TemporaryDirectory() as folder:
         class_path = f"{jars()}/*:{folder}"
-        subprocess.run(["javac", "-cp", class_path, "-d", folder, JOB], check=True)
-        command = ["java", *JAVA_OPTIONS, f"-Djava.io.tmpdir={folder}", "-cp", class_path, JOB.stem]
+        subprocess.run(["javac", "-cp", class_path, "-d", folder, *JOBS], check=True)
+        command = ["java", *JAVA_OPTIONS, f"-Djava.io.tmpdir={folder}", "-cp", class_path, name]
         command += [servers, str(records), str(round(checkpoint_s * 1000))]
         pipe = subprocess.PIPE
         with subprocess.Popen(command, cwd=folder, stdin=pipe, stdout=pipe, text=True) as process:
 
-            def run(source: str, sink: str) -> dict[str, float]:
+            def run(*words: str) -> dict[str, float]:
                 assert process.stdout is not None, "the output is a pipe"
-                print(source, sink, file=process.stdin, flush=True)
+                print(*words, file=process.stdin, flush=True)
                 if not (line := process.stdout.readline()):
                     raise RuntimeError(f"Flink exited with status {process.wait()}")
                 rates: dict[str, float] = json.loads(line)
