@@ -45,13 +45,18 @@ end_ray_after() {
   kill -KILL "$ray"
 }
 
+# The raylet aborts unless Ray's agents have started within 15 seconds, and no setting raises that limit. Such a failure
+# says nothing about the head's store, so it must not lead to an empty one.
+were_agents_too_slow() {
+  find "${RAY_TMPDIR:-/tmp}/ray/session_latest/logs/" -name 'raylet*.out' -newer "$state/phase" -exec tail -n 100 {} + 2> /dev/null |
+    grep -q 'Timed out waiting for file'
+}
+
 failure_note=
 echo before-raylet > "$state/phase"
 if is_head && [[ -z ${RAY_REDIS_ADDRESS:-}${RAY_gcs_storage:-} ]]; then use_rocksdb; fi
 
-# If Ray's agents choose their own ports, the raylet waits only 15 seconds for them, which is too short on a busy machine.
-# The node's own options come last, so they can override these ports.
-ray start --block --dashboard-agent-grpc-port=6391 --runtime-env-agent-port=6392 --metrics-export-port=6393 "${ray_start[@]:2}" &
+ray start --block "${ray_start[@]:2}" &
 ray=$!
 trap 'kill "$ray"; wait "$ray"; exit 0' TERM
 trap 'jobs -p | xargs -r kill 2> /dev/null' EXIT
@@ -62,5 +67,9 @@ if is_head; then
   until raftlog autostart; do sleep 10; done &
 fi
 wait "$ray"
-[[ -z $failure_note ]] || touch "$failure_note-$(< "$state/phase")-$(date +%s)"
+if were_agents_too_slow; then
+  echo "Ray's agents did not start within 15 seconds. If that keeps happening, reduce the load on this machine."
+elif [[ $failure_note ]]; then
+  touch "$failure_note-$(< "$state/phase")-$(date +%s)"
+fi
 exit 1

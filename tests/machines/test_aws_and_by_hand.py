@@ -66,6 +66,23 @@ def test_the_unit_can_be_installed_with_the_commands_in_the_manual():
     )
     for host in MACHINES:
         on(host, "cd raftlog-checkout && " + (head if host == HEAD else worker.replace("HEAD", "192.0.2.10")))
+    wait_until_healthy()
+
+
+def test_a_slow_start_of_ray_does_not_count_against_the_heads_store():
+    on(HEAD, "sudo systemctl restart raftlog && rm -f .raftlog-service/ray-head/failure-*")
+    on(HEAD, "until pkill -STOP -f '^[^ ]*/python3 .*dashboard/agent.py'; do sleep 0.1; done")
+    wait_for_output("sudo journalctl --unit=raftlog --since=-1min | grep agents", "did not start within")
+    assert "failure" not in on(HEAD, "ls .raftlog-service/ray-head")
+    wait_until_healthy()
+
+
+def test_a_deployment_whose_job_is_pending_during_a_power_cut_returns():
+    on(HEAD, "raftlog deployments pause live")
+    for host in MACHINES:  # A job stays pending until this agent has prepared its working directory.
+        on(host, "pkill -STOP -f '^ray::RuntimeEnvAgent'")
+    attempt(HEAD, "timeout 20 raftlog deployments resume live")
+    wait_for_output("raftlog deployments describe live", "pending")
     with event("all machines with a unit that was installed by hand lose power"):
         hosts.cut_power(*MACHINES)
         hosts.boot(*MACHINES)
