@@ -482,6 +482,13 @@ def tables(figures: Figures) -> str:
     )
 
 
+def scrubbing(figures: Figures) -> str:
+    """Show what scrubbing adds to the latency of writes."""
+    p99 = figures["p99_ms"]
+    rows = [[name, number(each), f"{each / p99['off']:.2f}"] for name, each in p99.items()]
+    return table(["scrubbing", "p99 of a write, ms", "ratio"], rows)
+
+
 def failover(figures: Figures) -> str:
     """Show how long writes stall in a failover."""
     stalls = {name: figures["faults"][name]["stall_ms"] for name in ("killed", "silent")}
@@ -552,6 +559,7 @@ BLOCKS: Final = {
     "columns": section("columns", columns),
     "table": section("table", tables),
     "failover": section("failover", failover),
+    "scrub": section("scrub", scrubbing),
     "sizing": section("sizing", sizing),
     "partitions": section("partitions", partitions),
 }

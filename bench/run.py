@@ -106,6 +106,7 @@ PARTS: Final = {
         900,
         libraries=(QUIX,),
     ),
+    "scrub": Part("scrub.py", "--rounds 1", ("ray",)),
     "sizing": Part("sizing.py", "--seconds 0.5", ("ray",)),
     "queues": Part(
         "queues.py --tasks 40000 --waits 300 --only raftlog --only 'nats, synced' "
