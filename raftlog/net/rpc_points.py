@@ -101,7 +101,7 @@ class SavePointRequest(Request[Empty], frozen=True):
     closes: bool = False
     """Whether that topic is about to be deleted, and must accept no records after the point."""
     is_hourly: bool = False
-    """Whether the point of another such request for that topic is enough, if it is less than an hour old."""
+    """Whether to take no point if another such request for that topic has taken one within the last hour."""
     wait_ms: int = 0
 
     api = 96

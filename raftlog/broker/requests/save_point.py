@@ -33,6 +33,8 @@ async def save_point(router: LeaderRouter, request: SavePointRequest, wanted: Po
     except (RaftlogError, TimeoutError) as error:
         why = error.message if isinstance(error, RaftlogError) else "the metadata leader has not responded"
         message = f"no complete restore point could be taken before {request.action}: {why}"
-        logger.warning("%s", message)
+        is_repeated_trim = getattr(error, "is_repeated_trim", False)
+        if not is_repeated_trim:  # Kafka Streams trims its topics every 30 seconds.
+            logger.warning("%s", message)
         if wanted.is_required:
-            raise NoRestorePoint(message) from error
+            raise NoRestorePoint(message, is_repeated_trim=is_repeated_trim) from error

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
+from functools import lru_cache
 from typing import ClassVar, Final, TypeVar
 
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -19,6 +20,7 @@ log = logging.getLogger("raftlog.client")
 
 T = TypeVar("T")
 CALL_TIMEOUT_S: Final = 30.0
+_warn_once: Final = lru_cache(maxsize=1_000)(log.warning)
 
 
 class ClusterMethods(ABC):
@@ -44,7 +46,9 @@ class ClusterMethods(ABC):
         except NoRestorePoint as error:
             if is_required:
                 raise
-            log.warning("%s. Continuing without one, so an undo may lack the newest data", error.message)
+            # A program may trim a topic every second. The message then stays the same for an hour.
+            warn = _warn_once if error.details.get("is_repeated_trim") else log.warning
+            warn("%s. Continuing without one, so an undo may lack the newest data", error.message)
         return await change(NO_POINT)
 
 

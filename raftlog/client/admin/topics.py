@@ -380,7 +380,7 @@ class TopicMethods(ClusterMethods):
             timeout: The timeout in seconds.
             require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
                 but cannot take a restore point first. Without this, the calls for one topic take at most one
-                restore point an hour.
+                restore point an hour, and the first call without one logs a warning.
 
         Returns:
             The first readable offset of each affected partition.

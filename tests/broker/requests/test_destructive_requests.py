@@ -72,7 +72,7 @@ def test_commits_housekeeping_and_harmless_requests_take_no_point():
 
 
 @pytest.mark.slow
-def test_repeated_trims_take_one_point_an_hour_unless_one_is_required():
+def test_repeated_trims_take_one_point_an_hour_unless_one_is_required(caplog):
     async def scenario(log, site):
         async def trim(**more):
             for index in range(3):
@@ -82,13 +82,30 @@ def test_repeated_trims_take_one_point_an_hour_unless_one_is_required():
 
         await log.keep_points("7d")
         await log.create_topic("in", 3)
-        assert [await trim() for _ in range(3)] == [1, 1, 1]
+        assert (await trim(), "restore point" in caplog.text) == (1, False)
+        assert [await trim(), await trim()] == [1, 1]
+        assert caplog.text.count("take one restore point an hour") == 1
+        assert await numbers(log, "in") == []
         await asyncio.sleep(2 * KEPT_S)
         assert await trim() == 2
-        assert await trim(require_point=True) > 2
+        assert await trim(require_point=True) == 3
 
     with hurried(UPKEEP):
         simulate(scenario, brokers=3)
+
+
+def test_all_partitions_of_a_trim_share_one_point():
+    async def scenario(log, site):
+        await log.create_topic("in", 6)
+        for index in range(6):
+            await write(log, "in", [index], partition=index)
+        await asyncio.sleep(2)  # After its minimum pause, the leader begins a requested cut at once.
+        await log.delete_records("in", "latest", require_point=True)
+        points = await requested_points(log)
+        plans = [await log.restore_topic("in", each.cut, new_name="copy", dry_run=True) for each in points]
+        assert [each.records for each in plans] == [6]
+
+    simulate(scenario, brokers=3)
 
 
 @pytest.mark.parametrize("case", ["healthy", "transactions", "dead-0", "dead-2"])

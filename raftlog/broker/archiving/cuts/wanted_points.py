@@ -24,7 +24,7 @@ _POLL_S: Final = 0.02
 _TRANSACTION_WAIT_S: Final = 1.0
 """How long the deletion of a topic waits for open transactions to end."""
 _OTHER_PARTITIONS_S: Final = 0.1
-"""Each partition is trimmed by a request of its own. Their common point waits this long for all to arrive."""
+"""Each partition is changed by a request of its own. Their common point waits this long for all to arrive."""
 
 
 class WantedPoints:
@@ -34,12 +34,15 @@ class WantedPoints:
         self._host = host
         self._trims: dict[bytes, WantedPoint] = {}
         """The point of each topic that was trimmed within the last hour, by topic id."""
+        self._gathering: dict[str, WantedPoint] = {}
+        """The points that still wait for the requests of other partitions, by action."""
 
     async def save(self, maker: CutMaker, request: SavePointRequest) -> None:
         """Return once the archive has a restore point for this request.
 
         Raises:
-            NoRestorePoint: No point was saved in time, or it may lack records of the request's topic.
+            NoRestorePoint: No point was saved in time, or it may lack records of the request's topic. The
+                detail ``is_repeated_trim`` means that nothing has failed, but no new point is due yet.
         """
         now_s, topic = asyncio.get_running_loop().time(), self._host.image.topic_by_id(request.topic_id)
         wanted = WantedPoint(request.action, now_s + request.wait_ms / 2000, now_s + request.wait_ms / 1000)
@@ -48,8 +51,9 @@ class WantedPoints:
         else:
             if request.is_hourly:
                 wanted = self._share_with_other_trims(request.topic_id, wanted, now_s)
-                if wanted.cut is None:
-                    await asyncio.sleep(_OTHER_PARTITIONS_S)
+                await asyncio.sleep(_OTHER_PARTITIONS_S)
+            else:
+                wanted = await self._share_with_other_partitions(wanted)
             await maker.take_point(wanted, now_s + request.wait_ms / 1000)
         if wanted.cut is None:
             maker.keep_newest_cut()
@@ -62,15 +66,40 @@ class WantedPoints:
                 f"not all brokers have confirmed that they reject records for {topic.name!r}"
             )
 
+    async def _share_with_other_partitions(self, wanted: WantedPoint) -> WantedPoint:
+        """Return one point for all requests with this action that arrive together.
+
+        If the first request began a cut at once, the others would get a second point. That point would have
+        the same note, but would lack what the first request has deleted in the meantime.
+        """
+        shared = self._gathering.setdefault(wanted.action, wanted)
+        try:
+            await asyncio.sleep(_OTHER_PARTITIONS_S)
+        finally:
+            if shared is wanted:
+                del self._gathering[wanted.action]
+        return shared
+
     def _share_with_other_trims(self, topic_id: bytes, wanted: WantedPoint, now_s: float) -> WantedPoint:
-        """Return this topic's point of the last hour, which may still be pending, or else ``wanted``."""
+        """Return the pending point of this topic's trims, or else ``wanted``.
+
+        Raises:
+            NoRestorePoint: A trim of this topic has already taken a point within the last hour.
+        """
         hour_s = cut_retention.KEPT_MS / 1000
         self._trims = {
             key: each
             for key, each in self._trims.items()
             if now_s < each.until_s + (hour_s if each.cut else 0)
         }
-        return self._trims.setdefault(topic_id, wanted)
+        shared = self._trims.setdefault(topic_id, wanted)
+        if shared.cut is not None:
+            raise NoRestorePoint(
+                "repeated trims take one restore point an hour, and the last was point "
+                f"{shared.cut.number} of {shared.cut.time}",
+                is_repeated_trim=True,
+            )
+        return shared
 
     async def _save_closed(self, maker: CutMaker, wanted: WantedPoint, topic: Topic) -> WantedPoint:
         """Close a topic, and take a point after which the topic's end offsets have not moved."""
