@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Literal, cast
 
 import typer
@@ -11,6 +12,7 @@ import typer
 from raftlog.cli.completion import complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.restoring import with_restore_point
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
@@ -162,7 +164,8 @@ def reset(
         if not yes:
             what = "run all of its tasks again" if to == "earliest" else f"drop {described.size:,} tasks"
             typer.confirm(f"Reset queue {topic}, and {what}?", abort=True)
-        log.reset_queue(topic, cast(Literal["earliest", "latest"], to), group)
+        change = partial(log.reset_queue, topic, cast(Literal["earliest", "latest"], to), group)
+        with_restore_point(change, asks=not yes)
     console().print(f"queue {topic} was reset to the {to} record", markup=False)
 
 
@@ -185,7 +188,7 @@ def delete(
                 f"Delete the state of queue {topic}, which has {described.size:,} unfinished tasks?",
                 abort=True,
             )
-        log.delete_queue(topic, group)
+        with_restore_point(partial(log.delete_queue, topic, group), asks=not yes)
     console().print(f"queue {topic} of group {group} is deleted", markup=False)
 
 

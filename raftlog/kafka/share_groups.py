@@ -28,7 +28,7 @@ from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_queues import ask_leader, delete_queues, find_queues, find_share_coordinator
 from raftlog.kafka.share_sessions import check_level, check_member
-from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH
+from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, POINT_IF_POSSIBLE
 from raftlog.net.rpc_queues import MOVE, AlterQueueRequest, QueueRow
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.groups import Assignment
@@ -256,6 +256,7 @@ async def alter_share_group_offsets(session: Session, request: Any) -> Any:
                 row.start_offset,
                 keeps=False,
                 spares_reserved_slots=is_limited,
+                point=POINT_IF_POSSIBLE,
             )
             await ask_leader(session, change)
         except RaftlogError as error:

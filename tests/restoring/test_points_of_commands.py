@@ -19,6 +19,9 @@ def site(tmp_path):
         site.log.create_topic("in")
         site.run("raftlog produce in", "1\n2\n3\n")
         site.log.commit_offsets("g", {("in", 0): 1})
+        site.log.create_topic("jobs", 3)
+        with site.log.queue("jobs") as queue:
+            queue.put(b"1")
         site.log.mark_point("first")
         yield site
 
@@ -31,6 +34,8 @@ def site(tmp_path):
         ("topics alter in --config retention_ms=1d", ""),
         ("groups delete g", "y\n"),
         ("groups reset g in --to latest", ""),
+        ("queues delete jobs", "y\n"),
+        ("queues reset jobs --to latest", "y\n"),
     ],
 )
 @pytest.mark.parametrize("yes", ["", "--yes"])
@@ -42,6 +47,7 @@ def test_a_command_asks_again_if_no_point_can_be_taken(site, command, typed, yes
     assert (declined.exit_code != 0, "the store is away" in declined.output) == (True, True)
     topic = site.log.describe_topic("in")
     assert (topic.config, topic.partitions[0].records, site.log.describe_group("g").lag) == ({}, 3, 2)
+    assert site.log.describe_queue("jobs").size == 1
     done = site.run(f"raftlog {command} {yes}", "" if yes else typed + "y\n")
     assert done.exit_code == 0
     assert "Continuing without one" in done.output + caplog.text
@@ -60,6 +66,7 @@ def test_kafkas_requests_take_points_if_possible_but_its_commits_do_not(site, is
     for send, argument in (
         (admin.alter_consumer_group_offsets, ConsumerGroupTopicPartitions("g", [place])),
         (admin.delete_consumer_groups, "g"),
+        (admin.delete_consumer_groups, "workers"),
         (admin.delete_records, place),
         (admin.incremental_alter_configs, ConfigResource("topic", "in", incremental_configs=[shorter])),
         (admin.delete_topics, "in"),
@@ -69,6 +76,7 @@ def test_kafkas_requests_take_points_if_possible_but_its_commits_do_not(site, is
     expected = [
         "resetting group 'g'",
         "deleting group 'g'",
+        "deleting queue 'jobs' of group 'workers'",
         "deleting records of topic 'in'",
         "changing retention_ms of topic 'in'",
         "deleting topic 'in'",

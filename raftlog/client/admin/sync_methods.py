@@ -406,26 +406,36 @@ class BlockingMethods(ABC):
         """
         return self._call(self._admin().describe_queue(topic, group))
 
-    def reset_queue(self, topic: str, to: Literal["earliest", "latest"], group: str = WORKERS) -> None:
+    def reset_queue(
+        self,
+        topic: str,
+        to: Literal["earliest", "latest"],
+        group: str = WORKERS,
+        *,
+        require_point: bool = False,
+    ) -> None:
         """Restart a queue at the topic's first record ("earliest") or at the next record to be written
         ("latest").
 
         The queue forgets which tasks have finished or failed, and their results. It keeps its settings.
+        ``require_point`` has the same meaning as in :meth:`delete_group`.
 
         Raises:
             GroupNotEmpty: Workers currently hold tasks of this queue.
             UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
         """
-        self._call(self._admin().reset_queue(topic, to, group))
+        self._call(self._admin().reset_queue(topic, to, group, require_point=require_point))
 
-    def delete_queue(self, topic: str, group: str = WORKERS) -> None:
+    def delete_queue(self, topic: str, group: str = WORKERS, *, require_point: bool = False) -> None:
         """Delete a queue's state. The records stay in the topic, but are no longer protected from retention.
 
+        ``require_point`` has the same meaning as in :meth:`delete_group`.
+
         Raises:
             GroupNotEmpty: Workers currently hold tasks of this queue.
             UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
         """
-        self._call(self._admin().delete_queue(topic, group))
+        self._call(self._admin().delete_queue(topic, group, require_point=require_point))
 
     def set_schedule(
         self,

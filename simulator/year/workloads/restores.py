@@ -11,6 +11,7 @@ from raftlog.record.types import Record
 from simulator.year.workloads.workload import OUTPUTS, Workload
 
 _LEDGER: Final = "ledger"
+_AUDITS: Final = "audits"
 _GROUP: Final = "balance"
 _PERIOD_DAYS: Final = 30
 _ENTRIES: Final = 3
@@ -32,6 +33,7 @@ class Restores(Workload):
 
     def set_up(self, stack: ExitStack) -> None:
         self.site.create_topic(_LEDGER)
+        self.site.create_topic(_AUDITS)
         self._counts = self.add_outputs(_GROUP, decode=int)
         self._written = 0
         self._next_day = 0
@@ -70,3 +72,7 @@ class Restores(Workload):
         await log.delete_group(_GROUP, require_point=True)
         *_, before = (each for each in await log.points() if f"deleting group {_GROUP!r}" in each.precedes)
         await log.rewind_group(_GROUP, before.cut)
+        # Only a restore of the whole cluster could undo this, but its restore point must be taken and expire.
+        async with log.queue(_AUDITS) as queue:
+            await queue.put(b"audit")
+        await log.delete_queue(_AUDITS, require_point=True)

@@ -13,6 +13,7 @@ from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.topics import Admin
 from raftlog.errors import GroupNotEmpty, NoRestorePoint, UnknownTopic
 from simulator.environment.short_intervals import KEPT_S, UPKEEP, hurried
+from tests.broker.archiving.archive_kit import Site
 from tests.restoring.restore_kit import numbers, simulate, write
 
 MISTAKES = {
@@ -51,6 +52,44 @@ def test_keeping_points_after_a_mistake_preserves_everything(mistake):
 
     with hurried(UPKEEP):
         simulate(scenario)
+
+
+@pytest.mark.parametrize("verb", ["deleting", "resetting"])
+@pytest.mark.slow_cases("resetting")
+def test_a_cluster_restore_brings_back_the_state_of_a_queue(verb):
+    async def make_mistake(log):
+        def change():
+            return log.delete_queue("in") if verb == "deleting" else log.reset_queue("in", "latest")
+
+        await log.create_topic("in", 3)
+        await write(log, "in", [0], partition=0)
+        async with log.queue("in") as queue:
+            (task,) = await queue.take(timeout=10)
+            with task, pytest.raises(GroupNotEmpty):
+                await change()
+        for index in range(3):
+            await write(log, "in", [1 + index], partition=index)
+        await change()
+        return await requested_points(log)
+
+    async def run_tasks(log):
+        found = []
+        async with log.queue("in") as queue:
+            while tasks := await queue.take(timeout=5):
+                with tasks[0] as task:
+                    found.append(int(task.value))
+        return sorted(found)
+
+    site = Site(1)
+    try:
+        site.save()
+        (point,) = site.ask(make_mistake)
+        assert list(point.precedes) == [f"{verb} queue 'in' of group 'workers'"]
+        site = site.next()
+        site.restore(point.cut)
+        assert site.ask(run_tasks) == [1, 2, 3]
+    finally:
+        site.cluster.close()
 
 
 def test_commits_housekeeping_and_harmless_requests_take_no_point():
