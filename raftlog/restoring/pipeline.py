@@ -112,7 +112,8 @@ class PipelineRewind:
         if not any(stage.offsets for stage in self._stages):
             raise UnknownGroup(
                 f"group {self._group!r} had no offsets at {self._point}{did_you_mean(self._group, groups)}",
-                hint="choose a later point, or start from the beginning with "
+                hint="choose a point after the group's first commit and before any deletion of the group, "
+                "which `raftlog archive points` shows; or start from the beginning with "
                 + self._target.command("raftlog groups rewind", self._group, to="earliest"),
             )
         state = self._copies.get(state_topic_of(self._group))
