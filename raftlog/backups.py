@@ -37,7 +37,7 @@ def verify(
 
     Args:
         archive: The URL of the archive, as it was passed to ``raftlog.start``.
-        point: A name, a cut number or a time. The default is the newest cut.
+        point: A name, a point's number or a time. The default is the newest point.
         name: The name of the cluster.
         all_data: Also download the older records of ordinary topics, instead of only listing their files.
 
@@ -55,7 +55,7 @@ def restore(archive: str, to: PointName, *, name: str = "default", dry_run: bool
 
     Args:
         archive: The URL of the archive, as it was passed to ``raftlog.start``.
-        to: A name, a cut number or a time.
+        to: A name, a point's number or a time.
         name: The name of the cluster.
         dry_run: Only return what the restore would do. The cluster may then be running.
 

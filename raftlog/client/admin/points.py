@@ -30,7 +30,7 @@ class PointsDescription(Description, frozen=True):
     keep_ms: int
     """How long points are kept. The default is an hour, and the value is 0 without an archive."""
     marks: dict[str, int]
-    """The number of the cut (cluster snapshot) that each name stands for."""
+    """The number of the restore point that each name stands for."""
 
     @property
     def keeps_points(self) -> bool:
@@ -46,7 +46,7 @@ class MarkedPoint(Description, frozen=True):
     name: str
     """The point's name."""
     cut: int
-    """The number of the cut (cluster snapshot)."""
+    """The number of the restore point."""
     time_ms: int
     """The point has everything that was acknowledged before this time."""
     expires_ms: int
@@ -75,7 +75,7 @@ class PointMethods(ClusterMethods):
         """Return a restore point. This process needs access to the archive's store.
 
         Args:
-            point: A name, a cut number, or a time, which selects the newest point at or before it.
+            point: A name, a point's number, or a time, which selects the newest point at or before it.
 
         Raises:
             DataNotFound: There is no such point.

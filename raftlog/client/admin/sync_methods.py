@@ -726,7 +726,7 @@ class BlockingMethods(ABC):
         """Return a restore point. This process needs access to the archive's store.
 
         Args:
-            point: A name, a cut number, or a time, which selects the newest point at or before it.
+            point: A name, a point's number, or a time, which selects the newest point at or before it.
 
         Raises:
             DataNotFound: There is no such point.
