@@ -4,6 +4,7 @@ const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const short = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
 const moment = new Intl.DateTimeFormat("en-CA", { dateStyle: "short", timeStyle: "medium", hourCycle: "h23" });
 const clock = new Intl.DateTimeFormat("en-CA", { timeStyle: "short", hourCycle: "h23" });
+const offset = new Intl.DateTimeFormat("en", { timeZoneName: "longOffset" });
 
 // Control characters, line separators, and characters that change the direction of text.
 const HIDDEN = /[\u0000-\u001f\u007f-\u009f\u2028-\u202e\u2066-\u2069]/g;
@@ -48,8 +49,14 @@ export const rate = (number) => (number < 10 ? short.format(Math.round(number * 
 /** Formats a duration, such as "3s", "12m", "2.5h" or "7d". */
 export const duration = (seconds) => about(Math.max(Math.round(seconds), 0) * 1000, SPANS);
 
+/**
+ * Returns the offset of the user's time zone at a moment, such as "+01:00". Every full time ends with it,
+ * because users paste times into commands, which read a time without a zone as UTC.
+ */
+export const zoneAt = (ms) => offset.format(ms).split("GMT")[1] || "+00:00";
+
 /** Formats seconds since the epoch as a date and time in the user's time zone. */
-export const time = (seconds) => moment.format(seconds * 1000).replace(",", "");
+export const time = (seconds) => moment.format(seconds * 1000).replace(",", "") + zoneAt(seconds * 1000);
 
 /** Formats seconds since the epoch as hours and minutes. */
 export const hour = (seconds) => clock.format(seconds * 1000);

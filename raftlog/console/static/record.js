@@ -3,7 +3,7 @@
 import { bytesOf, hexLines, hexOf, readable, tree, visible } from "./content.js";
 import { button } from "./controls.js";
 import { h, update } from "./dom.js";
-import { bytes, count } from "./format.js";
+import { bytes, count, zoneAt } from "./format.js";
 import { parseJson } from "./json.js";
 import { asTyped, patternOf, sendAgain, sendRecord } from "./send.js";
 
@@ -22,10 +22,9 @@ const PARTS = {
   year: "numeric", month: "2-digit", day: "2-digit", hour: "2-digit", minute: "2-digit", second: "2-digit", fractionalSecondDigits: 3, hourCycle: "h23",
 };
 const moment = new Intl.DateTimeFormat("en-CA", PARTS);
-const momentInZone = new Intl.DateTimeFormat("en-CA", { ...PARTS, timeZoneName: "short" });
 const NO_TIME = -1;
 const isTime = (ms) => !isNaN(new Date(ms)); // clients may send any number, such as nanoseconds
-export const timeOf = (ms, format = moment) => (ms === NO_TIME ? "no time" : isTime(ms) ? format.format(ms).replace(",", "") : `${ms} ms`);
+export const timeOf = (ms) => (ms === NO_TIME ? "no time" : isTime(ms) ? moment.format(ms).replace(",", "") + zoneAt(ms) : `${ms} ms`);
 
 /** Returns the column headings of the list of records. */
 export function heads() {
@@ -93,7 +92,7 @@ async function fill(page, row, detail) {
   const facts = [
     ["Partition", row.partition],
     ["Offset", count(row.offset)],
-    ["Time", row.timestamp_ms === NO_TIME ? "none" : h("span", { title: isTime(row.timestamp_ms) && new Date(row.timestamp_ms).toISOString() }, timeOf(row.exact_ms || row.timestamp_ms, momentInZone))],
+    ["Time", row.timestamp_ms === NO_TIME ? "none" : h("span", { title: isTime(row.timestamp_ms) && new Date(row.timestamp_ms).toISOString() }, timeOf(row.exact_ms || row.timestamp_ms))],
     batch && ["Batch", batchOf(batch)],
     batch?.producer_id >= 0 && ["Producer", `${batch.producer_id}, epoch ${batch.producer_epoch}${batch.is_transactional ? ", in a transaction" : ""}`],
   ].filter(Boolean);

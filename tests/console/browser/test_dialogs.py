@@ -17,6 +17,7 @@ from raftlog.console.server import Console
 from raftlog.errors import ConfigError
 from raftlog.security.acl_syntax import OPERATIONS, describe_acl, parse_operations, parse_resource
 from raftlog.testing import LocalCluster
+from raftlog.util.times import parse_time
 from raftlog.util.units import format_rounded_duration, format_rounded_size
 from tests.console.browser.pages import Pages
 from tests.console.console_kit import make_dead_letters
@@ -112,6 +113,29 @@ def test_a_deletion_asks_again_if_no_restore_point_can_be_taken(pages: Pages, tm
         assert "no complete restore point" in pages.driver.execute_script("return asked[1]")
         pages.driver.get("about:blank")
         assert sum("/api/do/" in each["message"] for each in pages.errors()) == 2
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "America/St_Johns"])
+def test_commands_understand_the_times_that_the_console_shows(
+    cluster: LocalCluster, pages: Pages, console: Console, zone: str
+) -> None:
+    topic, winter_and_summer = zone.replace("/", "-"), [1_767_268_800_000, 1_782_907_200_000]
+    cluster.log.create_topic(topic)
+    with cluster.log.producer() as producer:
+        for ms in winter_and_summer:
+            producer.send(topic, b"1", timestamp_ms=ms)
+    pages.driver.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": zone})
+    try:
+        pages.open(console, f"/records?topic={topic}", "2 records")
+        script = (
+            'return import("/static/format.js").then((it) => arguments[0].map((ms) => it.time(ms / 1000)))'
+        )
+        for shown in (pages.texts(".when"), pages.driver.execute_script(script, winter_and_summer)):
+            assert sorted(parse_time(each, 0) for each in shown) == winter_and_summer
+        cell = pages.find(".when")
+        assert cell.get_property("scrollWidth") <= cell.get_property("clientWidth"), "the zone is cut off"
+    finally:
+        pages.driver.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": ""})
 
 
 def test_a_record_is_sent_resent_and_edited(cluster: LocalCluster, pages: Pages, console: Console) -> None:
