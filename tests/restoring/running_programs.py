@@ -30,12 +30,15 @@ class Program:
         sure: How often each number was acknowledged, or was read and committed.
         unsure: The numbers whose commit has failed, and which may therefore be read again.
         error: Why the program has ended by itself.
+        allowance: How many more records a producer may write. Without a limit, a slow machine would get more
+            records and table commits than a fast one, and its readers would never catch up.
     """
 
     def __init__(self, site: LocalSite, name: str, work: Callable[..., None], *arguments: Any) -> None:
         self.site, self.name, self._work, self.arguments = site, name, work, arguments
         self.sure, self.unsure = Counter[int](), Counter[int]()
         self.error: Exception | None = None
+        self.allowance = 0
         self.stopping = threading.Event()
         self._thread = threading.Thread()
 
@@ -61,12 +64,15 @@ class Program:
     def note(self, values: Iterable[Any], *, is_sure: bool = True) -> None:
         (self.sure if is_sure else self.unsure).update(json.loads(each)["n"] for each in values)
 
-    def records(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield new values with their keys, until the program is stopped."""
-        for number in itertools.count(next(_first_numbers)):
-            if self.stopping.wait(_PACE_S):
-                return
-            yield b'{"n": %d}' % number, b"%d" % (number % 5)
+    def records(self, poll: Callable[[], object] = lambda: None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield new values with their keys, until the program is stopped. Call ``poll`` meanwhile."""
+        number = next(_first_numbers)
+        while not self.stopping.wait(_PACE_S):
+            poll()
+            if self.allowance > 0:
+                self.allowance -= 1
+                number += 1
+                yield b'{"n": %d}' % number, b"%d" % (number % 5)
 
 
 def native_producer(program: Program) -> None:
@@ -90,11 +96,10 @@ def confluent_client(program: Program, role: str) -> None:
     settings = {"bootstrap.servers": program.site.cluster.kafka_servers, "log_level": 0}
     if role == "write":
         producer = confluent_kafka.Producer(settings | {"partitioner": "murmur2"})
-        for value, key in program.records():
+        for value, key in program.records(lambda: producer.poll(0)):
             producer.produce(
                 SOURCE, value, key, on_delivery=lambda error, it: error or program.note([it.value()])
             )
-            producer.poll(0)
         producer.flush(5)
         producer.purge()
         return
@@ -112,11 +117,19 @@ def confluent_client(program: Program, role: str) -> None:
 
 def java_client(program: Program, role: str) -> None:
     """Do the same as :func:`confluent_client` with Apache Kafka's own client."""
+
+    def feed() -> None:
+        with process.stdin:
+            for value, key in program.records():  # A reader has no allowance, and only waits here.
+                process.stdin.write(b"%s %s\n" % (key, value))
+                process.stdin.flush()
+
     folder, java = build("java")
-    last = str(next(_first_numbers)) if role == "write" else program.name
-    command = [*java[:-1], "Endless", program.site.cluster.kafka_servers, SOURCE, role, last]
+    command = [*java[:-1], "Endless", program.site.cluster.kafka_servers, SOURCE, role, program.name]
     with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        threading.Thread(target=lambda: program.stopping.wait() and process.stdin.close()).start()
+        if role == "write":
+            process.stdout.readline()  # Records would otherwise pile up while the JVM starts.
+        threading.Thread(target=feed).start()
         for line in process.stdout:
             outcome, value = line.split(maxsplit=1)
             program.note([value], is_sure=outcome == b"sure")

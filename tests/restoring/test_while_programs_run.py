@@ -11,6 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -48,6 +49,7 @@ class Operator:
                 ("counted", programs.table_writer, SINK, self.counted),
             )
         }
+        self.producers = [self.programs["native-producer"], self.programs["kafka-producer"]]
         self.announced = Counter[int]()
         """The numbers that a plan has said some readers get again."""
         self.recovered = set[int]()
@@ -64,7 +66,7 @@ class Operator:
             self.programs[name].stop()
 
     def acknowledged(self) -> set[int]:
-        return {*self.programs["native-producer"].sure, *self.programs["kafka-producer"].sure}
+        return set().union(*(each.sure for each in self.producers))
 
     def numbers(self, topic: str) -> list[int]:
         with self.site.log.consumer(topic) as consumer:
@@ -74,10 +76,19 @@ class Operator:
         """Start the programs that have stopped, and wait until all readers have some new records."""
         for each in self.programs.values():
             each.start()
-        for each in (self.programs["native-producer"], self.programs["kafka-producer"]):
-            goal = len(each.sure) + self.random.randint(5, 30)
-            self.wait(f"{each.name} has written", lambda each=each, goal=goal: len(each.sure) >= goal)
+        self.write(*self.producers)
         self.catch_up()
+
+    def write(self, *producers: Program) -> None:
+        """Let these producers write until each has some more acknowledged records."""
+        goals = {each: len(each.sure) + self.random.randint(5, 15) for each in producers}
+
+        def have_written() -> bool:
+            for each, goal in goals.items():
+                each.allowance = goal - len(each.sure)
+            return all(len(each.sure) >= goal for each, goal in goals.items())
+
+        self.wait("the producers have written", have_written)
 
     def wait(self, what: str, is_done: Callable[[], object]) -> None:
         def check() -> object:
@@ -93,9 +104,14 @@ class Operator:
     def catch_up(self) -> None:
         wanted = self.acknowledged()
 
+        @cache  # Reading all files at every poll would starve the brokers, which run in this process.
+        def is_complete(lake: Lake, version: int) -> bool:
+            return wanted <= {number for (number,) in lake.rows("n")}
+
         def has_rows(lake: Lake) -> bool:
             with suppress(NoSuchTableError, ValueError):  # The table has no files yet.
-                return wanted <= {number for (number,) in lake.rows("n")}
+                snapshot = lake.catalog.load_table(lake.name).current_snapshot()
+                return snapshot is not None and is_complete(lake, snapshot.snapshot_id)
             return False
 
         for each in map(self.programs.get, ("native", "classic", "consumer")):
@@ -105,6 +121,8 @@ class Operator:
 
     def do(self, command: str) -> str:
         """Run a command, and do whatever its error or its plan advises."""
+        for each in self.producers:
+            each.allowance = 20 if "topics delete" in command else 3  # Records arrive during the command.
         first, _, second = command.partition(" | ")
         if second:
             result = self.site.run(second, self.site.run(first).stdout)
@@ -121,8 +139,11 @@ class Operator:
                 self.do(step)
         else:
             groups = re.findall("group '(.+?)'", said)
-            assert re.search("stop them|stop its workers|no (complete )?restore point", said), said
+            assert re.search("stop them|(stop|close) its|no (complete )?restore point", said), said
             self.stop(*groups)
+            # If a consumer's request to leave has failed, it remains a member until its session times out.
+            describe = self.site.log.describe_group
+            until("they have left", lambda: not any(describe(each).members for each in groups), every_s=1)
             return self.do(command)
         return said
 
@@ -138,9 +159,15 @@ class Operator:
         self.do(f"raftlog topics restore {SOURCE}")
 
     def delete_topic_under_a_kafka_producer(self) -> None:
+        def has_new_records() -> bool:
+            self.programs["kafka-producer"].allowance = 3
+            # A broker that has not applied the deletion yet may still serve the old records.
+            found = self.numbers(SOURCE) if SOURCE in self.site.log.topics() else []
+            return bool(found) and old.isdisjoint(found)
+
+        old = self.acknowledged()
         self.do(f"raftlog topics delete {SOURCE}")
-        until("the topic is recreated", lambda: SOURCE in self.site.log.topics())
-        until("the new topic has records", lambda: self.numbers(SOURCE))
+        until("the recreated topic has records", has_new_records, every_s=1)
         self.do(f"raftlog topics restore {SOURCE}")
 
     def delete_records(self) -> None:
@@ -170,8 +197,10 @@ class Operator:
         self.spoil_group("resetting", f"raftlog groups reset {{}} {SOURCE} --to {to}")
 
     def spoil_group(self, verb: str, command: str) -> None:
-        for group in self.random.sample(["native", "classic", "consumer", "count", "raw"], 3):
-            self.stop(group)
+        groups = self.random.sample(["native", "classic", "consumer", "count", "raw"], 3)
+        self.stop(*groups)
+        self.write(*self.producers)  # Without a lag, a reset to the latest offsets would change nothing.
+        for group in groups:
             self.do(command.format(group))
             self.do(
                 f"raftlog groups rewind {group} --to-point {self.point_before(f'{verb} group {group!r}')}"

@@ -1,7 +1,7 @@
-// java Endless SERVERS TOPIC write FIRST_NUMBER
+// java Endless SERVERS TOPIC write, with a line "KEY VALUE" of input for each record
 // java Endless SERVERS TOPIC classic|consumer GROUP
 // Runs until its input is closed. Prints "sure VALUE" for each record that was acknowledged, or read and
-// committed, and "unsure VALUE" for each record whose commit has failed.
+// committed, and "unsure VALUE" for each record whose commit has failed. A writer first prints "ready".
 
 import java.time.Duration;
 import java.util.HashMap;
@@ -17,22 +17,24 @@ import org.apache.kafka.common.serialization.StringSerializer;
 
 public class Endless {
   public static void main(String[] arguments) throws Exception {
-    var input = new Thread(() -> new Scanner(System.in).hasNext());
-    input.setDaemon(true);
-    input.start();
+    var lines = new Scanner(System.in);
     Map<String, Object> settings = new HashMap<>(Map.of("bootstrap.servers", arguments[0]));
     if (arguments[2].equals("write")) {
       var producer = new KafkaProducer<>(settings, new StringSerializer(), new StringSerializer());
-      for (long n = Long.parseLong(arguments[3]); input.isAlive(); n++) {
-        String value = "{\"n\": " + n + "}";
-        producer.send(new ProducerRecord<>(arguments[1], "" + n % 5, value), (where, error) -> {
+      producer.partitionsFor(arguments[1]);
+      System.out.println("ready");
+      while (lines.hasNext()) {
+        String key = lines.next(), value = lines.nextLine().strip();
+        producer.send(new ProducerRecord<>(arguments[1], key, value), (where, error) -> {
           if (error == null) System.out.println("sure " + value);
         });
-        Thread.sleep(50);
       }
       producer.close(Duration.ofSeconds(5));
       return;
     }
+    var input = new Thread(lines::hasNext);
+    input.setDaemon(true);
+    input.start();
     settings.putAll(Map.of("group.protocol", arguments[2], "group.id", arguments[3]));
     settings.putAll(Map.of("auto.offset.reset", "earliest", "enable.auto.commit", false));
     try (var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
