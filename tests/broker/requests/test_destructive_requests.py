@@ -13,6 +13,7 @@ from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.topics import Admin
 from raftlog.errors import GroupNotEmpty, NoRestorePoint, UnknownTopic
 from simulator.environment.short_intervals import KEPT_S, UPKEEP, hurried
+from tests.broker.archiving.archive_kit import Site
 from tests.restoring.restore_kit import numbers, simulate, write
 
 MISTAKES = {
@@ -53,6 +54,44 @@ def test_keeping_points_after_a_mistake_preserves_everything(mistake):
         simulate(scenario)
 
 
+@pytest.mark.parametrize("verb", ["deleting", "resetting"])
+@pytest.mark.slow_cases("resetting")
+def test_a_cluster_restore_brings_back_the_state_of_a_queue(verb):
+    async def make_mistake(log):
+        def change():
+            return log.delete_queue("in") if verb == "deleting" else log.reset_queue("in", "latest")
+
+        await log.create_topic("in", 3)
+        await write(log, "in", [0], partition=0)
+        async with log.queue("in") as queue:
+            (task,) = await queue.take(timeout=10)
+            with task, pytest.raises(GroupNotEmpty):
+                await change()
+        for index in range(3):
+            await write(log, "in", [1 + index], partition=index)
+        await change()
+        return await requested_points(log)
+
+    async def run_tasks(log):
+        found = []
+        async with log.queue("in") as queue:
+            while tasks := await queue.take(timeout=5):
+                with tasks[0] as task:
+                    found.append(int(task.value))
+        return sorted(found)
+
+    site = Site(1)
+    try:
+        site.save()
+        (point,) = site.ask(make_mistake)
+        assert list(point.precedes) == [f"{verb} queue 'in' of group 'workers'"]
+        site = site.next()
+        site.restore(point.cut)
+        assert site.ask(run_tasks) == [1, 2, 3]
+    finally:
+        site.cluster.close()
+
+
 def test_commits_housekeeping_and_harmless_requests_take_no_point():
     async def scenario(log, site):
         await prepare(log)
@@ -72,7 +111,7 @@ def test_commits_housekeeping_and_harmless_requests_take_no_point():
 
 
 @pytest.mark.slow
-def test_repeated_trims_take_one_point_an_hour_unless_one_is_required():
+def test_repeated_trims_take_one_point_an_hour_unless_one_is_required(caplog):
     async def scenario(log, site):
         async def trim(**more):
             for index in range(3):
@@ -82,13 +121,30 @@ def test_repeated_trims_take_one_point_an_hour_unless_one_is_required():
 
         await log.keep_points("7d")
         await log.create_topic("in", 3)
-        assert [await trim() for _ in range(3)] == [1, 1, 1]
+        assert (await trim(), "restore point" in caplog.text) == (1, False)
+        assert [await trim(), await trim()] == [1, 1]
+        assert caplog.text.count("take one restore point an hour") == 1
+        assert await numbers(log, "in") == []
         await asyncio.sleep(2 * KEPT_S)
         assert await trim() == 2
-        assert await trim(require_point=True) > 2
+        assert await trim(require_point=True) == 3
 
     with hurried(UPKEEP):
         simulate(scenario, brokers=3)
+
+
+def test_all_partitions_of_a_trim_share_one_point():
+    async def scenario(log, site):
+        await log.create_topic("in", 6)
+        for index in range(6):
+            await write(log, "in", [index], partition=index)
+        await asyncio.sleep(2)  # After its minimum pause, the leader begins a requested cut at once.
+        await log.delete_records("in", "latest", require_point=True)
+        points = await requested_points(log)
+        plans = [await log.restore_topic("in", each.cut, new_name="copy", dry_run=True) for each in points]
+        assert [each.records for each in plans] == [6]
+
+    simulate(scenario, brokers=3)
 
 
 @pytest.mark.parametrize("case", ["healthy", "transactions", "dead-0", "dead-2"])
