@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import CorruptBatch, DamagedData
-from raftlog.record.frame import Buffer
+from raftlog.record.frame import BATCH, Buffer, encode_frame
+from raftlog.record.gap import BATCH_OFFSETS_MAX
+from raftlog.record.subset import batch_without_records
 from raftlog.storage.replica_log import ReplicaLog
 
 
@@ -29,9 +31,19 @@ async def read_skipping_lost(
         if lost is None:
             raise  # the damage can be repaired from another replica
         following, why = lost
-        if replica.settings.unclean_leader_election and following < end:
+        if not replica.settings.unclean_leader_election:
+            raise _missing_records_error(replica.log, offset, following, why) from None
+        if following < end:
             return await read_skipping_lost(replica, following, bytes_max, end)
-        raise _missing_records_error(replica.log, offset, following, why) from None
+        return [_empty_entry(offset, end)]
+
+
+def _empty_entry(start: int, end: int) -> bytes:
+    """Return an entry without records, which moves a reader past lost records that no record follows."""
+    # The term of the lost records is unknown. With term 0, and leader epoch -1 for Kafka clients, the
+    # reader's next fetch is not checked for truncation, as after a seek.
+    batch = batch_without_records(max(start, end - BATCH_OFFSETS_MAX), end, leader_epoch=-1)
+    return encode_frame(prev_crc=0, kind=BATCH, term=0, index=0, leader_time_ms=0, payload=batch)
 
 
 def _find_lost_range(replica: PartitionReplica, offset: int, error: DamagedData) -> tuple[int, str] | None:

@@ -104,6 +104,9 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         if log.volumes.damaged:
             repair_note = repair_note or replica.compaction.repair_note or "a volume file is being repaired"
         start, committed, markers = replica.first_offset, replica.committed_offset, replica.markers
+        # In volume files, lost records count as offsets without a record. Clients subtract both ``markers``
+        # and ``missing`` from the number of records, so those offsets must be in only one of them.
+        markers -= sum(end - first for first, end in log.missing_ranges(start) if first < log.start_offset)
         if replica.settings.is_compacted:
             clean_bytes, dirty_bytes = replica.compaction.clean_bytes, replica.compaction.dirty_bytes
     followers = []

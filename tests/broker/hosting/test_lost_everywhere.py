@@ -170,3 +170,31 @@ def test_the_archive_supplies_what_all_replicas_have_lost(
         for log in each.store.logs.values()
     )
     cluster.close()
+
+
+def count_records(host: Host) -> int:
+    async def describe() -> int:
+        return (await Admin(host.client("admin")).describe_topic(TOPIC)).partitions[0].records
+
+    return host.cluster.run(describe(), node="admin")
+
+
+@pytest.mark.slow
+def test_lost_records_are_subtracted_from_the_count_once(host: Host) -> None:
+    for broker_id in range(3):
+        spoil(host, broker_id, 25)
+    read_all(host)
+    assert count_records(host) == RECORDS - 1
+    host.wait(lambda: host.leader.log.start_offset > 25, 120)  # Volume files have replaced the segment.
+    assert count_records(host) == RECORDS - 1
+
+
+@pytest.mark.slow
+def test_an_accepted_loss_of_the_newest_record_is_skipped(host: Host) -> None:
+    consent(host)
+    lost = RECORDS - 1
+    for broker_id in range(3):
+        spoil(host, broker_id, lost)
+    assert read_all(host) == (all_but(lost), [])
+    host.produce(2)
+    assert read_all(host) == (all_but(lost, host.count), [])
