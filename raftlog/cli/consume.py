@@ -136,6 +136,7 @@ def consume(
     if sum((format_ is not None, json, raw)) > 1:
         raise typer.BadParameter("--format, --json and --raw are mutually exclusive")
     output = Output(_formatter(format_, json, raw), count)
+    progress = None if follow else lambda: output.chunk_count
     if group is not None:
         source = ctx.get_parameter_source("start")
         if partition or (source is not None and source.name != "DEFAULT"):
@@ -148,7 +149,7 @@ def consume(
             raise typer.BadParameter(
                 "--group cannot be used with --key or --search, because it commits only printed records"
             )
-        with connected(ctx, cluster) as log:
+        with connected(ctx, cluster, progress=progress) as log:
             _warn_if_group_mistyped(log, group)
             _consume_in_group(log, topic, group, output, follow, skip_unreadable)
         return
@@ -156,7 +157,10 @@ def consume(
     position = parse_start(start, now_ms=time.time_ns() // 1_000_000)
     if position.where is Where.TIME:
         typer.echo(f"starting at {say_time(position.number)}", err=True)
-    with connected(ctx, cluster) as log, _consumer(log, topic, list(selection.places)) as consumer:
+    with (
+        connected(ctx, cluster, progress=progress) as log,
+        _consumer(log, topic, list(selection.places)) as consumer,
+    ):
         _only_look(consumer)
         if position.where is Where.OFFSET:
             _warn_if_offset_beyond_end(log, topic, position.number)
@@ -399,6 +403,7 @@ class Output:
     def __init__(self, formatter: Formatter, count: int | None) -> None:
         self._formatter = formatter
         self.remaining = count
+        self.chunk_count = 0
         self.last: list[Record] = []
         """The records that were most recently passed to stdout. Ctrl-C may have interrupted that write; see
         ``has_written_last``.
@@ -442,5 +447,6 @@ class Output:
             return
         for chunk in chunks:
             printed(self.print(chunk))
+            self.chunk_count += 1
             if self.remaining == 0:
                 return

@@ -318,13 +318,17 @@ def _shutdown(name: str, force: bool) -> str | None:
 
 
 @contextlib.contextmanager
-def connected(ctx: typer.Context, cluster: str, explain: bool = True) -> Iterator[Log]:
+def connected(
+    ctx: typer.Context, cluster: str, explain: bool = True, progress: Callable[[], int] | None = None
+) -> Iterator[Log]:
     """Connect to a cluster, yield the Log, and close it when the block exits.
 
     Args:
         ctx: The command's context.
         cluster: The cluster's name.
         explain: Whether to print what is wrong if the command is slow and the cluster is failing.
+        progress: Returns a number that grows while the command advances. The cluster is then checked whenever
+            the command stalls, instead of only at its start.
 
     Raises:
         NotRunning: No cluster with that name responds.
@@ -332,7 +336,7 @@ def connected(ctx: typer.Context, cluster: str, explain: bool = True) -> Iterato
     log = session(ctx).connect(cluster)
     ended = threading.Event()
     if explain:
-        threading.Thread(target=_explain_if_slow, args=(log, ended), daemon=True).start()
+        threading.Thread(target=_explain_if_slow, args=(log, ended, progress), daemon=True).start()
     warning = INTERRUPTED_CHANGE_WARNING if ctx.info_name in MUTATING_COMMANDS else ""
     try:
         with warn_if_interrupted(lambda: warning):
@@ -342,25 +346,31 @@ def connected(ctx: typer.Context, cluster: str, explain: bool = True) -> Iterato
         log.close()
 
 
-def _explain_if_slow(log: Log, ended: threading.Event) -> None:
+def _explain_if_slow(log: Log, ended: threading.Event, progress: Callable[[], int] | None) -> None:
     """Tell the user what is wrong with the cluster while a command is slow.
 
-    The cluster's health is checked twice. The diagnosis is printed only if both checks fail and the command
-    is still running.
+    The diagnosis is printed once, if two health checks in a row fail and the command is still running.
     """
     from raftlog.client.admin.health import check
 
-    for _ in range(2):
-        if ended.wait(LATE_S):
-            return
+    wait_s, seen, was_blocked = LATE_S, 0, False
+    while not ended.wait(wait_s):
+        if progress is not None and progress() != seen:
+            wait_s, seen, was_blocked = LATE_S, progress(), False
+            continue
         try:
             found = check(log, timeout=EXPLAIN_TIMEOUT_S)
         except RaftlogError:
             return  # Print nothing. The running command will hit the same error and report it.
-        if found.state != "failing":
+        # A repair that waits for a broker only needs attention, but it blocks reads of the damaged records.
+        is_blocked = found.state == "failing" or any(each.kind == "repair" for each in found.problems)
+        if is_blocked and was_blocked and not ended.is_set():
+            say(f"still waiting: {found}")
             return
-    if not ended.is_set():
-        say(f"still waiting: {found}")
+        if not is_blocked and progress is None:
+            return
+        # Back off while the cluster is healthy, because a pager can hold up the command for hours.
+        wait_s, was_blocked = LATE_S if is_blocked else 2 * wait_s, is_blocked
 
 
 def waiting_for(what: str | Callable[[], str]) -> AbstractContextManager[None]:
