@@ -121,6 +121,7 @@ def test_flipped_bit_is_reported_and_exits_1(data_dir: Path, find: Callable[[Pat
     assert result.stdout.count("no damage found") == 2
     (wrong,) = (line for line in result.stdout.splitlines() if line.startswith("problem: "))
     assert path.name in wrong
+    assert ("if one has a good copy" in " ".join(result.stdout.split())) == (path.suffix == ".seg")
     assert "Traceback" not in result.output
     repaired = bytearray(data)
     repaired[len(data) // 2 if path.suffix != ".seg" else 150] ^= 1
