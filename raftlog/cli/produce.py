@@ -166,8 +166,9 @@ def produce(
     a file, the partition numbers in --json records and the order of day and month in dates are checked before
     anything is written.
 
-    While the brokers are unreachable, the command waits, and stops reading once its buffer is full. If the
-    brokers reject a record, the command stops with an error that says which lines were written.
+    The command fails if it cannot connect when it starts. If the brokers become unreachable later, it waits,
+    and stops reading once its buffer is full. If the brokers reject a record, the command stops with an error
+    that says which lines were written.
     """
     from raftlog.client.cluster.outages import ENDLESS_DELIVERY  # The client is slow to import.
 
