@@ -108,7 +108,8 @@ def test_everything_outlasts_ten_minutes_without_brokers(tmp_path: Path) -> None
         def expect(topic: str, values: list[bytes]) -> None:
             def has_values() -> bool:
                 with log.consumer(topic) as consumer:
-                    return [record.value for record in consumer.records(until="end")] == values
+                    found = [record.value for record in consumer.records(until="end")]
+                return (sorted(found) if "unordered" in topic else found) == values
 
             programs.wait(f"{topic} has each value once", has_values)
 
