@@ -14,7 +14,7 @@ import pytest
 from raftlog import EventTime, Record, agg, serde, windows
 from raftlog.processing.arguments import describe_work
 from raftlog.processing.call_watch import CallWatch
-from raftlog.processing.item import Item
+from raftlog.processing.item import Item, OutputRun
 from raftlog.processing.output import Converter
 from raftlog.processing.state.call import StateCall
 from raftlog.processing.state.partition import PartitionState
@@ -156,7 +156,9 @@ class Engine:
             self.part.roll_back()
             self.verdicts.note_rollback()
         items, store = self.process(records, rng), self.part.store
-        self.shortcuts.update(item.kind for item in items if item.size > 1 or item.value)
+        self.shortcuts.update(
+            item.kind for item in items if item.size > 1 or item.value or type(item.outputs) is OutputRun
+        )
         written = {
             "outputs": [each for item in items for each in item.all_outputs()],
             "dead": [(item.record, item.reason) for item in items if item.is_dead],
