@@ -14,7 +14,8 @@ from raftlog.errors import ConfigError
 from raftlog.record.columns import SCHEMA
 from raftlog.schemas.inferring import check_objects, schema_for
 from raftlog.schemas.keys import Keys
-from raftlog.schemas.registry import Registry, UnknownSchema
+from raftlog.schemas.registry import Registry
+from raftlog.schemas.registry_client import UnknownSchema
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.schemas.shapes import Objects
 from raftlog.schemas.siblings import base_of, field_paths

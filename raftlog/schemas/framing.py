@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import pyarrow.compute as pc
 
 from raftlog.record.arrow import Booleans, Integers, np, pa
-from raftlog.schemas.registry import ID_BYTES, Key, key_of
+from raftlog.schemas.registry_client import ID_BYTES, Key, key_of
 
 HEADER: Final = "__value_schema_id"
 """The record header in which newer Confluent serializers write the id of the value's schema."""

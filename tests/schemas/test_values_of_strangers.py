@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from raftlog.record.layout import varint
 from raftlog.schemas.avro_limits import EMPTY_MAX
 from raftlog.schemas.inferring import infer_schema
-from raftlog.schemas.registry import MISS_S, MISSES_MAX
+from raftlog.schemas.registry_client import MISS_S, MISSES_MAX
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.schemas.shapes import FIELDS_MAX
 from tests.random_inputs import damaged, damages, inputs

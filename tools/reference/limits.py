@@ -101,7 +101,8 @@ _LIMITS: Final = {
             "{avro_limits.TYPES_MAX}"
         ),
         "Number of failed lookups of schema ids in a registry, for each process": (
-            "{schemas.registry.MISSES_MAX} in {schemas.registry.MISS_S}. While this limit is reached, the "
+            "{schemas.registry_client.MISSES_MAX} in {schemas.registry_client.MISS_S}. "
+            "While this limit is reached, the "
             "process decodes a value only if its schema is already cached, or is a version of the subject "
             "that is being read."
         ),

@@ -12,11 +12,12 @@ from datetime import UTC, tzinfo
 from typing import Any, Final, Literal, TypeAlias
 from zoneinfo import ZoneInfo
 
+import msgspec
+
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.client.producer.headers import check_headers
 from raftlog.errors import (
     ConfigError,
     IncompatibleVersion,
@@ -261,11 +262,22 @@ def _missed_max(missed: object, given: object) -> int:
     return given
 
 
-def _record(value: object, headers: Any) -> tuple[bytes | None, Headers]:
+def _record(value: object, headers: object) -> tuple[bytes | None, Headers]:
     """Validate a task's value and headers, and convert them to the types that the request uses."""
     if not isinstance(value, bytes | bytearray | memoryview | None):
         raise InvalidRecord(f"a task's value must be bytes, got {type(value).__name__}")
-    return None if value is None else bytes(value), tuple(check_headers(headers))
+    pairs = headers.items() if isinstance(headers, Mapping) else headers
+    try:
+        given = list(pairs) if isinstance(pairs, Iterable) else pairs
+        named = msgspec.convert(given, tuple[tuple[str, Any], ...])
+        encoded = [(name, each.encode() if isinstance(each, str) else each) for name, each in named]
+        checked = msgspec.convert(encoded, tuple[tuple[str, bytes | None], ...], builtin_types=(bytes,))
+    except (msgspec.ValidationError, UnicodeEncodeError) as error:
+        raise InvalidRecord(
+            "headers must be a list of (name, value) pairs or a dict, where each name is a str and each "
+            "value is bytes, a string or None"
+        ) from error
+    return None if value is None else bytes(value), checked
 
 
 def _describe(topic: str, row: ScheduleRow) -> ScheduleDescription:
