@@ -27,7 +27,6 @@ _AGGREGATES: Final = {
 _CHANGING: Final = agg.count("buyer"), agg.count("order.cents")
 """Each version has one of these. Its result must be null or the number of orders, and never a part of it."""
 _BAD_CHANCE: Final = 0.3
-_CHANGE_CHANCE: Final = 0.3
 
 
 def _start_and_results(value: bytes) -> tuple[Any, ...]:
@@ -90,7 +89,7 @@ class Aggregates(Workload):
         for number, cents in enumerate(prices):
             order = {"at": rng.choice(times), "order": {"cents": cents}, "buyer": number % 2}
             await self.producer.send(_TOPIC, json.dumps(order).encode(), key=shop)
-            if number == 0 and rng.random() < _CHANGE_CHANCE:
+            if number == 0:
                 await self._change_aggregates()
         await self.producer.flush()
 
