@@ -33,7 +33,7 @@ from raftlog.net.rpc_schedules import (
     SetScheduleRequest,
 )
 from raftlog.record.schedule import PARTITION, Schedule
-from raftlog.record.types import Headers
+from raftlog.record.types import GivenHeaders, Headers
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span, number_in
 
@@ -98,7 +98,7 @@ class ScheduleMethods(ClusterMethods):
         timezone: str | tzinfo = "UTC",
         missed: Missed = "once",
         missed_max: int | None = None,
-        headers: Iterable[tuple[str, bytes | None]] | Mapping[str, bytes | None] = (),
+        headers: GivenHeaders = (),
     ) -> ScheduleDescription:
         """Make the brokers enqueue a recurring task in a topic, once each time that it is due::
 

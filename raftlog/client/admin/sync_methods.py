@@ -21,7 +21,7 @@ from raftlog.client.admin.security import SecurityDescription, SecurityMethods
 from raftlog.client.admin.topics import Before, TopicMethods
 from raftlog.client.admin.transactions import OpenTransaction, TransactionDescription, TransactionMethods
 from raftlog.client.consumer.offsets import Offset, PartitionName
-from raftlog.record.types import TopicPartition
+from raftlog.record.types import GivenHeaders, TopicPartition
 from raftlog.security.acls import ANY_HOST, Acl
 from raftlog.util.units import Span
 
@@ -448,7 +448,7 @@ class BlockingMethods(ABC):
         timezone: str | tzinfo = "UTC",
         missed: Missed = "once",
         missed_max: int | None = None,
-        headers: Iterable[tuple[str, bytes | None]] | Mapping[str, bytes | None] = (),
+        headers: GivenHeaders = (),
     ) -> ScheduleDescription:
         """Make the brokers enqueue a recurring task in a topic, once each time that it is due::
 
