@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import Iterable, Mapping
 from datetime import UTC, tzinfo
-from typing import Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -33,7 +33,7 @@ from raftlog.net.rpc_schedules import (
     SetScheduleRequest,
 )
 from raftlog.record.schedule import PARTITION, Schedule
-from raftlog.record.types import Headers
+from raftlog.record.types import GivenHeaders, Headers
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span, number_in
 
@@ -98,7 +98,7 @@ class ScheduleMethods(ClusterMethods):
         timezone: str | tzinfo = "UTC",
         missed: Missed = "once",
         missed_max: int | None = None,
-        headers: Iterable[tuple[str, bytes | None]] | Mapping[str, bytes | None] = (),
+        headers: GivenHeaders = (),
     ) -> ScheduleDescription:
         """Make the brokers enqueue a recurring task in a topic, once each time that it is due::
 
@@ -269,11 +269,13 @@ def _record(value: object, headers: object) -> tuple[bytes | None, Headers]:
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     try:
         given = list(pairs) if isinstance(pairs, Iterable) else pairs
-        checked = msgspec.convert(given, tuple[tuple[str, bytes | None], ...], builtin_types=(bytes,))
-    except msgspec.ValidationError as error:
+        named = msgspec.convert(given, tuple[tuple[str, Any], ...])
+        encoded = [(name, each.encode() if isinstance(each, str) else each) for name, each in named]
+        checked = msgspec.convert(encoded, tuple[tuple[str, bytes | None], ...], builtin_types=(bytes,))
+    except (msgspec.ValidationError, UnicodeEncodeError) as error:
         raise InvalidRecord(
             "headers must be a list of (name, value) pairs or a dict, where each name is a str and each "
-            "value is bytes or None"
+            "value is bytes, a string or None"
         ) from error
     return None if value is None else bytes(value), checked
 

@@ -142,6 +142,7 @@ class WindowOperator(Window, Operator):
     converts_main_entries = True
     has_fixed_timers = True
     timer_kind = b"window"
+    _encode_list: Callable[[list[Any]], bytes] = staticmethod(values.encode_list)
     _block_ms = 1
     """The windows in a block are those whose ends fall into one multiple of this span."""
 
@@ -149,6 +150,10 @@ class WindowOperator(Window, Operator):
     def has_window_serde(self) -> bool:  # type: ignore[override]
         """Whether the window has a serde of the user's."""
         return not self._is_json
+
+    def _adder(self, scope: Scope, record: Record) -> tuple[Add, Record]:
+        """Return the function that adds a raw record to an aggregate, and the record to pass to it."""
+        return self._add, scope.deserialized(record)
 
     def _slot_of(self, end: int) -> bytes:
         return time_slot(end - end % self._block_ms)
@@ -382,7 +387,7 @@ class FixedWindows(WindowOperator):
                 stored = [first, *[add(each, record) for each in stored[1:]]]
                 if before is not None and add is self._add and before != fingerprint(first):
                     raise _ReusedAggregate
-                scope.put_entry(address, entry_start + values.encode_list(stored))
+                scope.put_entry(address, entry_start + self._encode_list(stored))
         return results or None
 
     def _empty_block(self, entry_start: bytes, count: int) -> bytes | None:
@@ -415,7 +420,7 @@ class FixedWindows(WindowOperator):
             else:  # the record is late, or its key has to be converted from the old format
                 return False
             aggregate = add(aggregate, record if deserialized is None else deserialized(record))
-            entry = entry_start + values.encode_list([aggregate])
+            entry = entry_start + self._encode_list([aggregate])
             if len(entry) + len(address) > bytes_max:
                 raise entry_too_large(len(entry) + len(address), bytes_max)
             return address, entry
@@ -467,11 +472,13 @@ class SessionWindows(WindowOperator):
             (touched if row[0] <= at + self._gap_ms and at <= row[1] else others).append(row)
         return touched, others
 
-    def _merged(self, touched: Rows, record: Record, load: Callable[[Any], Any]) -> tuple[int, int, Any]:
+    def _merged(
+        self, touched: Rows, add: Add, record: Record, load: Callable[[Any], Any]
+    ) -> tuple[int, int, Any]:
         start, end = record.timestamp_ms, record.timestamp_ms + self._gap_ms
         if not touched:
-            return start, end, self._add(self._new_aggregate(), record)
-        aggregate = self._add(load(touched[0][2]), record)
+            return start, end, add(self._new_aggregate(), record)
+        aggregate = add(load(touched[0][2]), record)
         for row in touched[1:]:
             aggregate = self._merge(aggregate, load(row[2]))
         return min(start, touched[0][0]), max(end, touched[-1][1]), aggregate
@@ -479,7 +486,7 @@ class SessionWindows(WindowOperator):
     def __call__(self, record: Record, state: KeyState) -> list[Output] | None:
         """Add a record to its session, and return the early result, if there is one."""
         touched, rows = self._partition(state.value or [], record.timestamp_ms)
-        insort(rows, row := list(self._merged(touched, record, _unchanged)), key=by_end)
+        insort(rows, row := list(self._merged(touched, self._add, record, _unchanged)), key=by_end)
         state.value, state.timer_ms = rows, rows[0][1] - 1
         return self._early_results(record.key, [row], _unchanged)
 
@@ -496,7 +503,7 @@ class SessionWindows(WindowOperator):
             blocks[slot] = others
         if not touched and at + self._gap_ms <= scope.watermark:
             return LATE
-        start, end, aggregate = self._merged(touched, scope.deserialized(record), codec.load)
+        start, end, aggregate = self._merged(touched, *self._adder(scope, record), codec.load)
         row = [start, end, codec.dump(aggregate)]
         insort(blocks.setdefault(MAIN if is_old else self._slot_of(end), []), row, key=by_end)
         for slot, rows in blocks.items():
