@@ -30,8 +30,9 @@ def test_abandoned_volumes_are_counted_and_then_removed(close_clusters, added, p
         site = site.next()
         site.restore(good.cut)
         stored, held = stored_and_held()
-        assert stored == held > 10**6
+        assert held > 10**6
+        assert 0 < stored - held < 10**4, "the volumes must pass the abandoned ones before those are removed"
         assert not site.run(verify_point(site.bucket, "bad", site.now_ms(), all_data=True)).problems
         site.ask(lambda log: log.expire_points("now"))
-        assert stored_and_held() == (0, 0)
+        assert stored_and_held() == (stored - held, 0)
         assert site.read("people") == ([0, 1, 2], [])

@@ -220,6 +220,9 @@ class PartitionArchiving:
         if not self._host.is_in_contact_with_metadata_leader or self._host.now_ms() < self._paused_until_ms:
             return
         await self.upkeep.store_copies(partition.machine.volumes)
+        if self._log.segments[-1].base_offset < self._compaction.wanted_volumes_end:
+            partition.end_segment()
+            await self._host.store.seal(self._log)
         if self.is_wanted:
             await self._end_large_segment()
         if self._compaction.is_running:
