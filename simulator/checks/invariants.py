@@ -451,7 +451,7 @@ class InvariantChecker:
                 f"{log.start_offset}: its volumes are {log.volumes.listed}"
             )
 
-    def _check_archived(self, view: View) -> None:
+    def _check_archived(self, view: View, removed: str = "") -> None:
         """Check that the archive has the volumes that hold the records which the replica has dropped."""
         log, start = view.replica.log, view.group.starts[-1]
         archive = getattr(view.replica.host, "archive", None)
@@ -460,6 +460,10 @@ class InvariantChecker:
         for volume in files_of(view.replica, log.volumes.listed, start):
             is_needed = volume.end_offset > start and volume.base_offset < log.start_offset
             name = volume_name(log.spec.topic_id, log.spec.partition, volume)
+            # A replica keeps its bundles on disk, so it can upload one that the store has lost even after it
+            # has dropped the records. Only a broker's removal of the bundle is a fault.
+            if volume.is_bundle and not removed.endswith(name):
+                continue
             if volume.is_archived and is_needed and not archive.bucket.has(name):
                 raise Violation(
                     f"held before dropped: {view.name} has dropped records from {volume.base_offset} on, and "
@@ -474,7 +478,7 @@ class InvariantChecker:
             for views in self._views.values():
                 for view in views.values():
                     if self._has_topic(view):
-                        self._check_archived(view)
+                        self._check_archived(view, name)
         except Violation as violation:
             self.fail(violation)
 
