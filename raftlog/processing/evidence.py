@@ -19,9 +19,10 @@ from raftlog.errors import InvalidField
 from raftlog.processing.network_errors import is_network_failure
 from raftlog.record.types import Record
 
-Code: TypeAlias = Literal["deserializer", "timestamp", "function", "timer", "output"]
+Code: TypeAlias = Literal["deserializer", "timestamp", "function", "timer", "output", "key"]
 """A piece of code that is judged separately. A join's ``combine`` is the "function" when it is called for a
 record, and the "timer" when it is called for a timer. "output" is the serializer and the check of outputs.
+"key" reads the key in a ``regroup`` with ``where``. The last two have run only if a call has had an output.
 """
 
 LONE_RECORDS_MAX: Final = 5
@@ -104,6 +105,8 @@ class Success(NamedTuple):
 
     def is_witness_for(self, failure: Failure) -> bool:
         """Return whether these calls show that the code which has failed is working."""
+        if failure.code == "key":
+            return bool(self.with_outputs)
         if failure.is_network:
             return failure.code in self.with_outputs
         return bool(self.with_outputs) if failure.code == "output" else failure.code in self.ran
@@ -171,6 +174,8 @@ class History:
 
     def may_be_misspelt(self, failure: Failure, record: Record) -> bool:
         """Return whether a failure concerns a field, and no record of its topic has had valid fields."""
+        if failure.code == "key":  # a record that the filter has dropped counts as valid without having a key
+            return failure.is_invalid_field and not self.with_outputs
         return failure.is_invalid_field and not self.has_had_valid_record(record.topic)
 
     def are_few(self, code: Code, count: int) -> bool:

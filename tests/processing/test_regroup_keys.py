@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from raftlog import Output, Record, State, agg, regroup, serde, windows
-from raftlog.errors import ConfigError, InvalidField
+from raftlog.errors import ConfigError, InvalidField, ProcessingFailed
 from raftlog.processing.stages import plan_stages
 from tests.processing.test_aggregates import world
 from tests.processing.test_state import COUNT, ON_TIME, count
@@ -142,3 +142,34 @@ def test_headers_may_be_strings(world):
     names = regroup("in", key="shop"), "out", "g"
     world.process(lambda _: Output(b"", headers={"step": "two"}), names=names, inherit_metadata=True)
     assert world.records()[0].headers == (("traceparent", "00-é".encode()), ("step", b"two"))
+
+
+FREE = b'{"price": 0}'
+
+
+def paid_sales(key):
+    return regroup("in", key=key, where=lambda sale: sale.value["price"] > 0), "out", "g"
+
+
+@pytest.mark.parametrize("settings", [{}, {"event_time": ON_TIME}])
+@pytest.mark.parametrize(("key", "kept"), [("shpo", 8), (["item", "shpo"], 1), (lambda _: None, 8)])
+def test_a_misspelt_key_behind_a_filter_ends_a_run_and_can_be_corrected(world, settings, key, kept):
+    world.write((None, value, 0) for value in [FREE, SALE, FREE] * kept)
+    with pytest.raises(ProcessingFailed, match="offset 1"):
+        world.process(lambda _: b"", names=paid_sales(key), **JSON, **settings)
+    stats = world.process(lambda _: b"", names=paid_sales("shop"), **JSON, **settings)
+    assert (stats.records_out, stats.dead_letters) == (kept, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{}, {"event_time": ON_TIME}])
+@pytest.mark.parametrize("key", ["shop", by_shop])
+def test_only_a_record_that_the_filter_keeps_shows_that_other_keys_are_bad(world, caplog, settings, key):
+    world.write((None, value, 0) for value in [FREE, b'{"price": 1}', FREE] * 8)
+    world.start(lambda _: b"", names=paid_sales(key), **JSON, **settings)
+    world.loop.run_for(15.0)
+    assert "the worker is waiting" in caplog.text
+    assert "dead letter:" not in caplog.text
+    world.write((None, value, 0) for value in [*[FREE] * 300, SALE, SALE])
+    world.loop.run_for(20.0)
+    assert (len(world.records()), len(world.records("in.dead"))) == (2, 8)
