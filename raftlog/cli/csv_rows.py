@@ -166,6 +166,8 @@ class Rows:
                     continue
                 raise _misfit_error(number, cells, header_number, header)
             key, time = (None if place is None else cells[place] for place in places)
+            if self._types is not None and (key_at := places[0]) is not None:
+                key = self._types.key_of(names[key_at], cells[key_at])
             row = dict(zip(names, cells, strict=False))
             value = encode(row if self._types is None else self._types.convert(row))
             yield UntimedRow(number, Line(None if key is None else key.encode(), value), time)

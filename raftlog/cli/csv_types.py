@@ -13,7 +13,7 @@ from typing import Any, Final
 
 _KINDS: Final = re.compile(
     r"""
-    (?P<integer> -?(?:0|[1-9]\d{0,14}) )  # readers that use floats would round a longer number
+    (?P<integer> -?(?:0|[1-9]\d{0,14})(?:\.0)? )  # readers that use floats would round a longer number
     | (?P<id> \+?\d+ )
     | (?P<thousands> -?[1-9]\d{0,2}\.\d{3} )  # a float, unless the dot groups digits
     | (?P<float> -?(?:0|[1-9]\d{0,14})?\.\d+(?:e[-+]?\d+)? | -?\de[-+]\d+ )  # 12e3 may be a hash
@@ -25,7 +25,8 @@ _KINDS: Final = re.compile(
 )
 _NUMBERS: Final = frozenset({"integer", "float", "thousands"})
 _PARSERS: Final[dict[str, Callable[[str], Any]]] = {
-    "integer": int,
+    # pandas saves integers as 7.0 if their column has an empty cell. As floats, they could not be keys.
+    "integer": lambda cell: int(cell.removesuffix(".0")),
     "float": float,
     "boolean": lambda cell: cell.lower() == "true",
 }
@@ -48,8 +49,9 @@ class ColumnTypes:
         examples: defaultdict[str, dict[str, str]] = defaultdict(dict)
         for number, row in rows:
             for name, cell in row.items():
-                if (text := cell.strip()) and (kind := _kind_of(text)) not in examples[name]:
-                    examples[name][kind] = f"line {number} has {text!r:.40}"
+                kinds = examples[name]  # an empty cell also gives the column its place in the order
+                if (text := cell.strip()) and (kind := _kind_of(text)) not in kinds:
+                    kinds[kind] = f"line {number} has {text!r:.40}"
         self._types = {name: _type_of(name, kinds, warn) for name, kinds in examples.items()}
 
     def __str__(self) -> str:
@@ -58,6 +60,11 @@ class ColumnTypes:
     def convert(self, row: Mapping[str, str]) -> dict[str, Any]:
         """Return the values of one of the rows."""
         return {name: _value_of(cell, self._types.get(name, "string")) for name, cell in row.items()}
+
+    def key_of(self, name: str, cell: str) -> str:
+        """Return a cell as a key. Integers and booleans are spelt as in ``regroup``, so that joins match."""
+        value = _value_of(cell, self._types.get(name, "string"))
+        return str(value).lower() if isinstance(value, int) else cell
 
 
 def _type_of(name: str, examples: Mapping[str, str], warn: Callable[[str], None]) -> str:

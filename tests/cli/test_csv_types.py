@@ -12,6 +12,8 @@ from raftlog.cli.csv_types import ColumnTypes
     [
         (["1", " -20 ", "", "NA", "#N/A", "\\N"], [1, -20, None, None, None, None], ""),
         (["1", "2.5", ".5", "1e-05", "1.5E+3", "NaN"], [1.0, 2.5, 0.5, 1e-5, 1500.0, None], ""),
+        (["10.0", "", "-2.0"], [10, None, -2], ""),
+        (["10.0", "2.00"], [10.0, 2.0], ""),
         (["TRUE", "false", ""], [True, False, None], ""),
         (["tea ", ""], ["tea ", None], ""),
         (["", ""], [None, None], ""),
@@ -49,3 +51,15 @@ def test_a_spreadsheet_becomes_a_lookup_table(run, cluster):
 @pytest.mark.parametrize("options", ["--typed", "--timestamp soon", "--csv --time at --timestamp 0"])
 def test_invalid_options(run, options):
     assert run("produce", "typed", *options.split(), input="").exit_code == 2
+
+
+@pytest.mark.parametrize(
+    ("column", "key"), [("shop", b"10"), ("open", b"true"), ("zip", b"00501"), ("version", b"1.10")]
+)
+def test_keys_are_spelt_as_in_regroup(run, cluster, column, key):
+    cluster.log.create_topic(topic := f"by-{column}", partitions=1)
+    text = "note,shop,open,zip,version\n,10.0,TRUE,00501,1.10\n"
+    done = run("produce", topic, "--csv", "--typed", "--key", column, input=text)
+    assert "columns: 'note' string, 'shop' integer" in done.output
+    with cluster.log.consumer(topic) as consumer:
+        assert [record.key for record in consumer.records(until="end")] == [key]
