@@ -40,3 +40,13 @@ def test_invalid_schedule_is_rejected(run, options, code, said):
     ok(run("topics", "create", "wrong", "--exist-ok"))
     result = run("schedules", "set", "wrong", "name", *options)
     assert (result.exit_code, said in result.output) == (code, True), result.output
+
+
+def test_a_schedule_accepts_the_same_headers_as_a_task(cluster):
+    cluster.log.create_topic("traced", partitions=1)
+    for headers in ({"trace": "é"}, None):
+        cluster.log.set_schedule("traced", "sweep", b"x", cron="@yearly", headers=headers)
+        cluster.log.run_schedule("traced", "sweep")
+    with cluster.log.consumer("traced") as consumer:
+        traces = [dict(task.headers).get("trace") for task in consumer.records(until="end")]
+    assert traces == ["é".encode(), None]

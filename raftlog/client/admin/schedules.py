@@ -266,7 +266,7 @@ def _record(value: object, headers: object) -> tuple[bytes | None, Headers]:
     """Validate a task's value and headers, and convert them to the types that the request uses."""
     if not isinstance(value, bytes | bytearray | memoryview | None):
         raise InvalidRecord(f"a task's value must be bytes, got {type(value).__name__}")
-    pairs = headers.items() if isinstance(headers, Mapping) else headers
+    pairs = headers.items() if isinstance(headers, Mapping) else () if headers is None else headers
     try:
         given = list(pairs) if isinstance(pairs, Iterable) else pairs
         named = msgspec.convert(given, tuple[tuple[str, Any], ...])
