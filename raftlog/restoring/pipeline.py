@@ -28,7 +28,7 @@ from raftlog.errors import (
 )
 from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED, CreateTopicRequest
 from raftlog.record.restores import Restore
-from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of_stage
+from raftlog.record.state_records import REGROUPED_SUFFIX, REPLAY_EFFECTS, pipeline_of_stage
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.copies import TopicCopy, copy_records, in_parallel
 from raftlog.restoring.positions import Lineage, state_topic_of
@@ -81,7 +81,8 @@ class PipelineRewind:
         if pipeline := pipeline_of_stage(group):
             raise ConfigError(
                 f"group {group!r} is a stage of the pipeline {pipeline!r}, which is only rewound as a whole",
-                hint=f"use {target.command('raftlog groups rewind', pipeline, to_point=point.cut)}",
+                hint=f"use {target.command('raftlog groups rewind', pipeline, to_point=point.cut)}; "
+                + REPLAY_EFFECTS,
             )
         self = cls(target, point, await ArchivedTopics.read(target.bucket, cut), group)
         await self._check_stages()
@@ -114,7 +115,8 @@ class PipelineRewind:
                 f"group {self._group!r} had no offsets at {self._point}{did_you_mean(self._group, groups)}",
                 hint="choose a point after the group's first commit and before any deletion of the group, "
                 "which `raftlog archive points` shows; or start from the beginning with "
-                + self._target.command("raftlog groups rewind", self._group, to="earliest"),
+                + self._target.command("raftlog groups rewind", self._group, to="earliest")
+                + f"; {REPLAY_EFFECTS}",
             )
         state = self._copies.get(state_topic_of(self._group))
         if state is not None and state.records and not self._stages[0].progress:

@@ -15,6 +15,7 @@ from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.errors import DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
 from raftlog.net.rpc import GroupOffset
 from raftlog.processing.state.layout import PROGRESS_KEY, STATE_SUFFIX, InputProgress, Progress
+from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.table_findings import TABLE_RANGE, TABLES_PREFIX, parse_former_ids, with_former_ids
 from raftlog.record.types import Record, TopicPartition
 from raftlog.restoring.copies import in_parallel
@@ -158,7 +159,7 @@ class Lineage:
                 raise OffsetOutOfRange(
                     f"the reader was at offset {found[offsets[0]]} of {source}, but the topic was restored "
                     f"from point {archived.cut.number}, where it had offsets {source.start} to {source.end}",
-                    hint=f"rewind to point {archived.cut.number}",
+                    hint=f"rewind to point {archived.cut.number}; {REPLAY_EFFECTS}",
                 )
             new = await count_below(self._target.bucket, source, found.values())
             found = {old: new[each] for old, each in found.items()}

@@ -34,7 +34,7 @@ from raftlog.errors import (
 )
 from raftlog.net.rpc import GroupOffset, MemberRow
 from raftlog.processing.state.layout import PROGRESS_KEY, Progress
-from raftlog.record.state_records import pipeline_of_stage
+from raftlog.record.state_records import REPLAY_EFFECTS, pipeline_of_stage
 from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.copies import PartitionCopy, TopicCopy, in_parallel
@@ -169,7 +169,7 @@ class Readers:
             if pipeline not in self.to_rewind:
                 self.warnings.append(
                     f"the state of pipeline {pipeline!r} has changed since this point, so it cannot continue "
-                    f"until you run {rewind}"
+                    f"until you run {rewind}; {REPLAY_EFFECTS}"
                 )
             self.to_rewind.add(pipeline)
             return
@@ -180,7 +180,7 @@ class Readers:
         if moved and is_processor and not has_tables and not self._has_all_records:
             self.warnings.append(
                 f"group {name!r} has committed since this point, and continues after the records that it has "
-                f"processed; to take it back to the point, run {rewind}"
+                f"processed; to take it back to the point, run {rewind}; {REPLAY_EFFECTS}"
             )
 
     async def _follow_deleted_copy(self, name: str, group: ArchivedGroup | None, reader: _Reader) -> None:

@@ -12,7 +12,7 @@ from raftlog.archive.topics import ArchivedTopics
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ConfigError, DamagedData, DataNotFound, InvalidTopic, TopicExists
 from raftlog.record.restores import Restore
-from raftlog.record.state_records import pipeline_of, pipeline_of_stage
+from raftlog.record.state_records import REPLAY_EFFECTS, pipeline_of, pipeline_of_stage
 from raftlog.record.task_records import RESULTS_SUFFIX
 from raftlog.restoring import omissions
 from raftlog.restoring.copies import TopicCopy, copy_records
@@ -185,7 +185,7 @@ class TopicRestore:
             rewind = self._target.command("raftlog groups rewind", owner, to_point=self._point.cut)
             raise ConfigError(
                 f"topic {name!r} belongs to the pipeline {owner!r}, and must match its offsets",
-                hint=f"run {rewind}; {_COPY_HINT}",
+                hint=f"run {rewind}; {REPLAY_EFFECTS}; {_COPY_HINT}",
             )
 
     def _check_is_not_only_queue(self) -> None:

@@ -8,6 +8,7 @@ from raftlog.archive.topics import ArchivedTopics
 from raftlog.client.admin.group_status import status_of
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.errors import DamagedData, DataNotFound, StateMismatch
+from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.restoring.positions import progress_at
 from raftlog.restoring.target import Target
 
@@ -38,6 +39,8 @@ async def missing_outputs(target: Target, archived: ArchivedTopics, topic: str) 
             rewind = target.command("raftlog groups rewind", name, to_point=archived.cut.number)
             warnings.append(
                 f"the topic lacks what group {name!r} has written to it since this point; to write that "
-                "again, " + (f"run {rewind}" if then else "let the group start from the beginning")
+                "again, "
+                + (f"run {rewind}" if then else "let the group start from the beginning")
+                + f"; {REPLAY_EFFECTS}"
             )
     return warnings

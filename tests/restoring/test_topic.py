@@ -229,6 +229,7 @@ def test_a_pipeline_that_has_moved_since_the_point_must_be_rewound():
         result = await log.restore_topic("in", "p")
         assert result.to_rewind == ["sum"]
         assert f"groups rewind sum --to-point {point.cut}" in result.warnings[0]
+        assert "a table that appends then has them twice" in result.warnings[0]
         with pytest.raises(StateMismatch, match="--to-point"):
             await total(log)
         assert "undone only after" in (await log.rewind_group("sum", "p")).warnings[0]
@@ -310,7 +311,7 @@ def test_topics_that_cannot_be_restored_alone_are_rejected():
         await total(log)
         async with log.queue("out") as queue:
             await queue.create()
-        for topic, reason in (("out", "task queue"), ("sum.state", "groups rewind sum --to-point")):
+        for topic, reason in (("out", "task queue"), ("sum.state", "groups rewind sum --to-point.*twice")):
             await log.delete_topic(topic)
             with pytest.raises(ConfigError, match=reason):
                 await log.restore_topic(topic)
@@ -353,7 +354,9 @@ def test_the_restore_of_a_sink_names_the_writer_whose_outputs_are_missing():
         assert (await log.rewind_group("copy", "p1", dry_run=True)).outputs
         await log.delete_topic("out")
         assert not (await log.restore_topic("out", dry_run=True)).warnings
-        assert "groups rewind copy --to-point" in (await log.restore_topic("out", "p1")).warnings[0]
+        warning = (await log.restore_topic("out", "p1")).warnings[0]
+        assert "groups rewind copy --to-point" in warning
+        assert "a table that appends then has them twice" in warning
         assert not (await log.rewind_group("copy", "p1")).outputs
         await copy(log)
         assert await numbers(log, "out") == [1, 2]
