@@ -28,6 +28,8 @@ _WRITTEN_AGAIN_S: Final = 3 * LOOK_S
 """The time within which brokers must upload a lost object again. It must be short: later snapshots eventually
 stop needing a lost log file, and the check would then pass without any repair.
 """
+_UPLOAD_S: Final = 0.1
+"""Extra time for each lost object, because a broker rebuilds and uploads one at a time."""
 _HANGING_S: Final = 45.0
 """Extra time for runs with faults, in which requests may hang after an outage of the store."""
 _OLD: Final = "old"
@@ -110,7 +112,7 @@ class ArchiveSteps:
 
     def _wait_until_whole(self, lacking: Callable[[], list[str]]) -> None:
         seconds = _WRITTEN_AGAIN_S + (_HANGING_S if self._site.profile.trouble else 0.0)
-        if not self._site.comes(lambda: not lacking(), seconds):
+        if not self._site.comes(lambda: not lacking(), seconds + _UPLOAD_S * len(lacking())):
             raise Violation(f"not written again: the archive still lacks {lacking()}")
 
     def _tails(self) -> list[str]:
