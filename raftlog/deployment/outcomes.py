@@ -7,6 +7,7 @@ from typing import NamedTuple
 from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket
 from raftlog.deployment.wording import version_note
 from raftlog.errors import DeployFailed
+from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.util.visible import shell_command
 
 
@@ -76,6 +77,7 @@ def _way_back(status: DeploymentStatus, point: DeployPoint, stop_first: bool, cl
             shell_command("raftlog deployments resume", status.name, cluster=option),
         ]
         sentences.append(f"to take its state and offsets back as well, instead run {', then '.join(steps)}")
+        sentences.append(REPLAY_EFFECTS)
     return sentences
 
 
