@@ -97,23 +97,25 @@ def section(part: str, content: Callable[[Figures], str]) -> Block:
 def headline(results: Results) -> str:
     """Return the main figures, with their version and conditions."""
     parts = [results[name] for name in BLOCKS["headline"].parts]
-    latency, throughput, failover, clicks = (each["figures"] for each in parts)
+    latency, throughput, failover, windows = (each["figures"] for each in parts)
     rates, found = throughput["rates"]["tcp"], parts[0]["conditions"]
     versions = " and ".join(sorted({each["conditions"]["versions"]["raftlog"] for each in parts}))
     ack_ms = mid(latency["latency"]["raftlog"]["ack_p50_ms"], 2)
     sync_ms = mid([each["conditions"]["sync_ms"] for each in results.values()], 2)
     killed_ms = mid(failover["faults"]["killed"]["stall_ms"], 2)
     silent_s = number(median(failover["faults"]["silent"]["stall_ms"]) / 1e3, 2)
-    ours, theirs = (clicks["backlog"][name]["per_s"] for name in ("raftlog", "flink"))
+    to_flink = ", and ".join(
+        f"{ratio(rounds['raftlog']['per_s'], rounds['flink']['per_s']):.2f} times with {int(keys):,} keys"
+        for keys, rounds in windows["flink"].items()
+    ).replace(" times ", " times as many records a second as Apache Flink ", 1)
     return paragraph(
         f"With default settings and JSON records of about {number(throughput['value_bytes'], 1)} bytes, one "
         f"Python process sends {mid(rates['send'], 2)} records a second, or reads {mid(rates['poll'], 2)}. A "
         f"single record is replicated, synced to disk and acknowledged in {ack_ms} ms. Writes resume "
         f"{killed_ms} ms after the leader's process is killed, and {silent_s} s after its node falls silent. "
-        f"With a backlog, the pipeline at the top of this page counts {mid(ours, 2)} clicks a second in one "
-        f"process, which is {ratio(ours, theirs):.2f} times the rate of Apache Flink. These are medians for "
-        f"raftlog {versions} on one machine, where the client and the brokers share {found['cores']} cores "
-        f"and a sync takes {sync_ms} ms."
+        f"One worker's windowed sum handles {to_flink}. These are medians for raftlog {versions} on one "
+        f"machine, where the client and the brokers share {found['cores']} cores and a sync takes "
+        f"{sync_ms} ms."
     )
 
 
@@ -372,64 +374,6 @@ def windows(figures: Figures) -> str:
     return table([heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"], rows)
 
 
-def pipeline(figures: Figures) -> str:
-    """Show the README's pipeline beside Flink."""
-
-    def compared(heading: str, rounds: Figures, titles: dict[str, str], digits: int) -> str:
-        ours, theirs = rounds["raftlog"], rounds["flink"]
-        rows = [
-            [title, mid(ours[key], digits), mid(theirs[key], digits), f"{ratio(ours[key], theirs[key]):.2f}"]
-            for key, title in titles.items()
-        ]
-        return table([heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"], rows)
-
-    rates = {"per_s": "clicks/s", "per_cpu_s": "clicks per second of processor time"}
-    costs = {
-        "cores": "cores used by the worker",
-        "delay_s": "delay of a window's results, median seconds",
-        "delay_max_s": "longest delay, seconds",
-    }
-    backlog = compared(
-        f"a backlog of {figures['records']:,} clicks (higher is better)", figures["backlog"], rates, 3
-    )
-    steady = compared(f"{figures['per_s']} clicks a second (lower is better)", figures["steady"], costs, 2)
-    return f"{backlog}\n\n{steady}"
-
-
-def join(figures: Figures) -> str:
-    """Describe the speed of a join."""
-    rates = figures["join"]["interval"]
-    return paragraph(
-        f"With a backlog, one worker joins {mid(rates['per_s'], 2)} input records a second, or "
-        f"{mid(rates['per_cpu_s'], 2)} per second of its processor time."
-    )
-
-
-def live(figures: Figures) -> str:
-    """Show the cores that pipelines use at low rates, and while they are idle."""
-    loads = {
-        "no producer or pipeline": figures["rest"],
-        f"{figures['pipelines']} idle pipelines": figures["idle"],
-    }
-    for per_s, each in figures["rates"].items():
-        loads[f"{per_s} clicks a second, only the producer"] = each["producer"]
-        loads[f"{per_s} clicks a second, the producer and one pipeline"] = each["pipeline"]
-    rows = [
-        [title, *(f"{cores:.2f}" for cores in (each["brokers"], each["program"], sum(each.values())))]
-        for title, each in loads.items()
-    ]
-    return table(["cores used", "three brokers", "the program", "total"], rows)
-
-
-def live_reads(figures: Figures) -> str:
-    """Show the rate of ``read_topic`` for each size of batches."""
-    rows = [
-        [f"written {int(size):,} at a time", mid(each["records_per_s"])]
-        for size, each in figures["reads"].items()
-    ]
-    return table([f"`read_topic` of {figures['records']:,} records", "records/s"], rows)
-
-
 def state(figures: Figures) -> str:
     """Show the speed of windows, and of loading state."""
     titles = {
@@ -598,7 +542,7 @@ def partitions(figures: Figures) -> str:
 
 
 BLOCKS: Final = {
-    "headline": Block(("latency", "throughput", "failover", "pipeline"), headline),
+    "headline": Block(("latency", "throughput", "failover", "windows"), headline),
     "kafka-ratios": Block(("kafka",), kafka_ratios),
     "machine": Block((), machine),
     "latency": section("latency", latency),
@@ -609,10 +553,6 @@ BLOCKS: Final = {
     "process": section("process", process),
     "models": section("models", models),
     "windows": section("windows", windows),
-    "pipeline": section("pipeline", pipeline),
-    "join": section("pipeline", join),
-    "live": section("live", live),
-    "live-reads": section("live", live_reads),
     "state": section("state", state),
     "queues": section("queues", queues),
     "ray-data": section("ray-data", ray_data),
