@@ -187,7 +187,7 @@ BAD_RECORDS: dict[str, tuple[type[RaftlogError], dict[str, Any]]] = {
     "value a dict": (InvalidRecord, {"value": {"a": 1}}),
     "key an int": (InvalidRecord, {"value": b"", "key": 5}),
     "headers no pairs": (InvalidRecord, {"value": b"", "headers": [b"x"]}),
-    "header a str": (InvalidRecord, {"value": b"", "headers": [("a", "b")]}),
+    "header a number": (InvalidRecord, {"value": b"", "headers": [("a", 1)]}),
     "timestamp no time": (InvalidRecord, {"value": b"", "timestamp_ms": 2**63}),
 }
 

@@ -20,6 +20,12 @@ from tests.client.group_kit import TOPIC as GROUP_TOPIC
 TOPIC = "orders"
 
 
+@pytest.fixture(autouse=True)
+def hundred_records_are_a_large_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without this, the batches of these tests would never be decoded straight into columns."""
+    monkeypatch.setattr("raftlog.record.columns._COLUMNAR_RECORDS_MIN", 64)
+
+
 def fill(partition: FakePartition, start: int, end: int, per_batch: int = 100) -> None:
     for first in range(start, end, per_batch):
         values = [b"%04d" % number for number in range(first, min(first + per_batch, end))]
@@ -72,7 +78,7 @@ def test_all_rows_are_read_in_order_within_each_partition(world: SimWorld, per_b
 def test_small_batches_between_large_ones_keep_their_place(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
     for start, end in ((0, 600), (600, 610), (610, 620), (620, 1220), (1220, 1221)):
-        fill(partition, start, end)
+        fill(partition, start, end, per_batch=600)
 
     async def work(consumer: aio.Consumer) -> None:
         table = await consumer.poll_arrow(timeout=60)

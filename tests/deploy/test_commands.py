@@ -23,7 +23,7 @@ DEPLOYMENT = sorted(
         *(each for each in (ROOT / "deploy").rglob("*") if each.is_file() and each.suffix != ".pyc"),
     ]
 )
-RAFTLOG = re.compile(r"(?<![\w.-])raftlog ((?:[a-z]|--)(?:[^'`|>#;]|(?<= )'[^'`]*')*)")
+RAFTLOG = re.compile(r"(?<![\w.-])raftlog ((?:[a-z]|--)(?:[^'`|<>#;]|(?<= )'[^'`]*')*)")
 """Matches a ``raftlog`` command and its arguments, up to the first unquoted shell operator."""
 COMMAND_LINE = re.compile(r"^(?:#     |\$ )(.*)|`(raftlog [^`]*)`", re.MULTILINE)
 """Matches a command line in a deployment file's comment, after a ``$`` prompt, or between backticks."""

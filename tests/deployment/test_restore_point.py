@@ -31,7 +31,9 @@ def test_a_failed_deploy_names_the_commands_that_return_code_and_state(archived)
     point = archived.with_log(lambda log: log.find_point(name))
     assert point.time_ms <= archived.outcome(2).created_ms
     assert point.expires_ms - point.time_ms == pytest.approx(6 * 3_600_000, abs=5000)
-    assert re.findall("`(.*?)`", outcome_of(archived.status(), ticket, False).sentences[-1]) == [
+    *_, advice, effects = outcome_of(archived.status(), ticket, False).sentences
+    assert "writes their results again" in effects
+    assert re.findall("`(.*?)`", advice) == [
         "raftlog deployments pause app",
         f"raftlog groups rewind {group} --to-point {name}",
         "raftlog deployments rollback app --to 1",

@@ -180,7 +180,7 @@ def test_send_batch_and_send_keep_their_order(world: SimWorld) -> None:
     [
         ({"value": "text"}, InvalidRecord),
         ({"value": b"", "key": 5}, InvalidRecord),
-        ({"value": b"", "headers": [("a", "text")]}, InvalidRecord),
+        ({"value": b"", "headers": [("a", 1)]}, InvalidRecord),
         ({"value": b"", "headers": [(b"a", b"")]}, InvalidRecord),
         ({"value": b"", "headers": ["ab"]}, InvalidRecord),
         ({"value": b"", "partition": 2}, UnknownPartition),
