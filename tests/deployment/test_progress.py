@@ -272,10 +272,8 @@ def test_a_hung_program_is_stalled_but_not_killed(deployments):
     [
         pytest.param([10_000], "has not created its loop", id="before its first loop"),
         pytest.param([FIRST, 10_000], "has not created its loop", id="between its loops"),
-        pytest.param([FIRST, SECOND | {"fn": hangs}], "no record has succeeded", id="in a call"),
-        pytest.param(
-            [FIRST, SECOND | {"fn": hangs}, 100, OSError()], "no record has succeeded", id="crashes"
-        ),
+        pytest.param([FIRST, SECOND | {"fn": hangs}], "no record succeeded", id="in a call"),
+        pytest.param([FIRST, SECOND | {"fn": hangs}, 100, OSError()], "no record succeeded", id="crashes"),
     ],
 )
 def test_a_program_that_hangs_after_a_restart_is_reported(busy, steps, why):

@@ -206,11 +206,11 @@ def test_going_back_may_be_interrupted_at_each_deletion(world: World, monkeypatc
     fail(world, regroup(regroup("in", COUNT), spoil), **TIMED)
     remove, seen = groups.remove_topic, set()
 
-    async def remove_at_second_attempt(cluster: Any, name: str, timeout: float) -> None:
+    async def remove_at_second_attempt(cluster: Any, name: str, *rest: Any) -> None:
         if name not in seen:
             seen.add(name)
             raise InterruptedError
-        await remove(cluster, name, timeout)
+        await remove(cluster, name, *rest)
 
     monkeypatch.setattr(groups, "remove_topic", remove_at_second_attempt)
     for _ in range(4):
