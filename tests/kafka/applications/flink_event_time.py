@@ -62,16 +62,22 @@ def results_of_raftlog(case: Case) -> Results:
         log, sources = cluster.log, case.topics("in")
         for topic in (*sources, "out"):
             log.create_topic(topic, partitions=1)
-        with log.producer() as producer:
-            for event in case.events():
-                event.send(producer, sources)
         time = EventTime(f"{case.lateness_ms}ms")
+        # At its first start, a join loads its whole table before anything else, so no row is late. Flink gets
+        # the rows in between the other records, as a join does that has already started.
+        first, *later = case.events()
+        with log.producer() as producer:
+            first.send(producer, sources)
+        log.process(sources, "out", "g", case.function(), until="end", event_time=time).wait()
+        with log.producer() as producer:
+            for event in later:
+                event.send(producer, sources)
         stats = log.process(sources, "out", "g", case.function(), until="drain", event_time=time).wait()
         # The results of Flink's SQL joins have no timestamps.
         found = results_in(log, "out", with_pair_times=(case.kind, case.how) == ("interval", "inner"))
         with log.consumer("g.late") as consumer:
             late = [
-                ("late", sources.index(dict(each.headers)["late.topic"].decode()), int(each.value))
+                ("late", sources.index(dict(each.headers)["late.topic"].decode()), int(each.value or 0))
                 for each in consumer.records(until="end")
             ]
         assert stats.late == len(late)
@@ -80,7 +86,12 @@ def results_of_raftlog(case: Case) -> Results:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_results_and_late_records_equal_those_of_flink(name: str, flink_folder: Path) -> None:
+def test_results_and_late_records_equal_those_of_flink(
+    name: str, flink_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if name == "as-of-weather":
+        # The weather is hours out of order, so some rows are outliers, which advance only Flink's watermark.
+        monkeypatch.setattr("raftlog.processing.state.outliers.JUMP_MS", 2**50)
     expected = results_of_flink(flink_folder / f"{name}.out", CASES[name])
     kinds = Counter(row[0] for row in expected.elements())
     print(f"{name}: {len(CASES[name].events())} records, {dict(kinds)}")
