@@ -14,7 +14,6 @@
 # ONLY:   which pieces `make test-all` runs, such as "unit-* world".
 # TESTS:  which files or folders `make unit` and `make ray-tests` run.
 # PART:   which part of their work `make unit`, `ray-tests`, `fuzz` and `planted` do, such as 2/5.
-# SAMPLE: which sample of their tests `make unit` and `ray-tests` run. 2/5 runs every fifth test, from the second on.
 
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 RAY    ?= yes
@@ -30,7 +29,6 @@ KEEP   := no
 ONLY   :=
 TESTS  := tests
 PART   := 1/1
-SAMPLE := 1/1
 BIN    := .venv/bin
 READY  := .venv/.ready
 BUT_TABLES := data,metrics,serve,kafka,console,archive,schemas,deployments
@@ -47,8 +45,8 @@ TOKEN  := $(shell printf 'cd%.0s' $$(seq 32))
 SAY    := @printf '\033[1m== %s\033[0m\n'
 PYTEST := $(BIN)/python -m pytest -q
 STATIC := types core lint imports deps docs
-IN_PARTS := -p tools.all_tests.pytest_parts --part=$(PART) --sample=$(SAMPLE)
-ALL_TESTS := $(BIN)/python -m tools.all_tests --ray $(RAY) --jepsen $(JEPSEN) --keep $(KEEP) --only "$(ONLY)" \
+IN_PARTS := -p tools.all_tests.pytest_parts --part=$(PART)
+ALL_TESTS := REQUIRE_RELEASES=yes $(BIN)/python -m tools.all_tests --ray $(RAY) --jepsen $(JEPSEN) --keep $(KEEP) --only "$(ONLY)" \
   --seeds $(SEEDS) --seed $(SEED) --minutes $(MINUTES) --inputs $(INPUTS) --kubernetes $(KUBERNETES) --machines $(MACHINES)
 RUN_JEPSEN := $(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS))
 # Many functions of Ray start one if none runs, and that one would ask clouds' metadata addresses.
@@ -66,8 +64,28 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .PHONY: help setup demo semantics total-loss test test-all release-check test-summary lowest lowest-others lowest-tables fuzz static lint types imports deps docs reference core quick on-ray unit ray-tests simulate seeds planted year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
-help:  ## Show this list
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
+##@ Every day
+
+demo: $(READY)  ## Send 336,776 flights through a replicated topic on Ray, and kill a leader halfway
+	$(SAY) "demo: examples/flights.py"
+	@$(BIN)/python examples/flights.py $(ARGS)
+
+# The tests on Ray often wait for processes to start, so they run beside the quick tests, which last longer.
+test: $(READY)  ## Run what must pass before a change is merged: static checks, quick tests, and the main guarantees on Ray
+	@$(MAKE) static
+	@$(MAKE) --jobs=2 on-ray quick
+
+format: $(READY)  ## Format the code and fix what ruff can fix
+	$(SAY) "ruff: format and fix"
+	@$(BIN)/ruff check --quiet --fix-only .
+	@$(BIN)/ruff format --quiet .
+
+docs: $(READY)  ## Build the manual as a site in build/site, and fail on a dead link (MkDocs)
+	$(SAY) "mkdocs: the manual and its links"
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build > .venv/mkdocs.txt 2>&1 || { cat .venv/mkdocs.txt; exit 1; }
+
+reference: $(READY)  ## Regenerate docs/reference, and the figures on other pages, from the source
+	@$(BIN)/python -m tools.reference
 
 setup: $(READY)  ## Create .venv and install everything (the other targets do this when needed)
 
@@ -83,9 +101,15 @@ $(READY): pyproject.toml constraints.txt
 	  "$(CONDA)" create --yes --quiet --prefix .venv/programs --channel conda-forge minio-server seaweedfs > /dev/null; fi
 	@touch $@
 
-demo: $(READY)  ## Send 336,776 flights through a replicated topic on Ray, and kill a leader halfway
-	$(SAY) "demo: examples/flights.py"
-	@$(BIN)/python examples/flights.py $(ARGS)
+clean:  ## Remove .venv and every cache
+	rm -rf .venv build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+
+help:  ## Show this list
+	@awk -F ':.*## ' '/^##@ / {printf "%s%s\n", gap, substr($$0, 5); gap = "\n"} \
+	  /^[a-z-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+
+##@ More demonstrations
 
 semantics: $(READY)  ## Compare at-most-once, at-least-once and exactly-once delivery on Ray while processes are killed
 	$(SAY) "semantics: examples/exactly_once.py"
@@ -95,19 +119,7 @@ total-loss: $(READY)  ## Run an exactly-once pipeline on Ray, and destroy every 
 	$(SAY) "total-loss: examples/total_loss.py"
 	@$(BIN)/python examples/total_loss.py $(ARGS)
 
-# The tests on Ray often wait for processes to start, so they run beside the quick tests, which last longer.
-test: $(READY)  ## Run what must pass before a change is merged: static checks, quick tests, and the main guarantees on Ray
-	@$(MAKE) static
-	@$(MAKE) --jobs=2 on-ray quick
-
-test-all: $(READY)  ## Run all tests, for hours. A second call continues where the first stopped (KEEP=, ONLY=)
-	@$(ALL_TESTS)
-
-release-check: $(READY)  ## Run every kind of test, with samples of the long ones. A second call continues (KEEP=, ONLY=)
-	@$(ALL_TESTS) --release
-
-test-summary: $(READY)  ## Show which pieces of `make test-all` have passed, and on which commit
-	@$(ALL_TESTS) --summary
+##@ The parts of `make test`
 
 static: $(READY)  ## Check style, types, layers, dependencies, the manual's links, and the Raft core's branch coverage
 	@$(MAKE) --jobs=2 --output-sync=target $(STATIC)
@@ -130,13 +142,6 @@ deps: $(READY)  ## Check that the declared dependencies match the imported ones 
 	$(SAY) "deptry: declared against imported dependencies"
 	@$(BIN)/deptry . > .venv/deptry.txt 2>&1 || { cat .venv/deptry.txt; exit 1; }
 
-docs: $(READY)  ## Build the manual as a site in build/site, and fail on a dead link (MkDocs)
-	$(SAY) "mkdocs: the manual and its links"
-	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build > .venv/mkdocs.txt 2>&1 || { cat .venv/mkdocs.txt; exit 1; }
-
-reference: $(READY)  ## Regenerate docs/reference, and the figures on other pages, from the source
-	@$(BIN)/python -m tools.reference
-
 core: $(READY)  ## Run the Raft core's tests, which must cover all of its branches
 	$(SAY) "pytest and coverage: the Raft core, every branch"
 	@$(BIN)/coverage run -m pytest -q tests/raft -m "not slow"
@@ -152,15 +157,18 @@ ifeq ($(RAY),yes)
 	@$(PYTEST) -m "ray and not slow" tests/ray/test_everyday.py
 endif
 
+##@ Longer tests
+
+test-all: $(READY)  ## Run all tests, for hours. A second call continues where the first stopped (KEEP=, ONLY=)
+	@$(ALL_TESTS)
+
+test-summary: $(READY)  ## Show which pieces of `make test-all` have passed, and on which commit
+	@$(ALL_TESTS) --summary
+
 unit: $(READY)  ## Run all tests that need no Ray (TESTS=, PART=)
 	$(SAY) "pytest: everything without Ray"
 	@$(NO_RAY) $(PYTEST) $(WORKERS) --dist worksteal -m "not ray" --ignore=tests/style --hypothesis-profile=new \
 	  $(IN_PARTS) $(TESTS)
-
-fuzz: $(READY)  ## Fuzz each parser of untrusted input with 5,000 new inputs (INPUTS=), within 4 GB of memory
-	$(SAY) "pytest: parsers with random inputs"
-	@ulimit -d 4000000; INPUTS=$(INPUTS) $(NO_RAY) $(PYTEST) $(WORKERS) -m parser --hypothesis-profile=new $(IN_PARTS) \
-	  $$(grep -rl --include='test_*.py' mark.parser tests | sort)
 
 ray-tests: $(READY)  ## Run all tests on a real Ray cluster, except those of `make platform` (TESTS=, PART=)
 ifeq ($(RAY),yes)
@@ -168,19 +176,38 @@ ifeq ($(RAY),yes)
 	@$(PYTEST) -m ray --ignore=tests/platform $(IN_PARTS) $(TESTS)
 endif
 
-platform: $(READY)  ## Test with Ray's autoscalers v1 and v2, on fake nodes
-ifeq ($(RAY),yes)
-	$(SAY) "pytest: Ray's autoscaler"
-	@$(PYTEST) -s -m ray tests/platform
-endif
+fuzz: $(READY)  ## Fuzz each parser of untrusted input with 5,000 new inputs (INPUTS=), within 4 GB of memory
+	$(SAY) "pytest: parsers with random inputs"
+	@ulimit -d 4000000; INPUTS=$(INPUTS) $(NO_RAY) $(PYTEST) $(WORKERS) -m parser --hypothesis-profile=new $(IN_PARTS) \
+	  $$(grep -rl --include='test_*.py' mark.parser tests | sort)
 
-kubernetes: $(READY)  ## Install, break and upgrade the Helm chart on a real Kubernetes (needs root; ARGS=)
-	$(SAY) "pytest: on a real Kubernetes"
-	@$(NO_RAY) $(PYTEST) -s -m kubernetes tests/kubernetes $(ARGS)
+simulate: $(READY)  ## Simulate 500 clusters under faults (SEEDS=, ARGS=), and check that every planted bug is found
+	@$(MAKE) seeds planted
 
-machines: $(READY)  ## Run `ray up cluster.yaml` on hosts with sshd and systemd, and break and upgrade them (needs root; ARGS=)
-	$(SAY) "pytest: cluster.yaml on test hosts"
-	@$(NO_RAY) $(PYTEST) -s -x -m machines tests/machines $(ARGS)
+seeds: $(READY)
+	$(SAY) "simulation: $(SEEDS) seeds"
+	@nice -n 10 $(BIN)/python -m simulator --seeds $(SEEDS) --jobs $(shell nproc) $(ARGS)
+
+planted: $(READY)
+	$(SAY) "simulation: planted bugs"
+	@nice -n 10 $(BIN)/python -m simulator --mutations --part $(PART) --jobs $(shell nproc)
+
+year: $(READY)  ## Simulate a year with quiet weeks, outages and redeploys, in which nothing may expire wrongly or keep growing (SEED=, ARGS=)
+	$(SAY) "simulation: a year, seed $(SEED)"
+	@nice -n 10 $(BIN)/python -m simulator.year --seed $(SEED) $(ARGS)
+
+world: $(READY)  ## Stress real brokers with a random mix of all features and faults (SEED=, MINUTES=, ARGS=)
+	$(SAY) "all features and faults at once: seed $(SEED), $(MINUTES) minutes"
+	@$(BIN)/python -m tests.world --seed $(SEED) --minutes $(MINUTES) $(ARGS)
+
+soak: MINUTES = 60
+soak: $(READY)  ## Run for an hour on real Ray at a fast pace, and check that nothing keeps growing (Linux; MINUTES=, ARGS=)
+	$(SAY) "soak test: $(MINUTES) minutes"
+	@$(NO_RAY) PYTHONPATH=.:tests/ray $(BIN)/python -m tests.soak --minutes $(MINUTES) $(ARGS)
+
+published: $(READY)  ## Replay failures that were published about other logs, on real brokers (needs root; ARGS=)
+	$(SAY) "published failures of other logs"
+	@$(BIN)/python -m tests.published $(ARGS)
 
 # Two environments, because the extra `tables` needs a newer Ray than the others.
 $(LOWEST)/.ready: pyproject.toml | $(READY)
@@ -208,33 +235,25 @@ lowest-tables: $(LOWEST)/.ready
 	$(SAY) "pytest: Delta tables with the lowest versions"
 	@$(LOWEST)/tables/bin/python -m pytest -q -W ignore::DeprecationWarning tests/data/tables/test_delta.py
 
-simulate: $(READY)  ## Simulate 500 clusters under faults (SEEDS=, ARGS=), and check that every planted bug is found
-	@$(MAKE) seeds planted
+##@ Tests with other systems
 
-seeds: $(READY)
-	$(SAY) "simulation: $(SEEDS) seeds"
-	@nice -n 10 $(BIN)/python -m simulator --seeds $(SEEDS) --jobs $(shell nproc) $(ARGS)
+platform: $(READY)  ## Test with Ray's autoscalers v1 and v2, on fake nodes
+ifeq ($(RAY),yes)
+	$(SAY) "pytest: Ray's autoscaler"
+	@$(PYTEST) -s -m ray tests/platform
+endif
 
-planted: $(READY)
-	$(SAY) "simulation: planted bugs"
-	@nice -n 10 $(BIN)/python -m simulator --mutations --part $(PART) --jobs $(shell nproc)
+kubernetes: $(READY)  ## Install, break and upgrade the Helm chart on a real Kubernetes (needs root; ARGS=)
+	$(SAY) "pytest: on a real Kubernetes"
+	@$(NO_RAY) $(PYTEST) -s -m kubernetes tests/kubernetes $(ARGS)
 
-year: $(READY)  ## Simulate a year with quiet weeks, outages and redeploys, in which nothing may expire wrongly or keep growing (SEED=, ARGS=)
-	$(SAY) "simulation: a year, seed $(SEED)"
-	@nice -n 10 $(BIN)/python -m simulator.year --seed $(SEED) $(ARGS)
+machines: $(READY)  ## Run `ray up cluster.yaml` on hosts with sshd and systemd, and break and upgrade them (needs root; ARGS=)
+	$(SAY) "pytest: cluster.yaml on test hosts"
+	@$(NO_RAY) $(PYTEST) -s -x -m machines tests/machines $(ARGS)
 
-published: $(READY)  ## Replay failures that were published about other logs, on real brokers (needs root; ARGS=)
-	$(SAY) "published failures of other logs"
-	@$(BIN)/python -m tests.published $(ARGS)
-
-world: $(READY)  ## Stress real brokers with a random mix of all features and faults (SEED=, MINUTES=, ARGS=)
-	$(SAY) "all features and faults at once: seed $(SEED), $(MINUTES) minutes"
-	@$(BIN)/python -m tests.world --seed $(SEED) --minutes $(MINUTES) $(ARGS)
-
-soak: MINUTES = 60
-soak: $(READY)  ## Run for an hour on real Ray at a fast pace, and check that nothing keeps growing (Linux; MINUTES=, ARGS=)
-	$(SAY) "soak test: $(MINUTES) minutes"
-	@$(NO_RAY) PYTHONPATH=.:tests/ray $(BIN)/python -m tests.soak --minutes $(MINUTES) $(ARGS)
+kafka-apps: $(READY)  ## Run Flink, Spark, Debezium and Quix Streams, with broker kills (needs Java 17, Maven and PostgreSQL; ARGS=)
+	$(SAY) "Kafka applications"
+	@$(NO_RAY) $(BIN)/python -m tests.kafka.applications $(ARGS)
 
 jepsen: $(READY)  ## Run Jepsen's Kafka workload: plain, with transactions and TLS, and under stress (needs Java and Maven; JARS=)
 	@$(MAKE) jepsen-plain jepsen-tls jepsen-world
@@ -251,49 +270,7 @@ jepsen-world: $(READY)
 	$(SAY) "Jepsen: under stress"
 	@$(RUN_JEPSEN) --transactions --world --seed $(SEED)
 
-kafka-apps: $(READY)  ## Run Flink, Spark, Debezium and Quix Streams, with broker kills (needs Java 17, Maven and PostgreSQL; ARGS=)
-	$(SAY) "Kafka applications"
-	@$(NO_RAY) $(BIN)/python -m tests.kafka.applications $(ARGS)
-
-surface: $(READY)  ## Record this version's API, commands and metrics, which later versions must keep
-	@PYTHONPATH=.:tests/ray $(BIN)/python tests/compat/surface.py
-
-packages: $(READY)  ## Build and check the wheel and the sdist of the last commit, in dist (URL=)
-	$(SAY) "wheel and sdist"
-	@$(STEP) packages --url "$$URL"
-
-installs: packages  ## Install the packages with each Python and the oldest and newest Ray, and run programs with them (ROWS=)
-	$(SAY) "wheels of all dependencies, for other machines"
-	@$(STEP) platforms
-	$(SAY) "new environments"
-	@set -f; $(STEP) installs $(ROWS)
-
-release-needs: $(BENCH)
-	@$(STEP) needs
-ifeq ($(JEPSEN),yes)
-	@$(RUN_JEPSEN) --prepare
-endif
-ifeq ($(RAY) $(KUBERNETES),yes yes)
-	@$(BIN)/python -m tests.kubernetes prepare
-endif
-ifeq ($(RAY) $(MACHINES),yes yes)
-	@$(BIN)/python -m tests.machines prepare
-endif
-
-release: surface  ## Run the release check and the benchmarks, build the packages and create a tag, without publishing anything (URL=)
-	@$(STEP) check --url "$$URL"
-	@$(MAKE) release-needs
-	@$(MAKE) release-check KEEP=no ONLY=
-	@$(MAKE) bench-check
-	@$(MAKE) bench
-	@$(STEP) figures
-	@$(MAKE) installs
-	@$(STEP) tag
-
-format: $(READY)  ## Format the code and fix what ruff can fix
-	$(SAY) "ruff: format and fix"
-	@$(BIN)/ruff check --quiet --fix-only .
-	@$(BIN)/ruff format --quiet .
+##@ Benchmarks
 
 $(BENCH): $(READY)
 	$(SAY) "installing the systems to compare with"
@@ -313,6 +290,46 @@ bench-check: $(READY)  ## Fail if the working tree does more work or waits longe
 	$(SAY) "bench: the working tree against the last release"
 	@$(BIN)/python bench/regress.py $(ARGS)
 
+##@ Releases
+
+release: surface  ## Run the release check and the benchmarks, build the packages and create a tag, without publishing anything (URL=)
+	@$(STEP) check --url "$$URL"
+	@$(MAKE) release-needs
+	@$(MAKE) release-check KEEP=no ONLY=
+	@$(MAKE) bench-check
+	@$(MAKE) bench
+	@$(STEP) figures
+	@$(MAKE) installs
+	@$(STEP) tag
+
+release-needs: $(BENCH)
+	@$(STEP) needs
+ifeq ($(JEPSEN),yes)
+	@$(RUN_JEPSEN) --prepare
+endif
+ifeq ($(RAY) $(KUBERNETES),yes yes)
+	@$(BIN)/python -m tests.kubernetes prepare
+endif
+ifeq ($(RAY) $(MACHINES),yes yes)
+	@$(BIN)/python -m tests.machines prepare
+endif
+
+release-check: $(READY)  ## Run every regression test, with samples of the seeds and planted bugs. A second call continues (KEEP=, ONLY=)
+	@$(ALL_TESTS) --release
+
+surface: $(READY)  ## Record this version's API, commands and metrics, which later versions must keep
+	@PYTHONPATH=.:tests/ray $(BIN)/python tests/compat/surface.py
+
+packages: $(READY)  ## Build and check the wheel and the sdist of the last commit, in dist (URL=)
+	$(SAY) "wheel and sdist"
+	@$(STEP) packages --url "$$URL"
+
+installs: packages  ## Install the packages with each Python and the oldest and newest Ray, and run programs with them (ROWS=)
+	$(SAY) "wheels of all dependencies, for other machines"
+	@$(STEP) platforms
+	$(SAY) "new environments"
+	@set -f; $(STEP) installs $(ROWS)
+
 screenshots: $(READY)  ## Take the console's screenshots for the docs (needs Chromium and its driver)
 	$(SAY) "screenshots: docs/images"
 	@PYTHONPATH=.:tests/ray $(BIN)/python -m tests.console.browser.screenshots
@@ -320,7 +337,3 @@ screenshots: $(READY)  ## Take the console's screenshots for the docs (needs Chr
 constraints: $(READY)  ## Update constraints.txt to the newest releases of all dependencies; run `make test` afterwards
 	@$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --all-extras --no-header --no-annotate \
 	  pyproject.toml -o constraints.txt
-
-clean:  ## Remove .venv and every cache
-	rm -rf .venv build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
-	find . -name __pycache__ -type d -prune -exec rm -rf {} +

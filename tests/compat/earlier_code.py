@@ -12,15 +12,23 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
+def require_commit(commit: str) -> None:
+    """Skip the test if git does not have this commit, as in a shallow clone or an unpacked source archive.
+
+    The release check sets REQUIRE_RELEASES, and then the test fails instead. Otherwise, a release could pass
+    its check without ever having met an earlier one.
+    """
+    if subprocess.run(["git", "-C", ROOT, "cat-file", "-e", commit], capture_output=True).returncode:
+        end_test = pytest.fail if os.environ.get("REQUIRE_RELEASES") else pytest.skip
+        end_test(f"this test needs commit {commit}: use a git clone with the whole history")
+
+
 def code_of(commit: str, folder: Path, *more: str) -> Path:
     """Extract a commit's package, and any ``more`` folders, into a folder to be used in PYTHONPATH."""
-    packed = subprocess.run(
-        ["git", "-C", ROOT, "archive", commit, "raftlog", *more], capture_output=True, check=False
-    )
-    if packed.returncode:
-        pytest.skip(f"this clone does not have commit {commit}")
+    require_commit(commit)
+    packed = subprocess.check_output(["git", "-C", ROOT, "archive", commit, "raftlog", *more])
     folder.mkdir(exist_ok=True)
-    subprocess.run(["tar", "-x", "-C", folder], input=packed.stdout, check=True)
+    subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
     return folder
 
 

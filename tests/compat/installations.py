@@ -14,8 +14,7 @@ import sysconfig
 import tempfile
 from pathlib import Path
 
-import pytest
-from earlier_code import ROOT
+from earlier_code import ROOT, require_commit
 
 from tools.release.earlier import LAST_RELEASE
 
@@ -34,8 +33,7 @@ class Clone:
     """A user's clone of the repository. Whatever a build leaves in it stays there."""
 
     def __init__(self, folder: Path) -> None:
-        if not (ROOT / ".git").exists():
-            pytest.skip("the earlier releases are only available in a git clone")
+        require_commit(LAST_RELEASE)
         self.folder = folder
         _run("git", "clone", "--quiet", "--shared", ROOT, folder, cwd=ROOT)
         self.run("git", f"--work-tree={ROOT}", "add", "--all", *(ROOT / each for each in _SOURCES))
@@ -47,8 +45,8 @@ class Clone:
         return _run(*command, cwd=self.folder)
 
     def check_out(self, release: str) -> None:
-        if subprocess.run(["git", "cat-file", "-e", release], cwd=self.folder, check=False).returncode:
-            pytest.skip(f"this clone does not have commit {release}")
+        if release != CURRENT:
+            require_commit(release)
         self.run("git", "checkout", "--force", "--detach", release)
 
 

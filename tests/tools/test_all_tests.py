@@ -10,10 +10,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from earlier_code import code_of
 
 from tools.all_tests import pytest_parts
-from tools.all_tests.pieces import Settings, list_pieces
-from tools.all_tests.release_pieces import list_release_pieces
+from tools.all_tests.pieces import Settings, list_pieces, list_release_pieces
 from tools.all_tests.results import ROOT, Piece, read_tree
 from tools.all_tests.runner import Runner
 
@@ -170,33 +170,42 @@ def test_a_piece_that_needs_root_can_be_left_out(name: str) -> None:
     assert [each.name for each in list_pieces(SETTINGS, ESTIMATES) if each not in without] == [name]
 
 
-def test_the_release_check_has_every_kind_of_test() -> None:
-    def targets(pieces):
-        return {each.command[1] for each in pieces}
-
-    pieces = list_release_pieces(SETTINGS, "digest")
-    assert len({each.name for each in pieces}) == len(pieces)
-    # The two lists differ in four targets. The release check runs `make test`, which includes the static
-    # checks, and it runs only one of the three Jepsen variants.
-    assert targets(list_pieces(SETTINGS, ESTIMATES)) ^ targets(pieces) == {
-        *("static", "test", "jepsen-tls", "jepsen-world")
-    }
+def test_the_release_check_samples_only_random_runs_and_planted_bugs() -> None:
+    release, everything = list_release_pieces(SETTINGS, ESTIMATES, "1.4.0"), list_pieces(SETTINGS, ESTIMATES)
+    assert len({each.name for each in release}) == len(release)
+    assert {each.command[1] for each in release} == {each.command[1] for each in everything}
+    sampled = {each.command[1] for each in everything if each not in release}
+    assert sampled == {"seeds", "planted", "year", "fuzz", "world", "soak"}
 
 
-def test_the_files_select_the_samples_of_the_release_check() -> None:
-    assert list_release_pieces(SETTINGS, "one") == list_release_pieces(SETTINGS, "one")
-    assert list_release_pieces(SETTINGS, "one") != list_release_pieces(SETTINGS, "two")
+def test_the_version_selects_the_samples_of_the_release_check() -> None:
+    first, again, later = (list_release_pieces(SETTINGS, ESTIMATES, each) for each in ("1.4", "1.4", "1.5"))
+    assert first == again != later
 
 
-@pytest.mark.parametrize("option", ["part", "sample"])
+@pytest.mark.parametrize(("required", "outcome"), [("", pytest.skip), ("yes", pytest.fail)])
+def test_a_missing_release_fails_a_test_if_releases_are_required(
+    required: str, outcome, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REQUIRE_RELEASES", required)
+    with pytest.raises((pytest.skip.Exception, pytest.fail.Exception), match="0000000") as raised:
+        code_of("0000000", tmp_path)
+    assert raised.type is outcome.Exception
+
+
+def test_the_release_check_requires_the_earlier_releases() -> None:
+    commands = subprocess.check_output(["make", "--dry-run", "release-check"], cwd=ROOT, text=True)
+    assert re.search(r"REQUIRE_RELEASES=yes \S+ -m tools.all_tests", commands)
+
+
 @pytest.mark.parametrize("parts", [1, 2, 3, 7])
-def test_the_parts_together_have_every_test_once(option: str, parts: int) -> None:
+def test_the_parts_together_have_every_test_once(parts: int) -> None:
     marks = [{"slow": True} if number % 5 == 0 else {} for number in range(103)]
     items = [SimpleNamespace(nodeid=str(at), get_closest_marker=each.get) for at, each in enumerate(marks)]
     found = []
     for part in range(1, parts + 1):
         hook = SimpleNamespace(pytest_deselected=lambda items: None)
-        options = {"part": "1/1", "sample": "1/1", option: f"{part}/{parts}"}
+        options = {"part": f"{part}/{parts}"}
         config = SimpleNamespace(getoption=options.get, hook=hook)
         selected = list(items)
         pytest_parts.pytest_collection_modifyitems(config, selected)

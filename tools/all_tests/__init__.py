@@ -2,8 +2,7 @@
 
 - ``__main__`` is the command-line entry point.
 - ``pieces`` lists the pieces. Each is a ``make`` command that can also be run by hand.
-- ``release_pieces`` lists the pieces of the shorter release check.
-- ``pytest_parts`` is a pytest plugin that splits tests into parts of similar duration, or samples them.
+- ``pytest_parts`` is a pytest plugin that splits tests into parts of similar duration.
 - ``results`` stores the outcome of each piece, together with the tree of files that it was run on.
 - ``runner`` runs the pieces that have not passed yet, and prints the summary.
 """

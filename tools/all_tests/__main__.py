@@ -5,10 +5,16 @@ from __future__ import annotations
 import argparse
 import signal
 import sys
+import tomllib
 from fnmatch import fnmatch
 
-from tools.all_tests.pieces import CollectionFailed, Settings, estimate_tests, list_pieces
-from tools.all_tests.release_pieces import list_release_pieces
+from tools.all_tests.pieces import (
+    CollectionFailed,
+    Settings,
+    estimate_tests,
+    list_pieces,
+    list_release_pieces,
+)
 from tools.all_tests.results import FOLDER, ROOT, read_tree
 from tools.all_tests.runner import EXIT_INTERRUPTED, Runner
 
@@ -41,15 +47,16 @@ def main() -> int:
         signal.signal(signal.SIGHUP, signal.default_int_handler)
     (ROOT / FOLDER).mkdir(parents=True, exist_ok=True)
     try:
-        digest = read_tree(ROOT).digest
-        if given.release:
-            pieces = list_release_pieces(settings, digest)
-        else:
-            pieces = list_pieces(settings, estimate_tests(digest))
+        estimates = estimate_tests(read_tree(ROOT).digest)
     except CollectionFailed as error:
         sys.exit(f"{error}\nerror: pytest cannot collect the tests, so nothing was run")
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
+    if given.release:
+        version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+        pieces = list_release_pieces(settings, estimates, version)
+    else:
+        pieces = list_pieces(settings, estimates)
     patterns = given.only.split() or ["*"]
     for pattern in patterns:
         if not any(fnmatch(piece.name, pattern) for piece in pieces):

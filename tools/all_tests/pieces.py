@@ -1,9 +1,14 @@
-"""Lists the pieces of ``make test-all``, each of which should take at most about ten minutes on two cores."""
+"""Lists the pieces of ``make test-all`` and ``make release-check``.
+
+Most pieces take at most about ten minutes on two cores. Both commands run the same regression tests, and
+differ only in how much they explore at random.
+"""
 
 from __future__ import annotations
 
 import json
 import math
+import random
 import subprocess
 import sys
 from collections import defaultdict
@@ -21,6 +26,14 @@ PLANTED_PARTS: Final = 12
 FUZZ_PARTS: Final = 3
 SOAK_MINUTES: Final = 60
 KAFKA_APPLICATIONS: Final = ("flink-1.20", "flink-2.2", "flink-event-time", "spark", "debezium", "quix")
+
+RELEASE_PLANTED_PARTS: Final = 24
+"""The release check plants one in this many of the bugs that the simulator must find."""
+RELEASE_FUZZ_INPUTS: Final = 200
+RELEASE_WORLD_MINUTES: Final = 3
+RELEASE_SOAK_MINUTES: Final = 5
+_NEW_SEEDS: Final = range(1_000_000, 1_000_000_000)
+"""The range from which the release check draws seeds. ``make test-all`` runs the seeds from 0 upwards."""
 
 Estimates = Mapping[str, Mapping[str, float]]
 """Maps "unit" and "ray" to the estimated seconds of such tests in each file."""
@@ -63,29 +76,16 @@ def estimate_tests(tree: str) -> Estimates:
 
 
 def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
-    """Return all pieces, beginning with those that most often find a fault."""
-    pieces = [make_piece("static", "static"), *_test_pieces("unit", "unit", estimates["unit"])]
-    if settings.ray:
-        files = {name: s for name, s in estimates["ray"].items() if not name.startswith("tests/platform/")}
-        pieces += _test_pieces("ray", "ray-tests", files)
+    """Return the pieces of ``make test-all``, beginning with those that most often find a fault."""
+    pieces = _regression_pieces(settings, estimates)
     pieces += [
         make_piece(f"fuzz-{part}", "fuzz", INPUTS=settings.inputs, PART=f"{part}/{FUZZ_PARTS}")
         for part in range(1, FUZZ_PARTS + 1)
     ]
-    pieces += [make_piece(name, name) for name in ("lowest-others", "lowest-tables")]
     pieces.append(make_piece("world", "world", SEED=settings.seed, MINUTES=settings.minutes))
     if settings.ray:
-        pieces += [make_piece("platform", "platform"), make_piece("soak", "soak", MINUTES=SOAK_MINUTES)]
-        if settings.kubernetes:
-            # This is one long piece, because its scenarios share the rig and an installation.
-            pieces.append(make_piece("kubernetes", "kubernetes"))
-        if settings.machines:
-            pieces.append(make_piece("machines", "machines"))
-    pieces += [make_piece(f"kafka-apps-{name}", "kafka-apps", ARGS=name) for name in KAFKA_APPLICATIONS]
-    if settings.jepsen:
-        pieces += [make_piece(name, name) for name in ("jepsen-plain", "jepsen-tls")]
-        pieces.append(make_piece("jepsen-world", "jepsen-world", SEED=settings.seed))
-    pieces += year_pieces(settings.seed)
+        pieces.append(make_piece("soak", "soak", MINUTES=SOAK_MINUTES))
+    pieces += _year_pieces(settings.seed)
     pieces += _seed_pieces(settings.seeds)
     pieces += [
         make_piece(f"planted-{part:02}", "planted", PART=f"{part}/{PLANTED_PARTS}")
@@ -94,12 +94,52 @@ def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     return pieces
 
 
+def list_release_pieces(settings: Settings, estimates: Estimates, version: str) -> list[Piece]:
+    """Return the pieces of the release check: all regression tests, and samples of the random runs.
+
+    The version that is being released selects the samples. Each release therefore gets other seeds, and a
+    seed that has failed is run again after the fix.
+    """
+    rng = random.Random(version)
+    seed, planted = rng.choice(_NEW_SEEDS), rng.randint(1, RELEASE_PLANTED_PARTS)
+    pieces = [
+        *_regression_pieces(settings, estimates),
+        make_piece("new-seeds", "seeds", SEEDS=SEEDS_PER_PIECE, ARGS=f"--seed {seed}"),
+        make_piece("planted-sample", "planted", PART=f"{planted}/{RELEASE_PLANTED_PARTS}"),
+        *_year_pieces(seed),
+        make_piece("short-fuzz", "fuzz", INPUTS=RELEASE_FUZZ_INPUTS),
+        make_piece("short-world", "world", SEED=seed, MINUTES=RELEASE_WORLD_MINUTES),
+    ]
+    if settings.ray:
+        pieces.append(make_piece("short-soak", "soak", MINUTES=RELEASE_SOAK_MINUTES))
+    return pieces
+
+
+def _regression_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
+    """Return the pieces that are never sampled: all of pytest's tests, and the runs with other systems."""
+    pieces = [make_piece("static", "static"), *_test_pieces("unit", "unit", estimates["unit"])]
+    if settings.ray:
+        files = {name: s for name, s in estimates["ray"].items() if not name.startswith("tests/platform/")}
+        pieces += [*_test_pieces("ray", "ray-tests", files), make_piece("platform", "platform")]
+        if settings.kubernetes:
+            # The Kubernetes tests are one long piece, because they share a cluster and an installation.
+            pieces.append(make_piece("kubernetes", "kubernetes"))
+        if settings.machines:
+            pieces.append(make_piece("machines", "machines"))
+    pieces += [make_piece(name, name) for name in ("lowest-others", "lowest-tables")]
+    pieces += [make_piece(f"kafka-apps-{name}", "kafka-apps", ARGS=name) for name in KAFKA_APPLICATIONS]
+    if settings.jepsen:
+        pieces += [make_piece(name, name) for name in ("jepsen-plain", "jepsen-tls")]
+        pieces.append(make_piece("jepsen-world", "jepsen-world", SEED=settings.seed))
+    return pieces
+
+
 def make_piece(name: str, target: str, **variables: object) -> Piece:
     """Return a piece that runs a target of the Makefile with these variables."""
     return Piece(name, ("make", target, *(f"{key}={value}" for key, value in variables.items())))
 
 
-def year_pieces(seed: int) -> list[Piece]:
+def _year_pieces(seed: int) -> list[Piece]:
     """Return two simulated years. Each never restarts one half of its clients, so that their leaks show."""
     return [make_piece(f"year-{number + 1}", "year", SEED=seed + number) for number in range(2)]
 

@@ -1,4 +1,4 @@
-"""A pytest plugin that splits the selected tests into consecutive parts of similar duration, or samples them.
+"""A pytest plugin that splits the selected tests into consecutive parts of similar duration.
 
 Durations are estimated from the tests' marks. The parts therefore depend only on the source, and are the same
 on every machine and in every run.
@@ -23,7 +23,6 @@ _EXPENSIVE_SECONDS: Final = 15.0
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", default="1/1", metavar="I/N", help="run only the I-th of N parts of the tests")
-    parser.addoption("--sample", default="1/1", metavar="I/N", help="run every N-th test, from the I-th on")
     parser.addoption(
         "--write-estimates",
         type=Path,
@@ -40,24 +39,23 @@ def _estimate_seconds(item: pytest.Item) -> float:
     return max(seconds, _EXPENSIVE_SECONDS) if item.nodeid.startswith(_EXPENSIVE_FOLDERS) else seconds
 
 
-def _fraction(config: pytest.Config, option: str) -> tuple[int, int]:
-    given = config.getoption(option)
+def _chosen_part(config: pytest.Config) -> tuple[int, int]:
+    given = config.getoption("part")
     index, _, count = given.partition("/")
     if not (index.isdecimal() and count.isdecimal() and 1 <= int(index) <= int(count)):
-        raise pytest.UsageError(f"--{option} must be I/N with I from 1 to N, such as 2/5, got {given!r}")
+        raise pytest.UsageError(f"--part must be I/N with I from 1 to N, such as 2/5, got {given!r}")
     return int(index), int(count)
 
 
 @pytest.hookimpl(trylast=True)  # Run after -m and -k have deselected tests.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    part, parts = _fraction(config, "part")
-    sample, samples = _fraction(config, "sample")
+    part, parts = _chosen_part(config)
     seconds_per_part = sum(map(_estimate_seconds, items)) / parts
     selected: list[pytest.Item] = []
     others: list[pytest.Item] = []
     start = 0.0
-    for position, item in enumerate(items):
-        is_selected = start // seconds_per_part == part - 1 and position % samples == sample - 1
+    for item in items:
+        is_selected = start // seconds_per_part == part - 1
         (selected if is_selected else others).append(item)
         start += _estimate_seconds(item)
     config.hook.pytest_deselected(items=others)
