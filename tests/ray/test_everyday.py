@@ -5,13 +5,15 @@
 from __future__ import annotations
 
 import sys
+import tempfile
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import ray
 import ray.data
-from ray_nodes import all_caught_up, values_of
+from ray_nodes import RayNodes, all_caught_up, attached_to, values_of
 from rich.console import Console
 from waiting import leader_of, until
 
@@ -34,6 +36,51 @@ def create_numbers(log: raftlog.Log, topic: str) -> None:
     with log.producer() as producer:
         for number in range(2 * COUNT):
             producer.send(topic, b"%d" % number, partition=number % 2)
+
+
+class TestOnSeveralNodes:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def nodes() -> Iterator[RayNodes]:
+        """Launch raftlog with its command on three Ray nodes, each of which has its own disk."""
+        with tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True) as path:
+            nodes = RayNodes(Path(path), path, 3, RAFTLOG_STATE_DIR=f"{path}/state")
+            try:
+                nodes.raftlog("start", "--data-dir", "$RAFTLOG_DISK/data")
+                with attached_to(nodes):
+                    yield nodes
+            finally:
+                nodes.kill()
+
+    @pytest.mark.usefixtures("nodes")
+    def test_each_node_gets_a_broker_and_replicas_are_on_different_nodes(self) -> None:
+        with raftlog.connect() as log:
+            node_of = {broker.id: broker.node_id for broker in log.describe_cluster().brokers}
+            assert sorted(node_of.values()) == sorted(node["NodeID"] for node in ray.nodes() if node["Alive"])
+            create_numbers(log, "launched")
+            for partition in log.describe_topic("launched").partitions:
+                assert len({node_of[broker] for broker in partition.replicas}) == 3
+            assert sorted(map(int, values_of(log, "launched"))) == [*range(2 * COUNT)]
+
+    def test_partitions_spread_to_an_added_node_while_records_are_written(self, nodes: RayNodes) -> None:
+        with raftlog.connect() as log, log.producer() as producer:
+            log.create_topic("spread", partitions=8)
+            earlier_brokers = {broker.id for broker in log.describe_cluster().brokers}
+            sent: list[bytes] = []
+
+            def write_and_find_new_leaders() -> set[int]:
+                sent.append(b"%d" % len(sent))
+                producer.send("spread", sent[-1], partition=len(sent) % 8).result()
+                return {each.leader for each in log.describe_topic("spread").partitions} - {
+                    None,
+                    *earlier_brokers,
+                }
+
+            for _ in range(8):
+                assert not write_and_find_new_leaders()
+            nodes.start(3)
+            until("the new node's broker leads a partition", write_and_find_new_leaders)
+            assert Counter(values_of(log, "spread")) == Counter(sent)
 
 
 def test_a_leader_is_killed_and_the_cluster_recovered_from_its_data(data_dir: str) -> None:
