@@ -97,25 +97,22 @@ def section(part: str, content: Callable[[Figures], str]) -> Block:
 def headline(results: Results) -> str:
     """Return the main figures, with their version and conditions."""
     parts = [results[name] for name in BLOCKS["headline"].parts]
-    latency, throughput, failover, windows = (each["figures"] for each in parts)
+    latency, throughput, failover, pipeline = (each["figures"] for each in parts)
     rates, found = throughput["rates"]["tcp"], parts[0]["conditions"]
     versions = " and ".join(sorted({each["conditions"]["versions"]["raftlog"] for each in parts}))
     ack_ms = mid(latency["latency"]["raftlog"]["ack_p50_ms"], 2)
     sync_ms = mid([each["conditions"]["sync_ms"] for each in results.values()], 2)
     killed_ms = mid(failover["faults"]["killed"]["stall_ms"], 2)
     silent_s = number(median(failover["faults"]["silent"]["stall_ms"]) / 1e3, 2)
-    to_flink = ", and ".join(
-        f"{ratio(rounds['raftlog']['per_s'], rounds['flink']['per_s']):.2f} times with {int(keys):,} keys"
-        for keys, rounds in windows["flink"].items()
-    ).replace(" times ", " times as many records a second as Apache Flink ", 1)
+    to_flink = ratio(pipeline["backlog"]["raftlog"]["per_s"], pipeline["backlog"]["flink"]["per_s"])
     return paragraph(
         f"With default settings and JSON records of about {number(throughput['value_bytes'], 1)} bytes, one "
         f"Python process sends {mid(rates['send'], 2)} records a second, or reads {mid(rates['poll'], 2)}. A "
         f"single record is replicated, synced to disk and acknowledged in {ack_ms} ms. Writes resume "
         f"{killed_ms} ms after the leader's process is killed, and {silent_s} s after its node falls silent. "
-        f"One worker's windowed sum handles {to_flink}. These are medians for raftlog {versions} on one "
-        f"machine, where the client and the brokers share {found['cores']} cores and a sync takes "
-        f"{sync_ms} ms."
+        f"With a backlog, the pipeline above handles {to_flink:.2f} times as many records a second in one "
+        f"process as the same job on Apache Flink. These are medians for raftlog {versions} on one machine, "
+        f"where the client and the brokers share {found['cores']} cores and a sync takes {sync_ms} ms."
     )
 
 
@@ -374,6 +371,50 @@ def windows(figures: Figures) -> str:
     return table([heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"], rows)
 
 
+def pipeline(figures: Figures) -> str:
+    """Show the README's pipeline beside Flink, and the speed of a join."""
+
+    def compared(heading: str, rounds: Figures, titles: dict[str, str], digits: int) -> str:
+        rows = []
+        for metric, title in titles.items():
+            ours, theirs = rounds["raftlog"][metric], rounds["flink"][metric]
+            rows.append([title, mid(ours, digits), mid(theirs, digits), f"{ratio(ours, theirs):.2f}"])
+        return table([heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"], rows)
+
+    rates = {"per_s": "records/s", "per_cpu_s": "records per second of processor time"}
+    costs = {
+        "cores": "cores that the job uses",
+        "delay_s": "delay of a window's results, median s",
+        "delay_max_s": "longest delay, s",
+    }
+    backlog = f"a backlog of {figures['records']:,} records (higher is better)"
+    steady = f"{figures['per_s']} records a second (lower is better)"
+    join = paragraph(
+        f"An [interval join](JOINS.md) of two topics, in which every record has one partner, handles "
+        f"{mid(figures['join']['interval']['per_s'])} input records a second."
+    )
+    tables = compared(backlog, figures["backlog"], rates, 3), compared(steady, figures["steady"], costs, 2)
+    return "\n\n".join([*tables, join])
+
+
+def live(figures: Figures) -> str:
+    """Show the cost of slow and idle pipelines, and the speed of ``read_topic`` on small batches."""
+    cores = {"no topics and no pipeline": figures["rest"]}
+    for per_s, each in figures["rates"].items():
+        cores[f"a producer of {per_s} records a second"] = each["producer"]
+        cores[f"a producer of {per_s} records a second, and the pipeline"] = each["pipeline"]
+    cores[f"{figures['pipelines']} idle pipelines"] = figures["idle"]
+    costs = [[title, f"{each['brokers']:.3f}", f"{each['program']:.3f}"] for title, each in cores.items()]
+    reads = [
+        [f"written in batches of {int(size):,}", mid(rounds["records_per_s"])]
+        for size, rounds in figures["reads"].items()
+    ]
+    heading = f"`raftlog.read_topic`, {figures['records']:,} records"
+    return "\n\n".join(
+        [table(["cores in use", "three brokers", "the program"], costs), table([heading, "records/s"], reads)]
+    )
+
+
 def state(figures: Figures) -> str:
     """Show the speed of windows, and of loading state."""
     titles = {
@@ -542,7 +583,7 @@ def partitions(figures: Figures) -> str:
 
 
 BLOCKS: Final = {
-    "headline": Block(("latency", "throughput", "failover", "windows"), headline),
+    "headline": Block(("latency", "throughput", "failover", "pipeline"), headline),
     "kafka-ratios": Block(("kafka",), kafka_ratios),
     "machine": Block((), machine),
     "latency": section("latency", latency),
@@ -553,6 +594,8 @@ BLOCKS: Final = {
     "process": section("process", process),
     "models": section("models", models),
     "windows": section("windows", windows),
+    "pipeline": section("pipeline", pipeline),
+    "live": section("live", live),
     "state": section("state", state),
     "queues": section("queues", queues),
     "ray-data": section("ray-data", ray_data),

@@ -99,6 +99,8 @@ PARTS: Final = {
     "windows": Part(
         "windows.py flink --records 1000000", "--rounds 1 --records 20000 --warm-ups 0", ("Java",), 900
     ),
+    "pipeline": Part("pipeline.py", "--rounds 1 --records 20000 --warm-ups 0 --windows 1", ("Java",), 900),
+    "live": Part("live.py", "--rounds 1 --records 8000 --seconds 1 --pipelines 1", ("ray",), 600),
     "state": Part(
         "state.py --rounds 3 --records 100000",
         "--rounds 1 --records 8000 --load-keys 40000",
