@@ -101,6 +101,12 @@ def pickled_under_original_path(target: T) -> T:
     return target
 
 
+def pickled_under_top_level(function: T) -> T:
+    """Make a function pickle as ``raftlog.<name>``, the only path under which all releases can find it."""
+    function.__module__ = "raftlog"
+    return function
+
+
 def register_original_path(path: str) -> None:
     """Register a fully imported module under its original path too, because cloudpickle looks up classes in
     ``sys.modules``.

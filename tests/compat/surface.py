@@ -143,13 +143,15 @@ def returned_by(giver: Any) -> Iterator[tuple[str, type]]:
     giver = giver.fget if isinstance(giver, property) else giver
     if inspect.isclass(giver):
         texts = [text for name, text in inspect.get_annotations(giver).items() if name[0] != "_"]
+        module = giver.__module__
     elif inspect.isfunction(giver):
         giver = inspect.unwrap(giver)
         texts = [giver.__annotations__.get("return", "")]
+        module = giver.__globals__["__name__"]  # ``__module__`` may have been changed for pickle.
     else:
         return
     for word in re.findall(r"\b[A-Z]\w+", str(texts)):
-        source, name = imports_of(giver.__module__).get(word, (giver.__module__, word))
+        source, name = imports_of(module).get(word, (module, word))
         found = getattr(importlib.import_module(source), name, None) if source.startswith("raftlog") else None
         if inspect.isclass(found) and found.__module__.startswith("raftlog"):
             yield word, found

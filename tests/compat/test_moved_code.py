@@ -141,6 +141,18 @@ pickle.dump((travellers(), operators(), outputs), sys.stdout.buffer)
         assert outputs_of(received_operators[name]) == outputs[name] == outputs_of(each) != [], name
 
 
+def test_top_level_functions_are_pickled_as_in_the_last_release(last_release: Path) -> None:
+    program = """
+import inspect, pickle, sys
+names = [name for name, each in vars(raftlog).items() if name in raftlog.__all__ and inspect.isfunction(each)]
+names += [name for name in raftlog._MODULE_BY_NAME if name.islower()]
+pickle.dump({name: pickle.dumps(getattr(raftlog, name)) for name in names}, sys.stdout.buffer)
+"""
+    released = pickle.loads(run_with(last_release, program))
+    assert {"start", "deploy", "read_topic", "write_delta"} <= released.keys()
+    assert {name: pickle.dumps(getattr(raftlog, name)) for name in released} == released
+
+
 def test_modules_with_classes_under_a_former_path_register_that_path() -> None:
     """Otherwise Ray would not find the path in ``sys.modules``, and would pickle the classes by value."""
     sources = {path: path.read_text() for path in (ROOT / "raftlog").rglob("*.py")}

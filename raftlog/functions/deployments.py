@@ -1,0 +1,101 @@
+"""The public functions for deployments, which are programs that raftlog keeps running."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raftlog.compat.former_paths import pickled_under_top_level
+from raftlog.util.units import Size, Span
+
+if TYPE_CHECKING:
+    from raftlog.deployment.api import Deployment
+
+
+@pickled_under_top_level
+def deploy(
+    name: str,
+    command: Sequence[str],
+    *,
+    working_dir: str | Path | None = ".",
+    runtime_env: Mapping[str, Any] | None = None,
+    replicas: int = 1,
+    num_cpus: float = 0,
+    num_gpus: float = 0,
+    memory: Size = 0,
+    resources: Mapping[str, float] | None = None,
+    timeout: Span = 600.0,
+    stop_first: bool = False,
+    replace: bool = False,
+    replace_groups: bool = False,
+    cluster: str | None = None,
+) -> Deployment:
+    """Store a program in the cluster and keep it running, in place of its previous version::
+
+        raftlog.deploy("embed", ["python", "embed.py"])
+
+    The call returns when the new version has run for 30 seconds, and each of its groups has shown progress.
+    It does nothing if the files, the command and the options are unchanged. See docs/DEPLOYMENTS.md.
+
+    Args:
+        name: the deployment's name, 1 to 63 of the characters a-z A-Z 0-9 . _ -
+        command: the program and its arguments. No shell interprets them.
+        working_dir: the folder to upload, in which the command runs, or None to upload no files. ``.git``,
+            ``.env``, virtual environments and whatever ``.gitignore`` lists are left out.
+        runtime_env: Ray's runtime environment, such as ``{"pip": ["onnxruntime==1.32.0"]}``. Do not put
+            secrets into its ``env_vars``, which Ray shows in its job table.
+        replicas: how many copies of the program to run.
+        num_cpus, num_gpus, memory, resources: what Ray reserves for each copy, not counting its actors.
+        timeout: how long the version may take to become ready, and how long one of its groups may go without
+            progress, in seconds.
+        stop_first: stop the old version before the new one starts. Use this if there are no resources for
+            both, or if the program never reaches a gate (see :func:`ready`).
+        replace: abandon a deploy of the same name that is still in progress.
+        replace_groups: allow a new group in place of an old one on the same topic, although it starts afresh.
+        cluster: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
+
+    Raises:
+        DeployFailed: the new version has failed. The previous one keeps running or is started again, unless
+            the new one may have changed state.
+        DeployInProgress: another version is being deployed.
+        ConfigError: an argument is invalid, or a limit is exceeded. Nothing was uploaded.
+        DeploymentsUnavailable, NotRunning, IncompatibleVersion.
+    """
+    from raftlog.deployment import api
+
+    program = api.program_of(command, replicas, num_cpus, num_gpus, memory, resources)
+    deployment = api.Deployment(name, api.client_of(cluster))
+    ticket = deployment._submit(
+        program, working_dir, runtime_env, timeout, stop_first, replace, replace_groups
+    )
+    deployment._wait_for(ticket, stop_first).check()
+    return deployment
+
+
+@pickled_under_top_level
+def deployments(cluster: str | None = None) -> dict[str, Deployment]:
+    """Return the cluster's deployments by name.
+
+    Args:
+        cluster: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
+
+    Raises:
+        DeploymentsUnavailable, NotRunning.
+    """
+    from raftlog.deployment import api
+
+    client = api.client_of(cluster)
+    return {each.name: api.Deployment(each.name, client) for each in client.statuses()}
+
+
+@pickled_under_top_level
+def ready() -> None:
+    """In a deployed program, report that it has started, and block until the previous version has stopped.
+
+    Call this before a loop of your own. ``log.process``, ``queue.work`` and :func:`stream` do not need it.
+    Outside a deployment, this function does nothing.
+    """
+    from raftlog.client.work import gate
+
+    gate.ready()

@@ -1,0 +1,196 @@
+"""The public functions that write Ray Datasets to Iceberg, Delta Lake and Parquet tables."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal
+
+from raftlog.compat.former_paths import pickled_under_top_level
+from raftlog.util.extras import importing
+from raftlog.util.units import Span
+
+if TYPE_CHECKING:
+    from ray.data import Dataset
+
+    from raftlog.api.log import Log
+    from raftlog.data.sink import Commit
+    from raftlog.data.tables.iceberg import AnyCatalog
+    from raftlog.data.write_result import WriteResult
+    from raftlog.schemas.schema_arguments import ArrowSchema
+
+
+@pickled_under_top_level
+def write_iceberg(
+    ds: Dataset,
+    table: str,
+    *,
+    catalog: AnyCatalog = None,
+    branch: str = "main",
+    create: bool | ArrowSchema = False,
+    partition_by: str | Sequence[str] = (),
+    key: str | Sequence[str] | None = None,
+    delete: str | None = "_tombstone",
+    changes: Literal["rows", "debezium"] = "rows",
+    keep_history: Span | None = None,
+    commit: Commit | None = None,
+    log: Log | None = None,
+    **options: Any,
+) -> WriteResult:
+    """Run a Dataset and append all its rows to an Iceberg table in one snapshot::
+
+        for orders in raftlog.stream("orders", group="lake", max_seconds=60):
+            raftlog.write_iceberg(
+                orders.map_batches(parse),
+                "shop.orders",
+                catalog=catalog,
+                commit=("lake", raftlog.offsets_of(orders)),
+            )
+
+    The snapshot also stores the offsets of ``commit``, and the pipeline resumes from the offsets in the
+    *table*. Each record therefore appears in the table exactly once, whichever process crashes. The group's
+    own committed offsets only mirror those in the table. Columns that the table lacks are added to it.
+
+    Args:
+        ds: the Dataset. If it starts at the group's committed offsets and the table has different offsets, it
+            is read from the table's offsets instead.
+        table: the table's name including its namespace, such as "shop.orders".
+        catalog: a pyiceberg catalog, the properties of a catalog, or a catalog's name in pyiceberg's
+            configuration. Defaults to pyiceberg's default catalog.
+        branch: the branch to commit to. If it does not exist, it is created from the main branch.
+        create: create the table if it does not exist. Pass a schema to define its columns, or True to infer
+            them from the first rows.
+        partition_by: how to partition a table that ``create`` creates: column names, or transforms such as
+            "year(at)", "month(at)", "day(at)", "hour(at)", "bucket(16, id)" and "truncate(4, name)".
+        key: the key columns for upserts. The last row of each key replaces the table's rows with that key.
+        delete: with ``key``, the boolean column that marks the rows which delete their key. Pass None to
+            disable deletes.
+        changes: with ``key``, pass "debezium" if the rows are Debezium events with ``op``, ``before`` and
+            ``after``.
+        keep_history: delete the snapshots that are older than this duration, such as "1h", and the files that
+            only they use. The table's rows stay. Without it, every write is a little slower than the last,
+            unless something else maintains the table.
+        commit: a pair (group, offsets) that identifies the pipeline and says how far it has read. Without it,
+            every call appends its rows and no offsets are tracked.
+        log: the cluster. Defaults to the one that :func:`connect` finds.
+        options: Ray's ``concurrency`` and ``ray_remote_args`` for the write tasks.
+
+    Raises:
+        StaleOffsets: the table's offsets differ from the Dataset's start offsets, because another program is
+            writing for the same group. Nothing was written.
+        OffsetOutOfRange: the topic no longer has the records that the table needs next. The hint says how to
+            continue.
+        TransactionAborted: the table was recreated or repartitioned during the write. Nothing was written.
+        CommitInDoubt: the catalog has not responded for minutes. The next run finds out whether the commit
+            succeeded.
+        InvalidRecord: a value does not match the type of its column. Nothing was written.
+        Busy: for minutes, every attempt conflicted with another writer's commit. Nothing was written.
+        ConfigError, ConnectionLost, NotRunning, RequestTimeout.
+    """
+    with importing("write_iceberg", "data,tables"):
+        from raftlog.data.tables import iceberg_files
+        from raftlog.data.tables.changes import parse_key_options
+        from raftlog.data.tables.creation import parse_creation_options
+        from raftlog.data.tables.history import parse_keep_history
+
+    creation, keyed = parse_creation_options(create, partition_by), parse_key_options(key, delete, changes)
+    keep_s = parse_keep_history(keep_history)
+    return iceberg_files.write_iceberg(
+        ds, table, catalog, branch, creation, keyed, keep_s, commit, log, options
+    )
+
+
+@pickled_under_top_level
+def write_delta(
+    ds: Dataset,
+    table: str | os.PathLike[str],
+    *,
+    storage_options: Mapping[str, str] | None = None,
+    create: bool | ArrowSchema = False,
+    partition_by: str | Sequence[str] = (),
+    key: str | Sequence[str] | None = None,
+    delete: str | None = "_tombstone",
+    changes: Literal["rows", "debezium"] = "rows",
+    keep_history: Span | None = None,
+    commit: Commit | None = None,
+    log: Log | None = None,
+    **options: Any,
+) -> WriteResult:
+    """Run a Dataset and append all its rows to a Delta table in one commit, like :func:`write_iceberg`.
+
+    The offsets are stored as the versions of the table's application transactions. Requires Ray 2.58 or
+    newer.
+
+    Args:
+        ds: the Dataset.
+        table: the table's folder, or its URL such as ``s3://bucket/orders``.
+        storage_options: options that are passed to deltalake, such as credentials.
+        partition_by: the partition columns of a table that ``create`` creates.
+        keep_history: delete the versions that are older than this duration, such as "1h", and merge small
+            data files. The table's rows stay.
+        create, key, delete, changes, commit, log, options: as in :func:`write_iceberg`.
+
+    Raises:
+        As :func:`write_iceberg`.
+    """
+    with importing("write_delta", "data,tables"):
+        from raftlog.data.tables import delta_files
+        from raftlog.data.tables.changes import parse_key_options
+        from raftlog.data.tables.creation import parse_creation_options
+        from raftlog.data.tables.history import parse_keep_history
+
+    creation, keyed = parse_creation_options(create, partition_by), parse_key_options(key, delete, changes)
+    keep_s = parse_keep_history(keep_history)
+    uri = os.fspath(table)
+    return delta_files.write_delta(ds, uri, storage_options, creation, keyed, keep_s, commit, log, options)
+
+
+@pickled_under_top_level
+def write_parquet(
+    ds: Dataset,
+    folder: str | os.PathLike[str],
+    *,
+    create: ArrowSchema | None = None,
+    commit: Commit | None = None,
+    log: Log | None = None,
+    **options: Any,
+) -> WriteResult:
+    """Run a Dataset and add its rows to a folder as Parquet files, in one atomic commit like
+    :func:`write_iceberg`.
+
+    :func:`parquet_files` lists the committed files. During a write, and from a crash until the pipeline's
+    next commit, the folder also contains uncommitted files.
+
+    Args:
+        ds: the Dataset.
+        folder: a path that every node can access, or a URL such as ``s3://bucket/orders``. A URL requires the
+            ``archive`` extra, and credentials in each node's environment.
+        create: the initial columns for a folder that has no files yet. A column keeps its first type.
+        commit, log, options: as in :func:`write_iceberg`.
+
+    Raises:
+        StaleOffsets, CommitInDoubt, Busy: as in :func:`write_iceberg`.
+        InvalidRecord: a value does not match the type that its column has in earlier files.
+        ArchiveUnavailable, ArchiveRefused: the files cannot be uploaded to the object store. Nothing was
+            written.
+        ConfigError, ConnectionLost, NotRunning, RequestTimeout.
+    """
+    with importing("write_parquet", "data"):
+        from raftlog.data.tables import parquet_files as files
+
+    return files.write_parquet(ds, os.fspath(folder), create=create, commit=commit, log=log, **options)
+
+
+@pickled_under_top_level
+def parquet_files(folder: str | os.PathLike[str]) -> list[str]:
+    """Return the paths or URLs of the files that :func:`write_parquet` has committed to a folder.
+
+    Together, the files contain each record exactly once. Pass them to ``ray.data.read_parquet``, for example.
+
+    Raises:
+        ConfigError, ConnectionLost, ArchiveRefused: the folder cannot be read.
+    """
+    with importing("parquet_files", "data"):
+        from raftlog.data.tables import parquet
+
+    return parquet.parquet_files(os.fspath(folder))
