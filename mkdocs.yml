@@ -136,6 +136,14 @@ nav:
       - docs/reference/glossary.md
       - API:
           - docs/reference/api.md
+          - docs/reference/api-cluster.md
+          - docs/reference/api-records.md
+          - docs/reference/api-processing.md
+          - docs/reference/api-state.md
+          - docs/reference/api-queues.md
+          - docs/reference/api-data.md
+          - docs/reference/api-admin.md
+          - docs/reference/api-backups.md
           - docs/reference/api-aio.md
           - docs/reference/api-serve.md
           - docs/reference/api-testing.md

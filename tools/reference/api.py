@@ -10,13 +10,16 @@ from typing import Final, NamedTuple
 
 from tools.manual import anchor
 from tools.reference import errors, source
-from tools.reference.markdown import FindLink, code, inline, joined, prose
+from tools.reference.api_subjects import SUBJECTS, place_of
+from tools.reference.markdown import FindLink, code, inline, joined, linked, prose
 from tools.reference.source import Definition
 
 _MAIN: Final = "api.md"
+"""The index of the blocking API, whose names are described on the pages of ``SUBJECTS``."""
+_LOG: Final = "raftlog.Log"
 _TYPES: Final = "api-types.md"
 _TITLES: Final = {
-    _MAIN: "Python API",
+    **{page: subject.title for page, subject in SUBJECTS.items()},
     "api-aio.md": "Asynchronous API",
     "api-serve.md": "API for Ray Serve",
     "api-testing.md": "API for tests",
@@ -33,7 +36,7 @@ MODULES: Final = {
     "raftlog.serve": "api-serve.md",
     "raftlog.testing": "api-testing.md",
 }
-"""Maps each module that has an ``__all__`` to the page that documents it."""
+"""Maps each module that has an ``__all__`` to the page that documents or indexes it."""
 _EXTRA_NAMES: Final = {
     "raftlog.serde": (_MAIN, ("json", "string", "pydantic", "msgspec", "Serde")),
     "raftlog.testing.pytest_plugin": (
@@ -42,8 +45,14 @@ _EXTRA_NAMES: Final = {
     ),
 }
 _INTRODUCTIONS: Final = {
-    _MAIN: "This page describes the functions and classes of the `raftlog` package. [Settings](settings.md) "
-    "and [errors](errors.md) have their own pages.",
+    _MAIN: "This page lists the functions and classes of the `raftlog` package by subject. There are "
+    "separate pages for [asyncio](api-aio.md), [Ray Serve](api-serve.md), [tests](api-testing.md), "
+    "[returned types](api-types.md), [settings](settings.md) and [errors](errors.md).",
+    **{
+        page: f"This page describes {subject.summary}. The [index](api.md) lists the rest of the API, "
+        "including the other methods of `Log`."
+        for page, subject in SUBJECTS.items()
+    },
     "api-serve.md": "This page describes `raftlog.serve`. To use it, install raftlog with the extra `serve`.",
     "api-testing.md": "This page describes `raftlog.testing`, which runs a real cluster without Ray, or a "
     "function with state without a cluster, and raftlog's pytest fixtures. "
@@ -84,14 +93,43 @@ class Entry(NamedTuple):
 def pages() -> dict[str, str]:
     """Return the Markdown of each API page, by file name."""
     entries = list(_exported())
-    entries += _returned_types(entries)
+    entries = _divided_by_subject(entries) + _returned_types(entries)
     shown = [each for entry in entries for each in (entry, *_methods(entry))]
-    made = {}
+    made = {_MAIN: joined(_index(entries))}
     for page, title in _TITLES.items():
         introduction = _INTRODUCTIONS.get(page) or prose(_module_docstring("raftlog.aio"))
         sections = (text for entry in entries if entry.page == page for text in _section(entry, shown))
         made[page] = joined([f"# {title}", introduction, *sections])
     return made
+
+
+def _divided_by_subject(entries: list[Entry]) -> list[Entry]:
+    """Move the blocking API's entries to their subjects' pages, with an entry for each method of ``Log``."""
+    blocking = [each for each in entries if each.page == _MAIN]
+    blocking += _all_methods(next(each for each in blocking if each.title == _LOG))
+    blocking.sort(key=lambda each: place_of(each.title))
+    placed = [each._replace(page=place_of(each.title)[0]) for each in blocking]
+    return placed + [each for each in entries if each.page != _MAIN]
+
+
+def _index(entries: list[Entry]) -> Iterator[str]:
+    """Yield the paragraphs of the page that links to every name of the blocking API.
+
+    Each name has an anchor there, so that a link such as ``api.md#logqueue`` works whatever its subject is.
+    """
+
+    def link(entry: Entry, text: str) -> str:
+        return f'<a id="{anchor(entry.title)}"></a>' + linked(text, f"{entry.page}#{anchor(entry.title)}")
+
+    def line(entry: Entry) -> str:
+        methods = ", ".join(link(each, each.definition.name) for each in _methods(entry))
+        return f"- {link(entry, entry.title)}" + (f": {methods}" if methods else "")
+
+    yield from ("# Python API", _INTRODUCTIONS[_MAIN])
+    for page, subject in SUBJECTS.items():
+        yield f"## {subject.title}"
+        yield f"[This part]({page}) describes {subject.summary}."
+        yield "\n".join(line(each) for each in entries if each.page == page)
 
 
 def _module_docstring(module: str) -> str:
@@ -155,6 +193,11 @@ def _public(cls: Definition) -> dict[str, Definition]:
 
 
 def _methods(entry: Entry) -> list[Entry]:
+    """Return the methods to show below a class. The methods of ``Log`` are shown by subject instead."""
+    return [] if entry.title == _LOG else _all_methods(entry)
+
+
+def _all_methods(entry: Entry) -> list[Entry]:
     if not isinstance(entry.definition.node, ast.ClassDef):
         return []
     return [
@@ -172,9 +215,10 @@ def _find_link(shown: list[Entry], entry: Entry, name: str) -> str | None:
         return f"errors.md#{anchor(name.rpartition('.')[2])}"
     is_absolute = name.startswith("raftlog.")
     here = "api-aio.md" if "aio" in name else _MAIN if is_absolute else entry.page
+    owner = "Log" if entry.title.startswith("Log.") else entry.definition.name
     words = name.split(".")
-    for ending in (f"{entry.definition.name}.{name}", ".".join(words[-2:]), words[-1]):
-        for page in (here, _MAIN, _TYPES):
+    for ending in (f"{owner}.{name}", ".".join(words[-2:]), words[-1]):
+        for page in (here, *SUBJECTS, _TYPES):
             for each in shown:
                 is_named = each.title.startswith("raftlog.") and each.definition.name == ending
                 if each.page == page and (each.title == ending or is_named):
@@ -196,10 +240,10 @@ def _section(entry: Entry, shown: list[Entry]) -> Iterator[str]:
     yield f"Objects of this class support {', '.join(uses)}." if uses else ""
     fields = "\n".join(_fields(_public(found), find))
     yield f"**Fields:**\n\n{fields}" if fields else ""
-    blocking = {each.title: each.definition.docstring for each in shown if each.page == _MAIN}
+    blocking = {each.title: each.definition.docstring for each in shown if each.page in SUBJECTS}
     for method in _methods(entry):
         text = method.definition.docstring
-        if entry.page != _MAIN and "\n\n" in text and blocking.get(method.title) == text:
+        if entry.page not in SUBJECTS and "\n\n" in text and blocking.get(method.title) == text:
             text = f"See :meth:`raftlog.{method.title}`, which works in the same way."
         yield from (f"### `{method.title}`", code(_signature(method.definition)), prose(text, find))
 
