@@ -44,13 +44,10 @@ from flights import start_ray
 from flights_accounts import Flight, Sent
 from flights_data import enriched_by_pandas, read_flights, read_names, to_records
 from flights_enriched import Enricher, Verdict, compare
-from raftlog.actors.launch import broker_actor, metadata_actor
 from raftlog.errors import RaftlogError
 
 if TYPE_CHECKING:
-    from raftlog import Log
-    from raftlog.client.admin.descriptions import GroupDescription
-    from raftlog.record.types import Record
+    from raftlog import GroupDescription, Log, Record
 
 CLUSTER = "exactly-once-demo"
 INPUT = "flights"
@@ -252,10 +249,10 @@ class Chaos:
             if any(broker.state != "alive" for broker in brokers):
                 return None  # Keep a majority alive, because without one the cluster would simply stall.
             broker = self._random.choice(brokers)
-            ray.kill(broker_actor(CLUSTER, broker.id))
+            ray.kill(ray.get_actor(f"{CLUSTER}:broker-{broker.id}", namespace="raftlog"))
             return f"broker {broker.id}"
         if kind == "metadata actor":
-            ray.kill(metadata_actor(CLUSTER), no_restart=False)
+            ray.kill(ray.get_actor(f"{CLUSTER}:metadata", namespace="raftlog"), no_restart=False)
             return "the metadata actor"
         members = self._log.describe_group(self._group).members
         if not members:

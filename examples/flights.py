@@ -15,7 +15,6 @@ replicas' bytes on disk are compared with one another. The exit code is 0 only i
 from __future__ import annotations
 
 import argparse
-import asyncio
 import json
 import logging
 import os
@@ -43,19 +42,15 @@ from flights_accounts import (
     Sent,
     add,
     check_records,
-    check_replicas,
     check_totals,
     merged,
 )
 from flights_data import read_flights, to_records, totals_by_pandas
-from raftlog.actors.launch import broker_actor
+from flights_disks import check_replicas, verify_brokers
 from raftlog.errors import RaftlogError
-from raftlog.storage.real_disk import RealDisk
-from raftlog.storage.verify import VerifyReport, verify
 
 if TYPE_CHECKING:
-    from raftlog import Log
-    from raftlog.record.types import Record
+    from raftlog import Log, Record
 
 CLUSTER = "flights-demo"
 TOPIC = "flights"
@@ -115,7 +110,7 @@ class Failover:
         leader = log.describe_topic(TOPIC).partitions[0].leader
         assert leader is not None, "partition 0 has no leader to kill"
         pid = next(broker.pid for broker in log.describe_cluster().brokers if broker.id == leader)
-        actor = broker_actor(CLUSTER, leader)
+        actor = ray.get_actor(f"{CLUSTER}:broker-{leader}", namespace="raftlog")
         self._killed_at = time.perf_counter()
         ray.kill(actor)
         wait_until(lambda: not is_running(pid), "the killed process is gone")
@@ -294,27 +289,6 @@ def verify_earlier_run(log: Log, receipt: Path, records: Sequence[Sent], console
         problems = []
     log.delete_topic(TOPIC)
     return problems
-
-
-def verify_brokers(data_dir: Path) -> dict[str, VerifyReport]:
-    """Verify every byte in each stopped broker's directory, and compute a digest of each replica.
-
-    A broker that stopped just before the others lacks the empty entry that the next leader appended. In that
-    case the digests are recomputed over the entries that all replicas share. ``check_replicas`` still detects
-    any missing record.
-    """
-    folders = sorted(identity.parent for identity in data_dir.rglob("IDENTITY"))
-
-    def verify_all(through: dict[tuple[str, int], int]) -> dict[str, VerifyReport]:
-        return {folder.name: asyncio.run(verify(RealDisk(folder), through)) for folder in folders}
-
-    reports = verify_all({})
-    lengths: dict[tuple[str, int], set[int]] = {}
-    for row in (row for report in reports.values() for row in report.replicas):
-        lengths.setdefault((row.topic, row.partition), set()).add(row.last_index)
-    if any(len(each) > 1 for each in lengths.values()):
-        reports = verify_all({name: min(each) for name, each in lengths.items()})
-    return reports
 
 
 def print_carriers(

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 if TYPE_CHECKING:
-    from raftlog.record.types import Record
-    from raftlog.storage.verify import VerifyReport
+    from raftlog import Record
 
 
 # -- flights and carriers
@@ -180,27 +179,3 @@ def check_totals(found: dict[str, CarrierTotals], by_pandas: dict[str, CarrierTo
         for name in sorted(found.keys() | by_pandas.keys())
         if found.get(name) != by_pandas.get(name)
     ]
-
-
-def check_replicas(
-    reports: dict[str, VerifyReport], topic: str, partitions: int, replication: int
-) -> list[str]:
-    """Return a message for each damaged file, and for each partition whose replicas are not byte-identical.
-
-    Args:
-        reports: the verification report for each broker, by directory name.
-        topic: the topic whose partitions are compared.
-        partitions: the topic's number of partitions.
-        replication: the expected number of replicas per partition.
-    """
-    problems = [f"{name}: {problem}" for name, report in reports.items() for problem in report.problems]
-    for partition in range(partitions):
-        digests = {
-            name: (row.end_offset, row.sha256)
-            for name, report in reports.items()
-            for row in report.replicas
-            if (row.topic, row.partition) == (topic, partition)
-        }
-        if len(digests) != replication or len(set(digests.values())) != 1:
-            problems.append(f"the replicas of partition {partition} differ on disk: {digests}")
-    return problems

@@ -16,7 +16,7 @@ import msgspec
 from flights_accounts import Flight
 
 if TYPE_CHECKING:
-    from raftlog.record.types import Record
+    from raftlog import Record
 
 KM_PER_MILE: Final = 1.609344
 LATE_MINUTES: Final = 15

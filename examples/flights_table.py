@@ -38,7 +38,6 @@ import raftlog
 from flights import start_ray
 from flights_accounts import CarrierTotals
 from flights_data import read_flights, to_records, totals_by_pandas
-from raftlog.actors.launch import broker_actor
 from raftlog.errors import RaftlogError
 
 if TYPE_CHECKING:
@@ -183,8 +182,8 @@ class Chaos:
             self.stop()
             self._pipeline = subprocess.Popen(self._command)
         else:
-            brokers = self._alive()
-            ray.kill(broker_actor(CLUSTER, self._random.choice(brokers)))
+            broker = self._random.choice(self._alive())
+            ray.kill(ray.get_actor(f"{CLUSTER}:broker-{broker}", namespace="raftlog"))
 
     def _alive(self) -> list[int]:
         """Wait until all brokers are alive, so that the next kill leaves a majority, and return their ids."""

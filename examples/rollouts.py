@@ -31,8 +31,7 @@ from flights import start_ray
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-    from raftlog import Log
-    from raftlog.record.types import Record
+    from raftlog import Log, Record
 
 CLUSTER = "rollouts-demo"
 TOPIC = "rollouts"

@@ -33,11 +33,9 @@ import ray
 from rich.console import Console
 
 import raftlog
-from raftlog.actors.launch import metadata_actor
 
 if TYPE_CHECKING:
-    from raftlog import Log
-    from raftlog.record.types import Record
+    from raftlog import Log, Record
 
 CLUSTER: Final = "total-loss-demo"
 TRANSFERS: Final = "transfers"
@@ -119,7 +117,7 @@ def wait_for(count: Callable[[], int], wanted: int, what: str) -> None:
 def lose_everything(log: Log, data_dir: Path) -> None:
     """Kill all processes of the cluster, and remove all disks."""
     pids = [broker.pid for broker in log.describe_cluster().brokers]
-    ray.kill(metadata_actor(CLUSTER), no_restart=True)
+    ray.kill(ray.get_actor(f"{CLUSTER}:metadata", namespace="raftlog"), no_restart=True)
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
     log.close()

@@ -14,6 +14,7 @@ from rich.console import Console
 
 import flights
 import flights_accounts
+import flights_disks
 from flights_accounts import CarrierTotals, Flight, Place
 from flights_data import to_records, totals_by_pandas
 from raftlog.record.types import Record
@@ -185,7 +186,7 @@ def reports(**digests: str) -> dict[str, Any]:
 
 
 def compared(found: dict[str, Any]) -> list[str]:
-    return flights_accounts.check_replicas(found, "flights", partitions=6, replication=3)
+    return flights_disks.check_replicas(found, "flights", partitions=6, replication=3)
 
 
 def test_replicas_are_compared() -> None:
