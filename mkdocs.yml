@@ -49,6 +49,7 @@ markdown_extensions:
 
 nav:
   - Overview: README.md
+  - Contents: docs/README.md
   - Get started:
       - Tutorial: docs/GUIDE.md
       - docs/HOW_IT_WORKS.md
@@ -193,6 +194,7 @@ nav:
           - docs/reference/releases.md
           - docs/reference/benchmarks.md
   - For contributors:
+      - CONTRIBUTING.md
       - docs/contributing/ARCHITECTURE.md
       - docs/contributing/BROKER.md
       - docs/contributing/PROCESSING.md

@@ -29,7 +29,7 @@ def test_names_of_pages_differ_in_more_than_case():
 @pytest.mark.parametrize(
     ("index", "folder"),
     [
-        ("README.md", "docs"),
+        ("docs/README.md", "docs"),
         ("docs/reference/README.md", "docs/reference"),
         ("docs/runbooks/README.md", "docs/runbooks"),
     ],

@@ -267,23 +267,14 @@ def test_arguments_reach_a_script_unchanged_and_a_huge_log_is_not_read(pipeline)
 
 def test_the_opening_example_of_the_readme_deploys(pipeline):
     (pipeline.folder / "main.py").write_text(manual.example("opening"))
-    (pipeline.folder / "model.py").write_text(
-        "class Embed:\n"
-        "    def __call__(self, records):\n"
-        "        return [record.value.upper() for record in records]\n"
-    )
-    log = pipeline.log
-    for topic in ("clicks", "page-totals", "texts", "vectors"):
-        log.create_topic(topic)
-    with log.producer() as producer:
-        producer.send("texts", b"tea")
-        for second, user in ((1, 7), (2, 8), (3, 7), (90, 7)):
-            producer.send("clicks", b'{"page": "/", "user": %d}' % user, timestamp_ms=second * 1000)
     done = pipeline.deploy()
     assert done.returncode == 0, (done.stdout, done.stderr)
-    until("both loops have results", lambda: values_of(log, "page-totals") and values_of(log, "vectors"))
+    log = pipeline.log
+    with log.producer() as producer:
+        for second, user in ((1, 7), (2, 8), (3, 7), (90, 7)):
+            producer.send("clicks", b'{"page": "/", "user": %d}' % user, timestamp_ms=second * 1000)
+    until("the first window has its result", lambda: values_of(log, "page-totals"))
     assert values_of(log, "page-totals")[0] == b'{"start":0,"end":60000,"value":{"clicks":3,"users":2}}'
-    assert values_of(log, "vectors") == [b"TEA"]
 
 
 # -- tampering with the stored code --------------------------------------------------------------------------

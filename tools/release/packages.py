@@ -56,7 +56,7 @@ def _describe(source: Path, repository: str | None) -> None:
         text += f"""
 [project.urls]
 Source = "{repository}"
-Documentation = "{repository}/blob/{tag}/README.md#documentation"
+Documentation = "{repository}/blob/{tag}/docs/README.md"
 Changelog = "{repository}/blob/{tag}/CHANGELOG.md"
 """
     settings.write_text(text)
