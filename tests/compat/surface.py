@@ -31,27 +31,13 @@ import typer
 from pydantic import TypeAdapter
 from pydantic.errors import PydanticInvalidForJsonSchema
 
+import raftlog
 from raftlog.config import Settings
 from raftlog.environment import Environment
 from raftlog.errors import RaftlogError
 from raftlog.telemetry import catalogue
 
 HERE = Path(__file__).parent
-MODULES = tuple(
-    f"raftlog{each}"
-    for each in (
-        "",
-        ".aio",
-        ".config",
-        ".errors",
-        ".joins",
-        ".schemas",
-        ".serde",
-        ".serve",
-        ".testing",
-        ".windows",
-    )
-)
 FIRST_PATHS = {
     "raftlog.client.log": (
         "BrokerDescription",
@@ -92,6 +78,15 @@ def surface() -> dict[str, Any]:
     }
 
 
+def public_modules() -> list[str]:
+    """Return the names of the package and of the modules that it exports.
+
+    ``raftlog.console`` is left out, because it is a callable module that programs use only as a function.
+    """
+    exported = (getattr(raftlog, name) for name in raftlog.__all__)
+    return ["raftlog", *(each.__name__ for each in exported if inspect.ismodule(each) and not callable(each))]
+
+
 def variables() -> list[str]:
     """Return the names of the environment variables that raftlog reads."""
     environ = Mock(**{"get.return_value": None})
@@ -104,9 +99,9 @@ def api() -> Iterator[tuple[str, Any]]:
     all those classes.
     """
     named = []
-    for module_name in (*MODULES, *FIRST_PATHS):
+    for module_name in (*public_modules(), *FIRST_PATHS):
         module = importlib.import_module(module_name)
-        listed = FIRST_PATHS.get(module_name) or getattr(module, "__all__", None) or certificate_names(module)
+        listed = FIRST_PATHS.get(module_name) or getattr(module, "__all__", None) or defined_names(module)
         named += [(f"{module_name}.{name}", getattr(module, name)) for name in listed]
     named += [(RETURNED + name, getattr(importlib.import_module(at), name)) for name, at in UNNAMED.items()]
     seen = {each for _, each in named if inspect.isclass(each)}
@@ -171,8 +166,8 @@ def imports_of(module: str) -> dict[str, tuple[str, str]]:
     }
 
 
-def certificate_names(module: Any) -> list[str]:
-    """Public names that a module without ``__all__`` defines itself."""
+def defined_names(module: Any) -> list[str]:
+    """Return the public names that a module without ``__all__`` defines itself."""
     named = vars(module).items()
     return [
         name for name, each in named if name[0] != "_" and getattr(each, "__module__", "") == module.__name__
