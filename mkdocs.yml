@@ -30,7 +30,8 @@ extra:
     docs/GLOSSARY.html: docs/reference/glossary.html
     docs/LAYOUTS.html: docs/contributing/LAYOUTS.html
     docs/TESTING.html: docs/contributing/TESTING.html
-    docs/OPERATIONS.html: docs/DEPLOY.html
+    docs/OPERATIONS.html: docs/RUN_A_CLUSTER.html
+    docs/DEPLOY.html: docs/RUN_A_CLUSTER.html
     docs/SETTINGS.html: docs/reference/settings.html
 extra_css: [tools/site_files/manual.css]
 extra_javascript: [tools/site_files/questions.js]
@@ -88,7 +89,7 @@ nav:
       - docs/FROM_KAFKA.md
       - docs/MIGRATE.md
   - Run a cluster:
-      - docs/DEPLOY.md
+      - docs/RUN_A_CLUSTER.md
       - docs/KUBERNETES.md
       - docs/RAYCLUSTER.md
       - docs/CONNECT.md

@@ -82,7 +82,8 @@ def start(
             continue without an archive.
         recover_only: only recover the cluster from its disks, and fail instead of creating or restoring one.
         options_file: a YAML file with the cluster's options. Defaults to the environment variable
-            RAFTLOG_OPTIONS. Arguments that differ from their defaults override the file. See docs/DEPLOY.md.
+            RAFTLOG_OPTIONS. Arguments that differ from their defaults override the file. See
+            docs/RUN_A_CLUSTER.md.
         label_selector: run brokers only on nodes that match this Ray label selector. For example,
             ``{"ray.io/market-type": "!spot", "ray.io/accelerator-type": ""}`` avoids spot and GPU nodes.
         broker_cpus: the number of CPUs to reserve for each broker, which Ray does not give to other work.

@@ -62,7 +62,7 @@ def test_on_aws_the_workers_keep_their_brokers_while_the_head_reboots():
 
 def test_the_unit_can_be_installed_with_the_commands_in_the_manual():
     head, worker = re.findall(
-        r"(?m)^deploy/machines/service.sh start .*", (ROOT / "docs/DEPLOY.md").read_text()
+        r"(?m)^deploy/machines/service.sh start .*", (ROOT / "docs/RUN_A_CLUSTER.md").read_text()
     )
     for host in MACHINES:
         on(host, "cd raftlog-checkout && " + (head if host == HEAD else worker.replace("HEAD", "192.0.2.10")))

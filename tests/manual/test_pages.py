@@ -13,7 +13,7 @@ import pytest
 from tools import manual
 
 RELEASED = """ARCHITECTURE ARCHIVE CONSOLE DIVERGENCE FORMAT FROM_KAFKA GLOSSARY GUIDE KAFKA_CLIENTS LAYOUTS
-OPERATIONS PERFORMANCE PIPELINES PUBLISHED SECURITY SEMANTICS SERVE SETTINGS TESTING"""
+DEPLOY OPERATIONS PERFORMANCE PIPELINES PUBLISHED SECURITY SEMANTICS SERVE SETTINGS TESTING"""
 """The pages in docs/ that earlier releases had."""
 FOREIGN = re.compile(
     r"<(?!a\b)\w+\b[^>]*\b(?:src|href)=\"(?:https?:)?//[^>]*|(?:url\(|@import )[\"']?(?:https?:)?//"
