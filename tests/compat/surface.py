@@ -67,7 +67,7 @@ PROTOCOLS = re.compile(r"__(a?(enter|exit|iter|next)|await|bool|call|contains|ge
 
 def surface() -> dict[str, Any]:
     """Return the whole public surface as JSON data."""
-    metrics = (*catalogue.BROKER_METRICS, *catalogue.CLUSTER_METRICS)
+    metrics = [each for each in vars(catalogue).values() if isinstance(each, catalogue.Metric)]
     plugin = importlib.import_module("raftlog.testing.pytest_plugin")
     return {
         "api": {name: described(each) for name, each in by_name().items()},
