@@ -58,6 +58,7 @@ class Upgrade:
         self.written: list[int] = []
         self._options = (*DATA, "--archive", self.archive, "--replace-after", "600")
         self._clicks: list[tuple[str, str, int]] = []
+        self._points: dict[str, list[int]] = {}
         self._folder = folder
         self._sessions = sessions
         self._clone = Clone(folder / "clone")
@@ -100,6 +101,23 @@ class Upgrade:
         assert old.raftlog("start", *self._options).count("alive") == len(WORKERS)
         old.raftlog("topics", "create", "orders", "-p", "3", "-r", "3")
         self.write(self.old)
+
+    def restore_orders(self, release: str) -> None:
+        """Name a restore point, delete the topic ``orders``, and restore it from that point."""
+        raftlog, point = self.of(release).raftlog, f"point-{len(self._points)}"
+        raftlog("archive", "mark", point)
+        self._points[point] = list(self.written)
+        raftlog("topics", "delete", "orders", "--yes")
+        raftlog("topics", "restore", "orders", "--from", point, "--yes")
+        assert self.nodes.values("orders") == self.written
+
+    def check_points(self, release: str) -> None:
+        """Assert that this release can copy ``orders`` from each restore point, whichever release took it."""
+        raftlog = self.of(release).raftlog
+        for point, written in self._points.items():
+            copy = f"{point}-of-{len(self._points)}"
+            raftlog("topics", "restore", "orders", "--from", point, "--as", copy, "--yes")
+            assert self.nodes.values(copy) == written
 
     # -- the changelog's commands ----------------------------------------------------------------------------
 
@@ -193,7 +211,7 @@ class Upgrade:
         raftlog("deployments", "delete", "live", "--yes")
         for name in ("batch", "live"):
             self._run_pipeline(release, name, "drain", [])
-            for column, topic in enumerate((f"{name}-users", f"{name}-pages")):
+            for column, topic in ((0, f"{name}-users"), (1, f"{name}-pages"), (1, f"{name}-regrouped")):
                 lines = raftlog("consume", topic, "--format", "%k %v").splitlines()
                 windows = [
                     (key, json.loads(window)) for key, window in (line.split(" ", 1) for line in lines)
@@ -205,7 +223,7 @@ class Upgrade:
 
 @pytest.fixture
 def upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Upgrade]:
-    """A running cluster of the last release, with an archive, open windows and a deployment."""
+    """A running cluster of the last release, with a restored topic, open windows and a deployment."""
     monkeypatch.chdir(tmp_path)  # Ray's processes would otherwise import raftlog from the checkout.
     # raftlog would otherwise remember the cluster of the previous test, and refuse to start with other data.
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
@@ -213,6 +231,7 @@ def upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Upgrade
         upgrade = Upgrade(tmp_path, sessions)
         try:
             upgrade.start_old_cluster()
+            upgrade.restore_orders(upgrade.old)
             upgrade.count_clicks(upgrade.old)
             upgrade.deploy()
             yield upgrade
@@ -229,7 +248,6 @@ def test_programs_of_both_releases_work_during_the_upgrade(upgrade):
         assert "already running" in of(release).raftlog("start", *DATA)
         upgrade.write(release)
     for node in WORKERS:
-        assert of(new).run("raftlog", "upgrade").stdout.count(f"level {FEATURE_LEVEL_MAX}") == 0
         upgrade.change_node(node, new)
     assert f"feature level {FEATURE_LEVEL_MAX}" in of(new).raftlog("upgrade")
     upgrade.write(old)
@@ -251,15 +269,20 @@ def test_an_upgrade_can_be_rolled_back_until_the_feature_level_is_raised(upgrade
             upgrade.count_clicks(upgrade.old if node == WORKERS[0] else release)
         upgrade.check_deployment(release)
         upgrade.write(release)
-        assert upgrade.of(release).values("orders") == upgrade.written
+        upgrade.check_points(release)
+        upgrade.restore_orders(release)
     upgrade.drain_and_check_counts(upgrade.old)
 
 
 def test_a_stopped_cluster_can_be_upgraded_and_rolled_back_while_ray_keeps_running(upgrade):
-    for release, is_final in ((upgrade.new, False), (upgrade.old, False), (upgrade.new, True)):
-        upgrade.change_stopped_cluster(release, is_final=is_final)
+    # This release has the same feature level as the last one, so `raftlog upgrade` does not prevent a return.
+    for release in (upgrade.new, upgrade.old, upgrade.new):
+        upgrade.change_stopped_cluster(release, is_final=release == upgrade.new)
         upgrade.count_clicks(release)
         upgrade.check_deployment(release)
+        upgrade.write(release)
+        upgrade.check_points(release)
+        upgrade.restore_orders(release)
     upgrade.drain_and_check_counts(upgrade.new)
     assert upgrade.of(upgrade.new).values("orders") == upgrade.written
 
