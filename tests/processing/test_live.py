@@ -176,3 +176,18 @@ def test_rare_lookups_delay_a_window_by_at_most_ten_seconds(size_s, monkeypatch)
     rare = closed_after_s()
     monkeypatch.setattr(idleness, "QUIET_LOOKUP_MS", 0)
     assert rare - closed_after_s() <= 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("quiet_s", [20, 22, 24])
+def test_a_quiet_worker_leaves_a_silent_leader_before_its_long_fetch_ends(quiet_s):
+    with StateWorld(brokers=3) as world:
+        steps = []
+        world.start(EARLY, event_time=TIME, on_step=steps.append)
+        world.loop.run_for(quiet_s)
+        leader = world.ask(lambda log: log.describe_topic("in")).partitions[0].leader
+        world.loop.pause(f"broker-{leader}")
+        steps.clear()
+        world.write([(b"a", b"", world.loop.wall_ms())])  # The write waits for the new leader.
+        world.loop.run_for(2)
+        assert "polled" in steps

@@ -24,10 +24,10 @@ ON_TIME = EventTime(lateness=0)
 
 
 class StateWorld(TransactionWorld):
-    """One broker with the topics ``in`` and ``out``, which the group ``g`` processes."""
+    """A cluster with the topics ``in`` and ``out``, which the group ``g`` processes."""
 
-    def __init__(self, partitions: int = 1, **options: Any) -> None:
-        super().__init__(brokers=1, **options)
+    def __init__(self, partitions: int = 1, brokers: int = 1, **options: Any) -> None:
+        super().__init__(brokers=brokers, **options)
         # Disable the simulator's invariant checks, which do not allow deleted groups and records.
         self.loop.on_step = None
         for topic in ("in", "out"):
