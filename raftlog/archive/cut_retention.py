@@ -87,12 +87,15 @@ class KeptCuts:
         self._bucket = bucket
         self._cuts: dict[int, _CutInfo] = {}
         self._listed: list[CutSummary] = []
-        """The undamaged cuts of the last listing."""
+        """The undamaged cuts (cluster snapshots) that the latest listing of the archive has found."""
         self._first_recent = 0
-        """The number of the first cut of the last hour, as of that listing."""
+        """The number of the oldest cluster snapshot that is kept for being recent, as of the latest listing
+        of the archive.
+        """
         self._references: dict[str, tuple[int, int]] = {}
-        """Maps the name of each archived log file (tail) to the first and the last cut that reference it. The
-        cuts in between reference it too, except for those that a restore has abandoned.
+        """Maps the name of each archived log file (tail) to the first and the last cut (cluster snapshot)
+        that reference it. The cuts in between reference it too, except for those that a restore has
+        abandoned.
         """
         self._unreferenced_tails: set[str] = set()
         """The archived log files (tails) that no cut referenced at the time of the last listing."""
@@ -143,7 +146,8 @@ class KeptCuts:
         stored_ms = {cut_number(each.name): each.modified_ms for each in listed}
         summaries = [known.summary for each in stored_ms if (known := self._cuts.get(each)) and known.summary]
         self._listed = with_store_times(summaries, stored_ms)
-        # Another leader may have used one of these files in a cut that this one has only now read.
+        # The cluster snapshots just read may come from another leader, and may refer to files that were
+        # queued for deletion. Take those files off the queue.
         self._garbage = {name for name in self._garbage if name not in self._references}
         self.taken = self._find_takeover_cut_number()
         sizes = {each.name: each.size async for part in self._bucket.list(TAILS) for each in part}
@@ -166,7 +170,7 @@ class KeptCuts:
             await asyncio.gather(*map(read, numbers[start : start + _CONCURRENT_READS]))
 
     def _find_first_recent_cut(self, listed: Sequence[ListedObject]) -> int:
-        """Return the number of the oldest cut (cluster snapshot) that stays even if it is not a point.
+        """Return the number of the oldest cut (cluster snapshot) that is kept simply for being recent.
 
         A cut is kept until its successor is an hour old.
         """
@@ -210,8 +214,8 @@ class KeptCuts:
             DamagedData: The policy cannot be read. Nothing was removed.
         """
         async with self.changing:
-            # If this call is slow, the next scan may move the limit. The files of cuts that have not been
-            # removed yet must stay nevertheless.
+            # Copy both values now, because a concurrent scan may advance them while this call awaits. With
+            # the newer values, this call could delete files of cluster snapshots that it has not removed.
             listed, first_recent = self._listed, self._first_recent
             if not listed:
                 return
@@ -224,11 +228,13 @@ class KeptCuts:
             await self._remove_cuts(
                 [it.number for it in listed if it.number < first_recent and it.number not in points]
             )
-            # An expired name stays for as long as its cut is a point, for example in a grace period.
+            # Remove an expired name only when its restore point goes too. The point may be kept for another
+            # reason, such as a recent restart, and users should still find it by name.
             await remove_marks(
                 self._bucket, (each for each in marks if each.expires_ms <= now_ms and each.cut not in points)
             )
-            # Brokers remove volumes according to this number, so it moves only when the cuts are gone.
+            # Brokers delete archived files that only cluster snapshots older than ``oldest`` need. Advance it
+            # only now that those snapshots have been removed.
             self.oldest = min([first_recent, *points])
             self.oldest_ms = next((each.wall_ms for each in usable if each.number >= self.oldest), 0)
         await self._remove_tails(sorted({*points, first_recent}), first_recent)
@@ -246,7 +252,9 @@ class KeptCuts:
             self._cuts.pop(number, None)
 
     async def _remove_tails(self, kept: Sequence[int], first_recent: int) -> None:
-        """Remove the tails that only removed cuts referenced. ``kept`` is sorted up to ``first_recent``."""
+        """Remove the archived log files (tails) that no remaining cluster snapshot references. ``kept`` has
+        the sorted numbers of the remaining snapshots up to ``first_recent``.
+        """
         tails = []
         for count, (name, (first, last)) in enumerate(self._references.copy().items(), 1):
             if last < first_recent and kept[bisect_left(kept, first)] > last:

@@ -19,7 +19,8 @@ _CONCURRENT_READS: Final = 8
 
 
 class CutSurvey:
-    """Visits one cut after another. Neighbouring cuts share most of their objects, which are read only once.
+    """Reads the metadata of a series of cuts (cluster snapshots). Objects that neighbouring cuts share are
+    read only once.
 
     All methods raise DamagedData, ArchiveUnavailable or ArchiveRefused if the archive cannot be read.
 
@@ -35,7 +36,7 @@ class CutSurvey:
         self._ends: dict[tuple[Tail, Piece], int | None] = {}
 
     async def visit(self, cut: Cut) -> None:
-        """Make this the current cut."""
+        """Load a cluster snapshot's metadata. Later lookups refer to this snapshot."""
         if cut.level > FEATURE_LEVEL_MAX:
             raise IncompatibleVersion(
                 f"{self._bucket.url} was written at feature level {cut.level}, but this release supports "
@@ -60,7 +61,9 @@ class CutSurvey:
         self._index = index
 
     async def end_offsets(self, topic: Topic) -> tuple[int, ...]:
-        """Return the offset after the last record of each partition, in the current cut."""
+        """Return the end offset of each partition of a topic, in the cluster snapshot that was visited
+        last.
+        """
         ends: list[int] = []
         partitions = range(len(topic.partitions))
         for start in partitions[::_CONCURRENT_READS]:
@@ -75,7 +78,8 @@ class CutSurvey:
                 self._ends[place] = await self._end_of_piece(*place)
             if (end := self._ends[place]) is not None:
                 ends.append(end)
-                # A snapshot may be older than the entries of earlier pieces, unless it replaces them all.
+                # A piece with log entries gives the end offset. If this piece has a Raft snapshot instead,
+                # keep looking, because earlier pieces may have entries beyond that snapshot.
                 if not place[1].index:
                     break
         return max(ends)

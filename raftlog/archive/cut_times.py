@@ -12,31 +12,39 @@ from math import inf
 from typing import Final
 
 _TOLERANCE_MS: Final = 30_000
-"""The store stamps a cut after its upload, so the two timestamps always differ a little."""
+"""How far the broker's and the object store's timestamps of a cluster snapshot may differ and still agree.
+They always differ a little, because the store's is taken after the upload.
+"""
 
 
 def clocks_agree(broker_ms: int, store_ms: int) -> bool:
-    """Return whether two timestamps of one event confirm each other."""
+    """Return whether the broker's and the object store's timestamps of one event are close enough to
+    trust.
+    """
     return abs(broker_ms - store_ms) <= _TOLERANCE_MS
 
 
 def non_decreasing(times: Sequence[int]) -> list[int]:
-    """Lower each of the store's timestamps that is later than that of a following cut.
+    """Return the timestamps with each lowered to the minimum of those after it, so that they never decrease.
 
-    The store's clock must have been ahead then, or the cut was rewritten later.
+    A cluster snapshot seems newer than its successor if the store's clock was ahead, or if it was rewritten
+    later.
     """
     return list(accumulate(reversed(times), min))[::-1]
 
 
 def corrected_times(by_broker: Sequence[int], by_store: Sequence[int], now_ms: int | None) -> list[int]:
-    """Return the time of each cut: the broker's, unless it contradicts both the store and the cuts' order.
+    """Return the best estimate of when each cluster snapshot was taken. That is the broker's timestamp,
+    unless it contradicts both the object store's timestamp and the order of the snapshots.
 
     Args:
         by_broker, by_store: The timestamps of the cuts, oldest cut first.
         now_ms: The caller's time, if it is known.
     """
     times, earliest_ms = list(by_broker), -inf
-    periods: list[list[int]] = []  # the cuts since the last confirmed one, grouped by the clocks' difference
+    # Collects the consecutive cluster snapshots whose broker and store timestamps disagree, grouped by how
+    # far the two clocks differ.
+    periods: list[list[int]] = []
 
     def correct_periods(latest_ms: float) -> None:
         for period in periods:

@@ -171,26 +171,38 @@ class Cut(msgspec.Struct, frozen=True, array_like=True):
     ``NO_ARCHIVE``.
     """
     era: int = 0
-    """The number of the first cut of this cut's *era*. An era ends when a topic is deleted, and at each stop
-    and takeover, so its last cut is worth keeping. Releases before 1.3 leave the value at 0.
+    """The number of the first cluster snapshot in this one's *era*. An era is a series of snapshots that ends
+    when a topic is deleted, or the cluster stops or starts. Releases before 1.3 leave the value at 0.
     """
     contents_ms: int = 0
-    """In a cut that records a takeover, the time of the data that it lists. Otherwise 0."""
+    """If this cluster snapshot records that a cluster took ownership of the archive, the time of the older
+    data that it refers to. Otherwise 0.
+    """
     abandoned: tuple[tuple[int, int], ...] = ()
-    """The ranges (first, last) of earlier cuts from which this one does not descend, because a restore went
-    back to before them.
+    """The (first, last) numbers of earlier cluster snapshots whose changes were discarded, because the
+    cluster was restored to a snapshot before them.
     """
     abandons_stop: bool = False
-    """True if this cut records a restore to an older cut, of a cluster that was shut down cleanly."""
+    """True if this cluster snapshot records that a cleanly stopped cluster was restored to an older
+    snapshot.
+    """
     precedes: tuple[str, ...] = ()
-    """The destructive requests that were waiting for this cut, such as "deleting topic orders"."""
+    """The destructive requests, such as "deleting topic orders", for which this cluster snapshot was taken as
+    a restore point.
+    """
     closed: tuple[bytes, ...] = ()
-    """The ids of the topics that were closed for their deletion, so that this cut has all their records."""
+    """The ids of the topics that were rejecting writes ahead of their deletion, so that this cluster snapshot
+    has all their records.
+    """
     origins: tuple[int, ...] = ()
-    """The cuts from which this cut's topics were restored. Their earlier offsets are translated there."""
+    """The numbers of the cluster snapshots from which topics were restored. Those snapshots are needed to
+    translate offsets from before the restores.
+    """
 
     def has_abandoned(self, number: int) -> bool:
-        """Return whether a restore between that cut and this one went back to before that cut."""
+        """Return whether cluster snapshot ``number`` was discarded from this snapshot's history by a restore
+        to an earlier one.
+        """
         return any(first <= number <= last for first, last in self.abandoned)
 
     @property

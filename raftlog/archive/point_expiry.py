@@ -22,26 +22,34 @@ from raftlog.archive.cuts import TAKEOVER, Cut
 from raftlog.archive.point_settings import Mark, Policy
 
 GRACE_HOURS: Final = 24
-"""The length of the grace period. It is one hour if the archive has no points, to not delay erasure."""
+"""For how many hours after a cluster has started it keeps the cluster snapshots from before its stop. An
+archive that keeps no restore points uses one hour instead, so that deleted data is erased promptly.
+"""
 _SILENCE_HOURS: Final = 1 / 6
-"""A cut that is this late counts as a start. A cluster that resumes after a crash leaves no other trace."""
+"""If a cut (cluster snapshot) is overdue by more than this many hours, assume that the cluster was down and
+has restarted. The gap is the only trace that a crash leaves in the archive.
+"""
 
 
 class CutSummary(NamedTuple):
-    """The properties of a cut that decide how long it is kept."""
+    """The properties of a cut (cluster snapshot) that decide how long it is kept."""
 
     number: int
     wall_ms: int
     time_ms: int
     """The time from which the cut's age counts. See :func:`with_store_times`."""
     period: tuple[str, int, bool]
-    """The policy keeps the last of the consecutive cuts that have the same hour and the same value here."""
+    """The cluster's id, its era (which changes when a topic is deleted), and whether partitions were left
+    out. When this value changes, the last cluster snapshot before the change is kept as a restore point.
+    """
     next_s: int
     is_takeover: bool
     goes_back: bool
-    """True if the cut records a restore to an older cut."""
+    """True if this cluster snapshot was written when the cluster was restored to an older snapshot."""
     is_requested: bool
-    """True if a destructive request has waited for the cut."""
+    """True if the cluster snapshot was taken for a destructive request, such as deleting a topic, just before
+    it ran.
+    """
     origins: tuple[int, ...]
 
     @classmethod
@@ -63,9 +71,10 @@ class CutSummary(NamedTuple):
 
 
 def with_store_times(cuts: Sequence[CutSummary], stored_ms: Mapping[int, int]) -> list[CutSummary]:
-    """Return the cuts with times by which each is old only if both the brokers' and the store's clock say so.
+    """Return the cuts (cluster snapshots) with ``time_ms`` corrected by the object store's timestamps.
 
-    The last cut gives the present. It gets the earlier of its timestamps, so one fast clock expires nothing.
+    A cut counts as old only if both the brokers' clock and the store's clock say so. The last cut stands for
+    the present time, and gets the earlier of its two timestamps, so that one fast clock expires nothing.
 
     Args:
         stored_ms: The store's timestamp of each cut, by number.
@@ -101,7 +110,9 @@ def point_expiries(
         keep(mark.cut, mark.expires_ms)
     marked = expiries.copy()
     has_points = bool(policy.keep_ms or expiries)
-    graces: list[tuple[int, int]] = []  # (time of the stop, end of the grace period) of each later start
+    # For each restart of the cluster that the loop has passed, this list has the time of the stop, and the
+    # time until which cluster snapshots from before that stop are still kept.
+    graces: list[tuple[int, int]] = []
     for following, cut in pairwise(reversed(cuts)):
         is_same_hour = cut.wall_ms // hour_ms == following.wall_ms // hour_ms
         if policy.keep_ms and (cut.is_requested or not is_same_hour or cut.period != following.period):
@@ -110,7 +121,10 @@ def point_expiries(
             end_ms = following.time_ms + hour_ms * (GRACE_HOURS if has_points or following.goes_back else 1)
             if end_ms > cuts[-1].time_ms:
                 graces.append((cut.time_ms, end_ms))
-                keep(following.number, end_ms)  # The next leader needs this cut to recognize the start.
+                # ``following`` is the first cluster snapshot after a restart. Keep it for the whole grace
+                # period, or a new metadata leader would not see the restart, and would expire the older
+                # snapshots too early.
+                keep(following.number, end_ms)
         usual_ms = max(expiries.get(cut.number, 0), cut.time_ms + hour_ms)
         for stop_ms, end_ms in graces:
             if usual_ms > stop_ms:
@@ -124,12 +138,17 @@ def point_expiries(
 def _origin_expiries(
     cuts: Sequence[CutSummary], expiries: Mapping[int, int], marked: Mapping[int, int]
 ) -> dict[int, int]:
-    """Return until when other points need each cut from which a topic was restored."""
+    """Return how long to keep each cut (cluster snapshot) from which a topic was restored, by cut number.
+
+    A rewind to an earlier restore point needs such a cut to translate its offsets into the restored topic.
+    """
     found: dict[int, int] = {}
     earlier_until: dict[int, int] = {}
     points_until_ms = marks_until_ms = 0
     for cut in cuts:
-        for origin in cut.origins:  # The first cut that names an origin is the first after that restore.
+        # An origin is a cluster snapshot from which a topic was restored. Many later snapshots list it, but
+        # only the first of them shows when the restore happened, so only that one sets the expiry.
+        for origin in cut.origins:
             found.setdefault(origin, max(earlier_until.get(origin, 0), marks_until_ms))
         earlier_until[cut.number] = points_until_ms
         points_until_ms = max(points_until_ms, expiries.get(cut.number, 0))

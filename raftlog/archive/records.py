@@ -19,7 +19,9 @@ from raftlog.record.subset import keep_records
 from raftlog.record.types import Record
 
 _SEARCHED_OFFSETS: Final = 64
-"""How far before the end the search for a key begins, and the factor by which it then widens."""
+"""The search for a key's last record first reads this many offsets at the partition's end, and then widens by
+this factor each time.
+"""
 
 
 class Batch(NamedTuple):
@@ -75,7 +77,9 @@ async def read_batches(
 async def _read_frames(
     bucket: Bucket, partition: ArchivedPartition, start: int, end: int
 ) -> AsyncIterator[tuple[Buffer, int]]:
-    """Yield verified log frames, each time with the first offset to use. Tails may overlap the volumes."""
+    """Yield chunks of verified log entries, each with the first offset to use from it, because archived files
+    may overlap.
+    """
     volumes = partition.volumes
     try:
         for number in range(bisect_right(volumes, start, key=lambda each: each.end_offset), len(volumes)):

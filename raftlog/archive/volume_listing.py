@@ -21,14 +21,20 @@ from raftlog.archive.volumes import base_offset_in_name, volume_name, volumes_fo
 from raftlog.record.volume import Volume
 
 DAMAGED: Final = ".damaged"
-"""The suffix of an empty object which says that a reader has found damage in the volume of that name."""
+"""The suffix of an empty marker object, which a reader creates next to a volume file that it has found
+damaged.
+"""
 UNNEEDED: Final = ".unneeded-"
-"""Part of the name of an empty object which says from which cut on another object is no longer needed."""
+"""Appears in the name of an empty marker object, before the number of the first cluster snapshot that no
+longer needs the marked file.
+"""
 BELOW: Final = "below-"
-"""Followed by an offset, this takes the place of a volume's name in a marker for all earlier volumes."""
+"""A marker named "below-<offset>" applies to all volume files below that offset, instead of to one file."""
 _BELOW_MARKER: Final = re.compile(f".*/{BELOW}([0-9a-f]{{16}}){re.escape(UNNEEDED)}([0-9a-f]{{16}})")
 SUSPECT_BUNDLES_MAX: Final = 64
-"""The maximum number of suspect bundles whose objects one listing keeps by name."""
+"""The maximum number of bundles (groups of volume files) with a wrong file count or size that one listing
+examines file by file.
+"""
 EXPIRED_VOLUMES_MAX: Final = 20_000
 """The maximum number of volumes below the log start offset that one listing keeps. If retention has expired
 more at once, they are removed in several rounds.
@@ -98,7 +104,8 @@ class VolumeListing:
             self._objects[listed.name] = listed
 
     def _add_expired(self, offset: int, listed: ListedObject) -> None:
-        # The limit applies to offsets and not to objects, so a volume is never separated from its markers.
+        # Limit the list by base offset and not by object, so that a volume file and its removal markers,
+        # which share an offset, are kept or dropped together.
         if offset < self._ignored_from:
             self._expired.setdefault(offset, []).append(listed)
         if len(self._expired) > EXPIRED_VOLUMES_MAX:
@@ -107,7 +114,7 @@ class VolumeListing:
             self._expired = {each: self._expired[each] for each in offsets if each < self._ignored_from}
 
     def objects(self) -> Iterator[ListedObject]:
-        """Yield the objects that were kept by name."""
+        """Yield the objects that this listing has stored individually, as opposed to only counting them."""
         return chain(self._objects.values(), *self._expired.values())
 
     def unneeded_bytes(self, names: Collection[str]) -> int:
@@ -125,8 +132,8 @@ class VolumeListing:
         return self._ignored_from < self._first_offset
 
     def has(self, volume: Volume) -> bool:
-        """Return whether the object of a listed volume or bundle, or of a volume in an opened bundle, has its
-        full size.
+        """Return whether the archive has this volume file at its full size. For a file within a bundle, the
+        listing must have been told to open that bundle.
         """
         listed = self._objects.get(volume_name(*self.group, volume))
         return listed is not None and listed.size == volume.length
@@ -136,7 +143,9 @@ class VolumeListing:
         return volume_name(*self.group, volume) + DAMAGED in self._objects
 
     def suspect_bundles(self) -> list[Volume]:
-        """Return the bundles in whose range an object is missing, truncated or superfluous."""
+        """Return the bundles (groups of volume files) for which the archive has the wrong number or total
+        size of files.
+        """
         return [
             each
             for number, each in enumerate(self._counted)
@@ -153,7 +162,8 @@ async def list_volumes(
     *,
     with_markers: bool = True,
 ) -> VolumeListing:
-    """List a partition's folder, and list it again if that is needed to look into suspect bundles.
+    """List a partition's files in the archive. If a bundle (a group of volume files) has the wrong count or
+    size, list them again to find out which files are affected.
 
     The newest suspect bundles are preferred, because brokers are most likely to still have their records. See
     :class:`VolumeListing` for the other arguments.

@@ -77,7 +77,7 @@ def base_offset_in_name(name: str) -> int | None:
 
 
 async def read_bundle(bucket: Bucket, topic_id: bytes, partition: int, bundle: Volume) -> tuple[Volume, ...]:
-    """Read a bundle from the archive, and return its volumes.
+    """Read a bundle (a file that lists many volumes) from the archive, and return its volumes.
 
     Raises:
         DamagedData: The bundle is missing or damaged.
@@ -95,7 +95,8 @@ async def read_bundle(bucket: Bucket, topic_id: bytes, partition: int, bundle: V
 async def unbundle_all(
     bucket: Bucket, topic_id: bytes, partition: int, entries: Sequence[Volume], log_start: int
 ) -> tuple[Volume, ...]:
-    """Return the volumes that a partition's list stands for, without those that retention has deleted.
+    """Expand a partition's list of volume files and bundles into individual files, omitting those that
+    retention has deleted.
 
     Raises the same errors as :func:`read_bundle`.
     """

@@ -1,4 +1,6 @@
-"""Finds where groups and pipelines were at a point, and what those offsets are in a restored topic."""
+"""Finds the offsets that groups had at a restore point, and translates them to offsets in a restored
+topic.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,7 @@ def _decoded(records: Iterable[Record | None]) -> dict[int, Progress]:
 
 
 async def progress_at(bucket: Bucket, archived: ArchivedTopics, group: str) -> dict[int, Progress]:
-    """Return the progress of each partition of a group's state at a point."""
+    """Return the input positions that each partition of a group's state topic stored at a restore point."""
     if state_topic_of(group) not in archived.topics:
         return {}
     topic = archived.topic(state_topic_of(group))
@@ -54,7 +56,9 @@ async def progress_at(bucket: Bucket, archived: ArchivedTopics, group: str) -> d
 
 
 async def progress_now(target: Target, group: str) -> dict[int, Progress]:
-    """Return the progress of each partition of a group's present state. Incomplete state has none."""
+    """Return the input positions that each partition of a group's state topic stores now. The result is empty
+    if that topic is missing or still being restored.
+    """
     topic = target.topics.get(state_topic_of(group))
     if topic is None or target.unfinished(topic.name):
         return {}
@@ -65,7 +69,9 @@ async def progress_now(target: Target, group: str) -> dict[int, Progress]:
 async def moved_input(
     old: InputProgress, topic_id: bytes, translate: Callable[[list[int]], Awaitable[dict[int, int]]]
 ) -> InputProgress:
-    """Return the same position in a copy of the input, which has the id ``topic_id``."""
+    """Translate a position in an input topic to the same position in its restored copy, whose id is
+    ``topic_id``.
+    """
     new = await translate([old.offset, old.load_until])
     load_until = new[old.load_until] if new[old.load_until] > new[old.offset] else 0
     return msgspec.structs.replace(
@@ -74,13 +80,16 @@ async def moved_input(
 
 
 def offsets_in(row: GroupOffset) -> list[int]:
-    """Return a committed offset, followed by the offsets of tables that its metadata lists."""
+    """Return a committed offset, followed by the offsets that table sinks have stored in the commit's
+    metadata.
+    """
     tables = TABLE_RANGE.findall(row.metadata) if row.metadata.startswith(TABLES_PREFIX) else []
     return [row.offset, *(int(offset) for each in tables for offset in each[1:3])]
 
 
 def moved_offset(old: GroupOffset, topic_id: bytes, new: Mapping[int, int]) -> GroupOffset:
-    """Return a committed offset for a copy, without the term and the notes that describe the original.
+    """Translate a committed offset for a restored copy of its topic. The Raft term and the metadata that
+    apply only to the original topic are dropped.
 
     Args:
         new: The translation of the offsets that :func:`offsets_in` returns.
@@ -99,7 +108,9 @@ def moved_offset(old: GroupOffset, topic_id: bytes, new: Mapping[int, int]) -> G
 
 
 def has_missed_records(reader: GroupOffset, partition: ArchivedPartition) -> bool:
-    """Return whether records or tombstones were removed unread. In a copy, the reader cannot notice that."""
+    """Return whether records or tombstones were removed before a group had read them. The group cannot detect
+    this itself after a restore, because the records are renumbered.
+    """
     watch = TombstoneWatch()
     watch.take_note(reader)
     needed_from = max(reader.offset, watch.needed_from(reader.topic_id, reader.partition))
@@ -109,14 +120,18 @@ def has_missed_records(reader: GroupOffset, partition: ArchivedPartition) -> boo
 
 
 class Lineage:
-    """Follows a topic of some point through the deletions and restores that have happened since."""
+    """Translates a topic's offsets at a restore point through all deletions and restores of that topic
+    since.
+    """
 
     def __init__(self, target: Target) -> None:
         self._target = target
         self._cuts: dict[int, ArchivedTopics] = {}
 
     async def _restores_of(self, name: str, topic_id: bytes) -> list[tuple[ArchivedTopics, bytes]]:
-        """Return the cut and the original's id of each restore since the topic had this id, oldest first."""
+        """Return the chain of restores that led from the topic with this id to the present one, oldest first.
+        Each item has the cluster snapshot that was restored, and the topic's id in it.
+        """
         target, found = self._target, list[tuple[ArchivedTopics, bytes]]()
         if name not in target.topics:
             raise UnknownTopic(

@@ -1,4 +1,4 @@
-"""Decides where the groups that read a deleted topic continue in its copy, and puts them there.
+"""Decides at which offsets the groups that read a deleted topic continue after its restore, and commits them.
 
 =========================  ==================================================================================
 a consumer group           continues at its offsets of the point
@@ -82,7 +82,7 @@ class Readers:
         self.warnings: list[str] = []
 
     async def find(self, *, is_abandoned: bool, has_all_records: bool) -> None:
-        """Decide for each group, without changing anything.
+        """Decide where each group continues in the restored topic, without changing anything.
 
         Args:
             is_abandoned: Whether the cluster has since been restored to an earlier point. The groups'
@@ -100,7 +100,9 @@ class Readers:
             )
         groups = await self._archived.coordinators.groups()
         present = await self._target.admin.groups()
-        if self._copy.name not in self._target.topics:  # Later members wait for the restored offsets.
+        # Check for running Kafka consumers only before the restore has created the topic. Consumers that join
+        # after that wait for the restored offsets.
+        if self._copy.name not in self._target.topics:
             await self._check_no_kafka_members(present, groups)
         if self._target.serves_kafka:
             self.warnings.append(
@@ -113,10 +115,11 @@ class Readers:
         await in_parallel(self._translate, self._copy.partitions)
 
     async def _check_no_kafka_members(self, names: list[str], groups: dict[str, ArchivedGroup]) -> None:
-        """Raise GroupNotEmpty if Kafka consumers would apply their positions in the original to the copy.
+        """Raise GroupNotEmpty if running Kafka consumers would keep their old offsets in the restored topic.
 
-        They track positions by the topic's name. With the classic protocol, nothing shows whether a member
-        has dropped its positions. With the newer protocol, it has once it has released the deleted topic.
+        Kafka consumers track their positions by topic name. With the classic group protocol, any member may
+        still have its old positions. With the newer protocol, only a member that has not yet released the
+        deleted topic's partitions has them.
         """
         topic, found = self._copy.name, list[tuple[str, MemberRow]]()
         existing = {each.topic_id for each in self._target.topics.values()}
@@ -184,14 +187,17 @@ class Readers:
             )
 
     async def _follow_deleted_copy(self, name: str, group: ArchivedGroup | None, reader: _Reader) -> None:
-        """Adopt the position that a group has reached in an earlier copy, which was deleted again."""
+        """If the topic was restored before and then deleted again, let the group continue from the position
+        that it reached in that earlier copy.
+        """
         target, topic_id = self._target, self._copy.source.topic_id
         known = {each.topic_id for each in target.topics.values()}
         known.update(each.topic_id for each in self._archived.topics.values())
         known.update(key[0] for key in (() if group is None else group.offsets))
         if known.issuperset(key[0] for key in await target.recent_offsets(name)):
             return
-        with suppress(DataNotFound, DamagedData):  # the warning below covers a copy whose points are gone
+        # If the restore points of the earlier copy are missing or damaged, fall through to the warning below.
+        with suppress(DataNotFound, DamagedData):
             last = await ArchivedTopics.read(
                 target.bucket, (await last_point_with(target.bucket, self._copy.name))[1]
             )
@@ -207,7 +213,9 @@ class Readers:
                 for (_, index), row in rows.items():
                     source = await first.partition(self._copy.source, index, "read_committed")
                     offset = await offset_after(target.bucket, source, row.offset)
-                    if offset == source.end and index in reader.offsets:  # it may have been beyond that copy
+                    # The group is at the end of the earlier copy, but may have read further in the original
+                    # topic. Use the later position, so that no record is processed twice.
+                    if offset == source.end and index in reader.offsets:
                         offset = max(offset, reader.offsets[index].offset)
                     reader.offsets[index] = GroupOffset(topic_id, index, offset, metadata=row.metadata)
                 return
@@ -218,9 +226,13 @@ class Readers:
             )
 
     async def _load_unmoved_progress(self, name: str, reader: _Reader) -> bool:
-        """Load a pipeline's progress, and return whether it is where it was at the point in all sources."""
+        """Load a stateful pipeline's input positions into ``reader``. Return False if the pipeline has moved
+        since the restore point in a way that requires a rewind.
+        """
         target, copy = self._target, self._copy
-        if copy.name not in target.topics:  # workers that have started since then wait for the restore
+        # Workers must be stopped before the restore creates the topic. When an interrupted restore is
+        # resumed, any new workers are already waiting for it.
+        if copy.name not in target.topics:
             await target.check_stopped(name)
         try:
             then, now = (
@@ -231,13 +243,14 @@ class Readers:
             # The group's keyed state is damaged, or was being rewound at the time of the restore point.
             return False
         if not any(copy.name in each.inputs for each in (*then.values(), *now.values())):
-            return True  # the state does not depend on this topic
+            return True  # The pipeline's state was not built from this topic, so it needs no rewind.
         if then.keys() - now.keys() or (now.keys() - then.keys() and not self._has_all_records):
             return False
         for index, progress in now.items():
             own = progress.inputs.get(copy.name)
             if own and copy.name in target.topics and own.topic_id == target.topics[copy.name].topic_id.hex():
-                continue  # an interrupted restore has already rewritten this record
+                # An interrupted attempt at this restore has already translated this partition's position.
+                continue
             if own is None or own.topic_id != copy.source.topic_id.hex():
                 return False
             if own.offset > copy.partitions[index].source.end:
@@ -248,7 +261,9 @@ class Readers:
         return True
 
     async def _is_at(self, index: int, now: Progress, then: Progress) -> bool:
-        """Return whether two progress records have the same positions. Other sources may be restored too."""
+        """Return whether a pipeline's input positions are the same now as at the restore point. Offsets in
+        sources that have been restored since are translated first.
+        """
         for name, old in then.inputs.items():
             if (new := now.inputs.get(name)) is None:
                 return False
@@ -284,9 +299,10 @@ class Readers:
                 )
 
     async def attach(self) -> None:
-        """Commit the groups' offsets, and rewrite the pipelines' progress.
+        """Commit the groups' offsets in the restored topic, and update the positions in the pipelines' state.
 
-        No worker can interfere: it fetches its offsets before it loads state, and that waits for the restore.
+        No worker can interfere, because a worker fetches its offsets before it loads state, and that request
+        blocks until the restore is complete.
         """
         target, name = self._target, self._copy.name
         topic_id = target.topics[name].topic_id

@@ -9,7 +9,7 @@ from raftlog.client.admin.display import Description
 from raftlog.record.types import TopicPartition
 
 OnProgress: TypeAlias = Callable[[int, int], object]
-"""Receives the number of records that have been copied, and the number of all records."""
+"""A callback that receives the number of records copied so far, and the total number to copy."""
 
 
 class RestoredTopic(Description, frozen=True):
@@ -17,9 +17,9 @@ class RestoredTopic(Description, frozen=True):
 
     name: str
     cut: int
-    """The number of the point."""
+    """The number of the restore point."""
     point: str
-    """The point's number, names and time, and how a given time was understood."""
+    """A description of the restore point for users, with its number, names and time."""
     partitions: int
     config: dict[str, Any]
     """The topic's settings."""
@@ -27,7 +27,7 @@ class RestoredTopic(Description, frozen=True):
     groups: dict[str, dict[int, int]]
     """The groups that continue in the restored topic, each with its new offsets by partition."""
     to_rewind: list[str]
-    """The pipelines with state that cannot continue until they are rewound to the point."""
+    """The pipelines with state that cannot continue until they are rewound to the restore point."""
     warnings: list[str]
     is_resumed: bool
     """Whether an earlier call has already begun this restore."""
@@ -38,19 +38,19 @@ class RewoundGroup(Description, frozen=True):
 
     name: str
     cut: int
-    """The number of the point."""
+    """The number of the restore point."""
     point: str
-    """The point's number, names and time, and how a given time was understood."""
+    """A description of the restore point for users, with its number, names and time."""
     topics: dict[str, int]
     """The state topics and internal topics that are replaced, each with its new number of records."""
     deleted: list[str]
-    """The pipeline's topics that did not exist at the point."""
+    """The pipeline's topics that did not exist at the restore point."""
     offsets: dict[TopicPartition, int]
     """Where the pipeline continues in its sources. If several stages read a topic, this is the lowest."""
     outputs: dict[TopicPartition, tuple[int, int]]
-    """The first and the last offset that each partition of the sink has received since the point."""
+    """The first and the last offset that each partition of the sink has received since the restore point."""
     undo: str | None
-    """The name of the point that undoes the rewind, or None if it has not been marked yet."""
+    """The name of the restore point that undoes the rewind, or None if that point has not been taken yet."""
     warnings: list[str]
     is_resumed: bool
     """Whether an earlier call has already begun this rewind."""

@@ -1,4 +1,4 @@
-"""Takes the offsets and the progress of one group, or of one stage of a pipeline, back to a point."""
+"""Rewinds the offsets of one group or pipeline stage, and the positions in its state, to a restore point."""
 
 from __future__ import annotations
 
@@ -59,7 +59,9 @@ class StageRewind:
         self.warnings: set[str] = set()
 
     async def plan(self, group: ArchivedGroup | None) -> None:
-        """Find the offsets, and check that the sources still have them."""
+        """Find the group's offsets at the restore point, and check that the source topics still have those
+        records.
+        """
         target = self._target
         self._now = await target.offsets(self.group)
         if any(each.metadata.startswith(TABLES_PREFIX) for each in self._now.values()):
@@ -79,7 +81,9 @@ class StageRewind:
         for index, progress in self.progress.items():
             for name, stored in progress.inputs.items():
                 place, topic_id = TopicPartition(name, index), bytes.fromhex(stored.topic_id)
-                known = self._then.get(place)  # a higher offset means that records were skipped on purpose
+                # Both the state and the group store a position. Use the state's, unless the group's offset is
+                # higher, which means that a user has skipped records on purpose.
+                known = self._then.get(place)
                 if known is None or known.topic_id != topic_id or known.offset < stored.offset:
                     self._then[place] = GroupOffset(topic_id, index, stored.offset)
         await in_parallel(self._locate, self._then)
@@ -112,7 +116,9 @@ class StageRewind:
                 self.offsets[place] = old.offset
 
     async def _check_way_back(self, place: TopicPartition) -> None:
-        """Warn if the present state is ahead of a restored source, so that no rewind can return to it."""
+        """Warn if this rewind cannot be undone, because the present state includes records that a restored
+        source topic no longer has.
+        """
         now = self._now.get((self._then[place].topic_id, place.partition))
         if now is not None and (self._target.topics[place.topic].topic_id, place.partition) not in self._now:
             try:
@@ -124,7 +130,9 @@ class StageRewind:
                 )
 
     def _is_left_over(self, place: TopicPartition) -> bool:
-        """Return whether an offset is irrelevant, as in a topic that the group no longer reads."""
+        """Return whether the group's offset in this partition is a leftover from a topic that it no longer
+        reads.
+        """
         old, topic = self._then[place], self._target.topics.get(place.topic)
         now = self._now.get((old.topic_id, old.partition))
         return (
@@ -156,7 +164,8 @@ class StageRewind:
             )
 
     async def run(self) -> None:
-        """Commit the offsets, and prepare the progress records that end the copy of the state.
+        """Commit the rewound offsets, and prepare the records with translated input positions that will be
+        appended to the restored state topic.
 
         Raises:
             GroupNotEmpty: A worker has started, and may have fetched the former offsets.

@@ -1,4 +1,4 @@
-"""Restores one topic from a point, with its settings and the positions of its readers."""
+"""Restores one topic from a restore point, with its settings and the positions of its readers."""
 
 from __future__ import annotations
 
@@ -68,7 +68,9 @@ class TopicRestore:
         later: dict[bytes, Cut] = {}
         try:
             later = await last_cuts_with(target.bucket, copy.source.name, point.cut)
-        except DamagedData as error:  # Damage in a later point must not prevent the restore of this one.
+        except DamagedData as error:
+            # Later restore points are read only to warn about missing records, so damage in them must not
+            # prevent this restore.
             self._warnings.append(f"it is unknown which records came after this point: {error.message}")
         has_all_records = self._check_last_records(later.pop(copy.source.topic_id, None))
         if copy.name == copy.source.name:
@@ -82,7 +84,9 @@ class TopicRestore:
         self._warnings += await omissions.retention(target, copy)
 
     def _check_last_records(self, last: Cut | None) -> bool:
-        """Return whether the point has all records of a deleted topic. Warn if its last point lacks some."""
+        """Return whether the restore point has every record that the deleted topic ever had. Add a warning if
+        it is the topic's last restore point and may still lack records.
+        """
         copy, cut = self._copy, self._archived.cut
         exists = any(each.topic_id == copy.source.topic_id for each in self._target.topics.values())
         if exists or last is None or last.number != cut.number or self._point.is_abandoned:
@@ -122,7 +126,9 @@ class TopicRestore:
             if origin is None and name == source.name and target.topics[name].topic_id != source.topic_id:
                 raise self._recreated_error()
             again = self._command()
-            if target.topics[name].topic_id == source.topic_id:  # the default point would be the present
+            # If the user deletes the existing topic, the default restore point will have its present
+            # contents. The advice must therefore ask for an explicit point.
+            if target.topics[name].topic_id == source.topic_id:
                 again = target.command("raftlog topics restore", name, from_="POINT")
             raise TopicExists(
                 f"topic {name!r} already exists"
@@ -149,7 +155,9 @@ class TopicRestore:
         )
 
     async def _check_default_point(self) -> None:
-        """Reject or report a default point that may not be the one which the user means."""
+        """Check the restore point that was chosen because the user named none. Raise ConfigError if the topic
+        still exists, and warn if several deleted topics have had its name.
+        """
         target, source = self._target, self._copy.source
         listing = target.command("raftlog archive points", topic=source.name)
         if source.name in target.topics:
@@ -175,7 +183,9 @@ class TopicRestore:
         )
 
     async def _check_stands_alone(self) -> None:
-        """Reject a topic whose records would give wrong results without other things of the same point."""
+        """Raise ConfigError for a pipeline's state topic or internal topic, which can only be restored
+        together with that pipeline's offsets.
+        """
         name = self._copy.name
         owner = pipeline_of(name)
         for group, each in (await self._archived.coordinators.groups()).items():
@@ -189,9 +199,12 @@ class TopicRestore:
             )
 
     def _check_is_not_only_queue(self) -> None:
-        """Reject a task queue, unless other groups need its records."""
+        """Raise ConfigError if the topic is used only as a task queue, because its finished tasks would run
+        again.
+        """
         copy, readers = self._copy, self._readers
-        # A processor with order="key" also has a queue, but normally neither keeps nor discards results.
+        # A processor with order="key" also reads through a queue, but must not prevent the restore. Recognize
+        # a real task queue by its results topic, or by its setting to discard results.
         has_results = name_with_suffix(copy.name, RESULTS_SUFFIX) in self._archived.topics
         has_tasks = has_results or any(each.source.discards_results for each in copy.partitions)
         if copy.queues and has_tasks and not (readers.offsets or readers.to_rewind):
@@ -202,7 +215,7 @@ class TopicRestore:
             )
 
     def describe(self) -> RestoredTopic:
-        """Return what :meth:`run` does."""
+        """Return a description of the planned restore, for showing to the user."""
         copy, readers, brokers = self._copy, self._readers, self._target.brokers
         warnings = [*copy.defects, *self._warnings, *readers.warnings]
         if copy.source.replication > brokers:
@@ -227,7 +240,7 @@ class TopicRestore:
         )
 
     async def run(self, on_progress: OnProgress | None) -> None:
-        """Carry out the plan, or what an interrupted run has left of it."""
+        """Carry out the restore, or resume it if an earlier run was interrupted."""
         target, copy, cut = self._target, self._copy, self._point.cut
         if not self._is_complete:
             await target.hold(f"topic {copy.name}", cut)
@@ -236,7 +249,9 @@ class TopicRestore:
                 await target.begin([(copy.creation(target.brokers), origin)])
             await copy_records(target.cluster, [copy], on_progress)
             await self._readers.attach()
-            for pipeline in sorted(self._readers.to_rewind):  # its rewind needs the point, and releases it
+            # The user still has to rewind these pipelines to the restore point. Protect the point from expiry
+            # until each rewind has finished.
+            for pipeline in sorted(self._readers.to_rewind):
                 await target.hold(f"group {pipeline}", cut)
             await target.finish([copy.name])
         await target.release(f"topic {copy.name}")
@@ -245,7 +260,9 @@ class TopicRestore:
 async def _choose_point(target: Target, topic: str, at: PointName | None) -> tuple[Point, Cut]:
     if at is not None:
         return await resolve_point(target.bucket, at, target.cluster.runtime.wall_ms())
-    if topic in target.topics:  # a program may have created the deleted topic again
+    # If the topic exists, a program may have recreated it after its deletion. Prefer the last restore point
+    # of the deleted topic, which has another id.
+    if topic in target.topics:
         with suppress(DataNotFound):
             return await last_point_with(target.bucket, topic, other_than=target.topics[topic].topic_id)
     return await last_point_with(target.bucket, topic)

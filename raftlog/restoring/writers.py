@@ -1,4 +1,6 @@
-"""Finds which topics processors write to. Their outputs do not follow a restore or a rewind."""
+"""Finds the topics that processors write to, in order to warn about outputs that a restore loses or a rewind
+repeats.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,8 @@ from raftlog.restoring.target import Target
 
 
 async def sinks_of(target: Target, archived: ArchivedTopics, group: str) -> set[str]:
-    """Return the sink that a group's workers have reported, or else those in its state at this cut.
+    """Return a group's sink topics, as its workers have reported them, or else as its archived state lists
+    them.
 
     Brokers forget the reports when they restart, so the sink of a group without state may be unknown.
     """
@@ -29,7 +32,7 @@ async def sinks_of(target: Target, archived: ArchivedTopics, group: str) -> set[
 
 
 async def missing_outputs(target: Target, archived: ArchivedTopics, topic: str) -> list[str]:
-    """Return a warning for each processor that has written to a topic since the point."""
+    """Return a warning for each processor that has written to a topic since the restore point."""
     groups, warnings = await archived.coordinators.groups(), []
     for name in await target.admin.groups():
         then = groups[name].offsets if name in groups else {}

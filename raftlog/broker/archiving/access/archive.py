@@ -45,7 +45,9 @@ class Archive:
         self.bytes_written = 0
         self.errors = 0
         self.held_volume_bytes = 0
-        """The size of the volumes that this broker will remove once the cuts that need them have expired."""
+        """The size of the archived files that this broker will delete once the cluster snapshots that need
+        them have expired.
+        """
         self.chunks: Final = ChunkCache(bucket, cache_bytes)
         self.losses: Final = MissingObjects(asyncio.get_running_loop().time)
 

@@ -81,7 +81,9 @@ class UnneededObjects:
         self._archive = archive
         self._items: dict[str, _Item] = {}
         self._idle_for: tuple[int, int] | None = None
-        """The (takeover cut, oldest cut) for which all items are known to be marked and not yet due."""
+        """The values of ``(cuts.taken, cuts.oldest)`` for which the last scan found nothing to do. No scan is
+        needed until they change.
+        """
 
     def note(self, unneeded_items: Mapping[str, set[int]]) -> None:
         """Replace the set of archive items that are waiting to be removed.
@@ -109,7 +111,8 @@ class UnneededObjects:
         """Return whether there is work to do: an unneeded item still lacks its removal marker, or can be
         removed now.
         """
-        # This runs every second, and restore points may hold back many thousands of items.
+        # This method runs every second, and there may be thousands of items. Skip the scan if it found no
+        # work last time and the range of cluster snapshots in the archive is unchanged.
         if self._idle_for == (cuts.taken, cuts.oldest) or cuts.taken < 0:
             return False
         if all(_unneeded_from_cut(each, cuts) > cuts.oldest for each in self._items.values()):

@@ -86,7 +86,9 @@ SCAN_INTERVAL_S: Final = 600.0
 objects that no cut needs.
 """
 TAILS_PER_SCAN_INTERVAL: Final = 20_000
-"""An archive with more tails is scanned less often, so that keeping more points costs no more requests."""
+"""If the archive has more log files (tails) than this, it is listed less often, so that keeping more restore
+points does not increase the rate of requests.
+"""
 MERGE_AFTER_TAILS: Final = 100
 """Once this many new tails (files of log entries in the archive) have accumulated, the brokers merge them by
 uploading their contents again in one go.
@@ -126,11 +128,11 @@ class WantedPoint:
 
     action: str
     urgent_s: float
-    """From this time on, the cut leaves out unavailable partitions instead of waiting for them."""
+    """From this time on, the cluster snapshot omits unavailable partitions instead of waiting for them."""
     until_s: float
-    """Cuts that begin after this time have nothing to do with the request."""
+    """A cluster snapshot that begins after this time is too late to count as this request's restore point."""
     closed: bytes = b""
-    """The id of the topic that accepts no records until then, if any."""
+    """The id of the topic that rejects writes until ``until_s`` because it is about to be deleted, if any."""
     cut: Cut | None = None
     """The restore point, once it is in the archive."""
 
@@ -193,20 +195,28 @@ class CutMaker:
         self._held_tail_bytes = 0
         self.last_failure = ""
         self._wanted_after = -1
-        """A caller of :meth:`take_cut` needs a cut from a later attempt than this, even when idle."""
+        """:meth:`take_cut` has requested a cluster snapshot from an attempt with a higher number than this,
+        so one is taken even if nothing has changed.
+        """
         self._last_success: tuple[int, Cut | None] = 0, None
-        """The last attempt that has created a cut, and that cut."""
+        """The number of the last successful attempt at a cluster snapshot, and that snapshot."""
         self._has_new_cut = asyncio.Event()
         self._waiting_callers = 0
         """The number of calls of :meth:`take_cut` that are in progress."""
         self._wanted_points: dict[WantedPoint, int] = {}
-        """The last attempt that had begun when each point was requested."""
+        """The requested restore points, each with the number of the latest cluster snapshot attempt at the
+        time of its request.
+        """
         self._served_points: list[WantedPoint] = []
-        """The points that had been requested when the current attempt began."""
+        """The requested restore points that the current cluster snapshot attempt will satisfy, because they
+        were requested before it began.
+        """
         self._kept_cut = 0
-        """The number of a cut that has to end its era, so that the policy keeps it."""
+        """The number of a cluster snapshot to keep as a restore point. The next snapshot starts a new era,
+        because the last one of each era is kept.
+        """
         self._lost_tails: set[Tail] = set()
-        """The damaged or missing files among the newest cut's tails, which are its archived log files."""
+        """The archived log files (tails) of the newest cluster snapshot that are damaged or missing."""
         self._tails_to_rewrite: set[Tail] = set()
         """The lost archived log files (tails) whose contents the next cut will save again."""
         self._silent_since: dict[int, float] = {}
@@ -249,13 +259,17 @@ class CutMaker:
 
     @property
     def held_bytes(self) -> int:
-        """This broker's share of the bytes that only older cuts need. The shares of all brokers add up."""
+        """This broker's share of the archived bytes that only older cluster snapshots need. Sum it over all
+        brokers for the total.
+        """
         volumes = 0 if self._host.archive is None else self._host.archive.held_volume_bytes
         return volumes + self._held_tail_bytes * self._is_responsible
 
     @property
     def oldest_ms(self) -> int:
-        """The time of the oldest restore point, or 0 unless this broker creates the cuts and knows it."""
+        """The time of the oldest restore point. It is 0 if it is unknown, or if another broker takes the
+        cluster snapshots.
+        """
         return self.kept.oldest_ms * self._is_responsible
 
     @property
@@ -291,15 +305,18 @@ class CutMaker:
 
     @property
     def _is_point_awaited(self) -> bool:
-        """Whether :meth:`take_cut` has requested a cut that has not been created yet."""
+        """Whether a caller is waiting for a cluster snapshot that has not been created yet."""
         return self._last_success[0] <= self._wanted_after
 
     def keep_newest_cut(self) -> None:
-        """Make the newest cut a restore point, because a destructive request has not got a better one."""
+        """Keep the newest existing cluster snapshot as a restore point. This is the fallback if no new one
+        could be taken before a destructive request.
+        """
         self._kept_cut = 0 if self._newest_cut is None else self._newest_cut.number
 
     async def _back_off(self, seconds: float) -> None:
-        """Sleep after a failed attempt, but not while a caller or a producer is waiting for a cut.
+        """Sleep after a failed cluster snapshot attempt, but wake early if a caller or a producer is waiting
+        for a snapshot.
 
         The caller would otherwise give up before the next attempt, although the archive may work again.
         """
@@ -312,7 +329,9 @@ class CutMaker:
         """Sleep for ``pause_s``, or only for ``min_pause_s`` if a client is waiting for an archive cut."""
         until_s = self._loop.time() + min_pause_s
         await asyncio.sleep(min(min_pause_s, _RETRY_S))
-        # After a slow cut, the minimum pause is longer than a destructive request waits.
+        # A destructive request, such as deleting a topic, waits only a few seconds for its restore point. End
+        # the pause early for such a request, because the pause after a slow cluster snapshot can be longer
+        # than that.
         while (left_s := until_s - self._loop.time()) > 0.001 and not self._is_point_awaited:  # noqa: ASYNC110
             await asyncio.sleep(min(left_s, _RETRY_S))
         with contextlib.suppress(TimeoutError):
@@ -580,7 +599,10 @@ class CutMaker:
         """
         attempt, began_s = self._attempt, self._loop.time()
         hold_ms = min(max(int(2000 * self._held_s), HOLD_MS), _HOLD_MS_MAX)
-        if self._is_point_awaited:  # On busy brokers, there is no time to find the right limit by doubling.
+        # Coordinators pause for the cluster snapshot, and the time limit for that pause normally doubles
+        # after each timeout. A request that is waiting for a restore point has no time for several attempts,
+        # so use the maximum at once.
+        if self._is_point_awaited:
             hold_ms = _HOLD_MS_MAX
         try:
             await self._ask(dict.fromkeys(brokers, HoldRequest(term, attempt, hold_ms)))

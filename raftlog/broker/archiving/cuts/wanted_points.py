@@ -24,18 +24,22 @@ _POLL_S: Final = 0.02
 _TRANSACTION_WAIT_S: Final = 1.0
 """How long the deletion of a topic waits for open transactions to end."""
 _OTHER_PARTITIONS_S: Final = 0.1
-"""Each partition is changed by a request of its own. Their common point waits this long for all to arrive."""
+"""A change to a topic arrives as one request for each partition. Wait this long for all of them, so that they
+can share one restore point.
+"""
 
 
 class WantedPoints:
-    """Serves SavePointRequest."""
+    """Takes a restore point when a broker asks for one before a destructive request (SavePointRequest)."""
 
     def __init__(self, host: CutMakerHost) -> None:
         self._host = host
         self._trims: dict[bytes, WantedPoint] = {}
-        """The point of each topic that was trimmed within the last hour, by topic id."""
+        """The restore point of each topic that was trimmed within the last hour, by topic id."""
         self._gathering: dict[str, WantedPoint] = {}
-        """The points that still wait for the requests of other partitions, by action."""
+        """The restore points that are briefly delayed so that requests for other partitions can share them,
+        by action.
+        """
 
     async def save(self, maker: CutMaker, request: SavePointRequest) -> None:
         """Return once the archive has a restore point for this request.
@@ -67,10 +71,11 @@ class WantedPoints:
             )
 
     async def _share_with_other_partitions(self, wanted: WantedPoint) -> WantedPoint:
-        """Return one point for all requests with this action that arrive together.
+        """Return one shared restore point for the requests that apply the same action to several partitions
+        at once.
 
-        If the first request began a cut at once, the others would get a second point. That point would have
-        the same note, but would lack what the first request has deleted in the meantime.
+        Without sharing, the later requests would get a second restore point. It would have the same
+        description as the first, but would lack the records that the first request has already deleted.
         """
         shared = self._gathering.setdefault(wanted.action, wanted)
         try:
@@ -81,7 +86,8 @@ class WantedPoints:
         return shared
 
     def _share_with_other_trims(self, topic_id: bytes, wanted: WantedPoint, now_s: float) -> WantedPoint:
-        """Return the pending point of this topic's trims, or else ``wanted``.
+        """Return the pending restore point of another request that deletes this topic's old records, or else
+        ``wanted``.
 
         Raises:
             NoRestorePoint: A trim of this topic has already taken a point within the last hour.
@@ -102,7 +108,7 @@ class WantedPoints:
         return shared
 
     async def _save_closed(self, maker: CutMaker, wanted: WantedPoint, topic: Topic) -> WantedPoint:
-        """Close a topic, and take a point after which the topic's end offsets have not moved."""
+        """Block writes to a topic, and take a restore point that has all its records."""
         clock = asyncio.get_running_loop().time
         patience_s = min(clock() + _TRANSACTION_WAIT_S, wanted.urgent_s)
         ends, has_transactions = await self._close(topic)
@@ -115,17 +121,23 @@ class WantedPoints:
             before, (ends, _) = ends, await self._close(topic)
             if self._host.image.topic_by_id(topic.topic_id) is None:
                 break  # A concurrent request has deleted the topic.
-            if ends != before:  # A transaction has ended, or a partition's new leader was not closed yet.
+            # The topic has grown while the cluster snapshot was taken, because a transaction ended or a new
+            # leader still accepted writes. The snapshot may lack records, so request another.
+            if ends != before:
                 wanted.closed = b""
                 wanted = WantedPoint(wanted.action, wanted.urgent_s, wanted.until_s)
         if wanted.cut is None:
-            wanted.closed = b""  # The topic may reopen before a cut that is in flight reaches the archive.
-        # A periodic cut may still come before the deletion. That cut has all records too.
+            # The wait has timed out, so the topic may accept writes again. A cluster snapshot that is still
+            # being uploaded must not claim to have all its records.
+            wanted.closed = b""
+        # A periodic cluster snapshot may be taken before the topic is actually deleted. Keep the request
+        # active while the topic rejects writes, so that such a snapshot is also marked as having all its
+        # records.
         wanted.until_s = clock() + CLOSED_S - _RENEWAL_S
         return wanted
 
     async def _close(self, topic: Topic) -> tuple[dict[int, int] | None, bool]:
-        """Close a topic, or keep it closed.
+        """Make the brokers reject writes to a topic for the next few seconds.
 
         Returns:
             The end offset of each partition, or None unless all are final; and whether a transaction is open.

@@ -87,8 +87,9 @@ async def restore_broker(
     before = await read_metadata(pieces)
     metadata = restored_metadata(MetadataState.restore(before.data), plan.cluster_id, plan.metadata_members)
     if cut.abandoned:
-        # Kafka producers may still use ids from the abandoned cuts. Cut numbers never go back, so ids that
-        # are derived from them are above those of every earlier cluster.
+        # The cluster is going back in time, but Kafka producers may still use ids that were assigned later.
+        # To avoid assigning those again, derive the next id from the cluster snapshot's number, which never
+        # decreases.
         metadata.next_producer_id = max(metadata.next_producer_id, cut.number * PRODUCER_ID_BLOCK_MAX)
     is_copy = archive not in (None, metadata.archive)
     metadata.archive = archive or metadata.archive

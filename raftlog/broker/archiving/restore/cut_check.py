@@ -343,7 +343,9 @@ class _CutCheck:
             self._replace(group, found.contents)
 
     async def _list(self, group: Group, state: PartitionState, opened: set[Volume]) -> VolumeListing:
-        """List the partition's objects, and keep those of the ``opened`` bundles by name."""
+        """List the partition's files in the archive. Files in bundles are only counted, unless their bundle
+        is in ``opened``.
+        """
         if self._volumes is None:
             return await list_volumes(
                 self._bucket, group, state.volumes, state.log_start, opened, with_markers=False

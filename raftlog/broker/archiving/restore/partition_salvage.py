@@ -175,9 +175,12 @@ class PartitionSalvage:
     async def _extend_without_bundle(
         self, volumes: list[Volume], bundle: Volume, listed: Sequence[ListedObject]
     ) -> None:
-        """Append the volumes of a damaged bundle to ``volumes``. Each volume's file describes itself."""
+        """Append the volumes of a damaged bundle (a file that lists many volumes) to ``volumes``. Each
+        volume's file describes itself.
+        """
         found = await self._find_volumes(listed, bundle.base_offset, bundle)
-        # The files do not say when their last batch was appended, so they expire with the bundle's newest.
+        # Retention needs the time of each volume's last batch, which only the damaged bundle file stored. Use
+        # the newest time of the whole bundle, so that no volume expires early.
         kept = deque(
             msgspec.structs.replace(each, is_archived=True, last_batch_ms=bundle.last_batch_ms)
             for each in found

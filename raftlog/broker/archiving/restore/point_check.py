@@ -40,7 +40,8 @@ async def verify_point(
     all_data: bool = False,
     progress: Callable[[str], None] = lambda _: None,
 ) -> Verification:
-    """Check that the archive has everything that a point needs, and that every name still has its cut.
+    """Check that the archive has every file that a restore point needs, and that no named restore point is
+    missing.
 
     Args:
         name: The point, or None for the newest one.
@@ -50,7 +51,9 @@ async def verify_point(
     Raises:
         DataNotFound, ConfigError, DamagedData: The point's cut could not be found or read.
     """
-    marks = await read_marks(bucket)  # A mark is younger than its cut, so list the marks first.
+    # List the names before the cluster snapshots. In the other order, a restore point that is created between
+    # the two listings would be reported as lost.
+    marks = await read_marks(bucket)
     numbers = {cut_number(each.name) for each in await list_cuts(bucket)}
     point, cut = await resolve_point(bucket, max(numbers, default=0) if name is None else name, now_ms)
     problems = [
@@ -76,7 +79,8 @@ async def verify_point(
 
 
 async def _find_losses(bucket: Bucket, cut: Cut) -> tuple[str, ...]:
-    # What an earlier restore has left behind is not a defect of this cut.
+    # ``cut.missing`` lists data that an earlier restore had already lost. Clear it, so that only damage to
+    # this cluster snapshot is reported.
     return (await check_cut(bucket, replace(cut, missing=()), repair=False)).missing
 
 
@@ -86,7 +90,9 @@ async def _check_volumes(bucket: Bucket, cut: Cut, progress: Callable[[str], Non
 
     async def check(partition: ArchivedPartition, position: str) -> None:
         nonlocal read_bytes
-        volumes = [each for each in partition.volumes if not each.is_on_disk]  # check_cut reads the others.
+        # Skip the volume files that a restore downloads to disk, because ``check_cut`` has already verified
+        # them.
+        volumes = [each for each in partition.volumes if not each.is_on_disk]
         for start in range(0, len(volumes), _CONCURRENT_VOLUMES):
             progress(f"{position}, {format_rounded_size(read_bytes)} read")
             some = volumes[start : start + _CONCURRENT_VOLUMES]
@@ -111,7 +117,7 @@ async def _check_volumes(bucket: Bucket, cut: Cut, progress: Callable[[str], Non
 
 
 async def plan_restore(bucket: Bucket, name: PointName, now_ms: int) -> RestorePlan:
-    """Describe what restoring the whole cluster to a point would do.
+    """Describe what restoring the whole cluster to a restore point would do.
 
     Raises:
         DataNotFound, ConfigError, DamagedData: The point cannot be restored.
@@ -122,7 +128,8 @@ async def plan_restore(bucket: Bucket, name: PointName, now_ms: int) -> RestoreP
         changes = tuple(_changes(await _read_metadata(bucket, last), await _read_metadata(bucket, cut)))
     except DamagedData as error:
         changes = (f"the changes of topics, users and ACLs are unknown: {error.message}",)
-    # After an interrupted restore, the newest cut belongs to a cluster that has never run.
+    # Find out whether the cluster was started again after its last saved cluster snapshot. A newer snapshot
+    # with another cluster id does not count, because an interrupted restore has written it.
     newest = await newest_readable_cut(bucket, "", last.number) or last
     has_restarted = newest.number > last.number and newest.cluster_id == last.cluster_id
     return RestorePlan(
@@ -155,7 +162,8 @@ def _changes(now: MetadataState, then: MetadataState) -> Iterator[str]:
         if now.users[name] != then.users[name]:
             yield f"user {name} gets the earlier password back"
     for name in sorted(now.security.keys() | then.security.keys()):
-        if now.security.get(name) != then.security.get(name):  # The value may be a secret.
+        # Report only the setting's name, because its value may be a secret.
+        if now.security.get(name) != then.security.get(name):
             which = "earlier" if name in then.security else "default"
             yield f"security setting {name} goes back to its {which} value"
 

@@ -143,7 +143,9 @@ class ArchiveUpkeep:
                     listings[folder].add(each)
         # A listing has no order, so a partition's files are known only when the whole listing has arrived.
         for folder, upkeep in upkeeps.items():
-            with suppress(DamagedData):  # The replica is fetching a bundle, and takes part in the next scan.
+            # Skip a partition whose list of archived files is damaged. Its replica is fetching a new copy,
+            # and the next scan includes it.
+            with suppress(DamagedData):
                 await upkeep.compare(listings.pop(folder))
             await asyncio.sleep(0)
         await self._note_deleted_topics(items)
@@ -214,7 +216,8 @@ class ArchiveUpkeep:
         ):
             return
         await self._deleted_topics.mark(cuts)
-        # A partition that has been added again since the scan looks after its own folder.
+        # Check again that each partition is still deleted. One that has been recreated since the scan uses
+        # the same folder, and cleans that folder up itself.
         due = [name for name in self._deleted_topics.due(cuts) if self._is_deleted(name)]
         await self._deleted_topics.remove(name for name in due if _PARTITION.match(name))
         for name in (each for each in due if not _PARTITION.match(each)):

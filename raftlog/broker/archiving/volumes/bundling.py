@@ -21,7 +21,8 @@ BUNDLES_LEVEL: Final = 10
 
 
 def choose_bundles(volumes: Sequence[Volume], config: StorageConfig) -> Iterator[int]:
-    """Yield the positions at which a run of volumes begins that should become a bundle, oldest first.
+    """Yield the start of each run of volume files that should be replaced in the list by one bundle entry,
+    oldest first.
 
     Only as many are chosen as it takes to make the list short enough. The newest volume is never bundled,
     because it says where the Raft log continues.
@@ -63,8 +64,11 @@ async def bundle_old_volumes(
                 bundles.append(bundle)
                 shorter += (*volumes[end:start], bundle)
                 end = stop
-            # Within a term, the lock keeps everything but retention from changing the list.
+            # Commit only if the term is unchanged, because another leader may have changed the list of
+            # volumes. Within one term, the lock excludes all changes except those of retention.
             if bundles and partition.node.term == term:
                 await compaction.commit_volumes((*shorter, *volumes[end:]))
         finally:
-            await files.remove(bundles)  # This keeps the bundles that the replica now reads.
+            # Clean up the new bundle files if they were not committed. ``remove`` skips files that the
+            # replica uses.
+            await files.remove(bundles)
