@@ -41,14 +41,16 @@ ABANDONED_THREADS_MAX: Final = 256
 ``threads`` if that is more.
 """
 _FEW_FAILED_SHARE: Final = 0.05
-"""If a batch has only one failed result, or at most this share, its other results are witnesses enough. That
-does not hold for a network failure, which may be the start of an outage.
+"""If only one result of a batch fails, or at most this share, the other results prove that the function
+works. Network failures are exempt, because they may be the start of an outage.
 """
 _RAN_WITH_VALUE: Final[tuple[Code, ...]] = "function", "deserializer"
 
 
 def _success_of(items: list[Item[Any]], results: list[Any]) -> Success:
-    """Return what the successful calls of a function without state have shown."""
+    """Summarize successful calls of a stateless function for the failure policy: which code ran, and whether
+    it had outputs.
+    """
     has_value = items[0].record.value is not None or any(item.record.value is not None for item in items)
     has_outputs = results[0] != [] or results.count([]) < len(results)
     ran = _RAN_WITH_VALUE if has_value else ("function",)
@@ -90,7 +92,9 @@ class CallOutcomes:
         self._stats = stats
         self._abandoned_threads = abandoned_threads
         self.success_of: Callable[[list[Item[Any]], list[Any]], Success] = _success_of
-        """Returns what some successful calls have shown. A source with state replaces this function."""
+        """A function that summarizes successful calls for the failure policy. Stateful processing replaces it
+        with its own.
+        """
         self.trials: list[Item[Any]] = []
         """The trials for the records that are failing now."""
         self._overtakers: list[Item[Any]] = []
@@ -201,7 +205,9 @@ class CallOutcomes:
             release_frames(raised)
 
     def _is_decided(self, failure: Failure, good: list[Item[Any]], results: list[Any], are_few: bool) -> bool:
-        """Return whether the good results of a batch are enough to judge one of its failed results."""
+        """Return whether enough of a batch has succeeded to blame a failed result on its record, and not on
+        an outage.
+        """
         if not self._policy.rules.waits_out_outages:
             return True
         return are_few and not failure.is_network and self.success_of(good, results).is_witness_for(failure)

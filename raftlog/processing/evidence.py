@@ -1,4 +1,5 @@
-"""Says which successes are evidence about which failures. This module does no I/O and reads no clock.
+"""Decides whether a successful call shows that another call failed because of its record, and not because of
+an outage. This module does no I/O and reads no clock.
 
 A worker runs several pieces of user code, and each can be broken or down by itself. The success of another
 call is therefore a *witness* for a failure only if that call has run the code that failed.
@@ -20,19 +21,29 @@ from raftlog.processing.network_errors import is_network_failure
 from raftlog.record.types import Record
 
 Code: TypeAlias = Literal["deserializer", "timestamp", "function", "timer", "output", "key"]
-"""A piece of code that is judged separately. A join's ``combine`` is the "function" when it is called for a
-record, and the "timer" when it is called for a timer. "output" is the serializer and the check of outputs.
-"key" reads the key in a ``regroup`` with ``where``. The last two have run only if a call has had an output.
+"""Names a part of the user's code whose failures are tracked separately from those of the other parts.
+
+A join's ``combine`` is the "function" when it is called for a record, and the "timer" when it is called for a
+timer. "output" is the serializer and the check of outputs. "key" extracts the key in a ``regroup`` with
+``where``. The last two run only in calls that produce an output.
 """
 
 LONE_RECORDS_MAX: Final = 5
-"""If the same code fails for more records than this with no witness, it counts as broken or down."""
+"""If the same user code fails for more records than this without succeeding for any, the worker assumes that
+the code is broken or its service is down, and does not dead-letter the records.
+"""
 NETWORK_WAIT_S: Final = 180.0
-"""How long a record waits for a witness after a network failure, if only a few records are failing."""
+"""How long a few records that fail with network errors are retried before they are dead-lettered, if no other
+record succeeds and shows that the service is up.
+"""
 SILENT_CALLS_PER_FAILURE: Final = 3
-"""If code never has outputs, its successes must outnumber its network failures by this factor."""
+"""If user code never produces outputs, its service counts as up only while its successes outnumber its
+network failures by this factor.
+"""
 _SILENT_LEAD: Final = 10
-"""The number of successes beyond that ratio that make up one witness."""
+"""How many successes without an output, beyond those that ``SILENT_CALLS_PER_FAILURE`` requires, count as one
+proof that a service is up.
+"""
 _BLAME: Final = "_raftlog_blame"
 
 
@@ -44,17 +55,19 @@ class Failure(NamedTuple):
     is_proven: bool = False
     """Whether the call itself has shown that the record is bad. See :func:`recheck`."""
     is_retried: bool = True
-    """False for a returned exception or a rejected output. Those use no retries, and the function is called
-    again only to tell them from an outage.
+    """False if the function returned an exception instead of raising it, or if its output was rejected. The
+    ``retries`` setting does not apply then, and the call is repeated only to rule out an outage.
     """
     is_invalid_field: bool = False
-    """Whether a named field is missing or unusable. That cannot be an outage, so retries are pointless, but
-    one witness must still show that the program has named the right field.
+    """Whether the record lacks a field that the program names, or has an unusable value in it. Retries cannot
+    help, but another record must still succeed, to show that the field's name is not misspelt.
     """
 
     @classmethod
     def of(cls, error: BaseException, code: Code, *, is_retried: bool = True) -> Failure:
-        """Describe an error, which ``code`` has raised unless :func:`blame` has named other code."""
+        """Classify an exception. It is attributed to ``code``, unless :func:`blame` has attributed it to
+        another part of the user's code.
+        """
         code, is_proven = vars(error).get(_BLAME, (code, False))
         if isinstance(error, InvalidField):
             return cls(code, is_retried=False, is_invalid_field=True)
@@ -62,17 +75,18 @@ class Failure(NamedTuple):
 
 
 def blame(error: BaseException, code: Code, *, is_proven: bool = False) -> None:
-    """Note in an exception which code has raised it, where the kind of its call does not say that."""
+    """Store on an exception which part of the user's code raised it, for calls that run several parts."""
     vars(error)[_BLAME] = code, is_proven
 
 
 def recheck(
     code: Callable[[Any], Any], argument: Any, error: BaseException, last_good: Any, retries: int
 ) -> tuple[Any, bool]:
-    """Retry a deserializer or a timestamp function that has just raised, and find its witnesses at once.
+    """Retry a deserializer or a timestamp function that has just raised, to find out whether its argument is
+    bad.
 
-    Such code has no side effects, so the latest argument for which it has worked can serve as a witness any
-    number of times. A burst of malformed records therefore needs no backoff and no later record.
+    Such code has no side effects, so an outage can be ruled out by calling it again with the latest argument
+    for which it has worked. A burst of malformed records therefore needs no backoff and no later record.
 
     Args:
         last_good: that argument, or None if there is none.
@@ -95,11 +109,11 @@ def recheck(
 
 
 class Success(NamedTuple):
-    """What some successful calls have shown."""
+    """Describes successful calls: which parts of the user's code ran, and which of them produced outputs."""
 
     ran: tuple[Code, ...] = ("function",)
     with_outputs: tuple[Code, ...] = ("function",)
-    """The code that has had outputs, which is "function" or "timer"."""
+    """The parts of the user's code ("function" or "timer") that produced outputs in these calls."""
     size: int = 1
     """The number of records or timers."""
 
@@ -113,7 +127,7 @@ class Success(NamedTuple):
 
 
 class History:
-    """Remembers what each piece of a worker's code has done so far.
+    """Tracks the successes and failures of each part of the user's code since the worker started.
 
     Args:
         has_sink: whether outputs are to be expected.
@@ -122,27 +136,32 @@ class History:
 
     def __init__(self, *, has_sink: bool, has_windows: bool) -> None:
         self.with_outputs: Final[set[Code]] = set()
-        """The code that has ever had an output."""
+        """The parts of the user's code that have produced at least one output since the worker started."""
         self.has_had_valid_record: Callable[[str], bool] = lambda topic: self._began_at is not None
-        """Returns whether a record of a source has had the named fields. A worker with event time replaces
-        this function, because its state knows that for each topic, and also from earlier runs.
+        """A function that returns whether any record of a topic has had the fields that the program names. A
+        worker with event time replaces this default, because its state stores the answer for each topic.
         """
         self._has_sink = has_sink
         self._began_at: float | None = None
         self._silent_lead: Counter[Code] = Counter()
-        """By how many successes without an output each piece of code is ahead of its network failures."""
-        # A window leaves the state when it is given up, and every record opens one that can be a witness.
-        # Windows are therefore not judged without a witness before one of them has been written.
+        """For each part of the user's code that produces no outputs: its recent successes, minus a penalty
+        for each network failure.
+        """
+        # Normally a few failures may be dead-lettered without proof that the code works. A dead-lettered
+        # window loses its state, though, so with windows that allowance starts out as used up, until one
+        # window has been written successfully.
         self._unwitnessed: dict[Code, int] = dict.fromkeys(
             ("timer", "output") if has_windows else (), LONE_RECORDS_MAX
         )
-        """The number of verdicts without a witness since each piece of code last succeeded."""
+        """For each part of the user's code, how many records were dead-lettered since it last succeeded,
+        without proof that it was working.
+        """
 
     def weigh(self, success: Success, now: float, *, is_failing: bool) -> Success:
-        """Note a success, and return what it counts as.
+        """Record a success, and return it in the form in which it counts as evidence against an outage.
 
-        Code that never has outputs, such as a function that calls webhooks, could never provide a witness for
-        a network failure. Its successes count together instead, if they are too many to be skipped records.
+        Normally only a call with an output shows that a service is up. Some code never has outputs, such as a
+        function that calls webhooks. Many successes of such code together count as one call with an output.
         """
         self.with_outputs.update(success.with_outputs)
         if self._began_at is None:
@@ -153,7 +172,8 @@ class History:
                 for code, count in self._unwitnessed.items()
                 if not success.is_witness_for(Failure(code))
             }
-        # A worker that has a sink may have started during an outage, and lack outputs only for that reason.
+        # A worker with a sink may have started during an outage, and have produced no outputs only for that
+        # reason. Wait for a while before concluding that its function never produces any.
         if not is_failing or (self._has_sink and now < self._began_at + NETWORK_WAIT_S):
             return success
         for code in success.ran:
@@ -173,15 +193,21 @@ class History:
             self._silent_lead[failure.code] = max(lead - SILENT_CALLS_PER_FAILURE, 0)
 
     def may_be_misspelt(self, failure: Failure, record: Record) -> bool:
-        """Return whether a failure concerns a field, and no record of its topic has had valid fields."""
-        if failure.code == "key":  # a record that the filter has dropped counts as valid without having a key
+        """Return whether the program may have misspelt a field's name: the failure is about a field, and no
+        record of this topic has had valid fields yet.
+        """
+        # A record that the ``where`` filter drops succeeds without its key being read. Only an output
+        # therefore shows that the name of the key field is right.
+        if failure.code == "key":
             return failure.is_invalid_field and not self.with_outputs
         return failure.is_invalid_field and not self.has_had_valid_record(record.topic)
 
     def are_few(self, code: Code, count: int) -> bool:
-        """Return whether this many more failures of some code may be judged without a witness."""
+        """Return whether ``count`` more records may be dead-lettered although no success shows that ``code``
+        works.
+        """
         return self._unwitnessed.get(code, 0) + count <= LONE_RECORDS_MAX
 
     def note_unwitnessed(self, code: Code) -> None:
-        """Count a verdict without a witness."""
+        """Count a record that was dead-lettered although no success had shown that ``code`` works."""
         self._unwitnessed[code] = self._unwitnessed.get(code, 0) + 1

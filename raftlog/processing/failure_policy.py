@@ -42,12 +42,14 @@ LONE_AT_END_S: Final = 5.0
 OUTAGE_AT_END_S: Final = 60.0
 """A call with ``until`` waits out an outage for this long, and then counts retries."""
 PROBES_MAX: Final = 32
-"""The largest number of later records that one round of probing tries, not counting the calls that put no
-load on a failing service: those that succeed, and those that fail at once and not because of the network.
+"""During a suspected outage, the maximum number of later records that are tried between two backoffs. Calls
+that succeed, or that fail quickly without a network error, do not count towards this limit.
 """
 _QUICK_RETRIES: Final = 3
 _QUICK_BACKOFF_S: Final = 0.015, 0.02, 0.025
-"""These have no jitter, so that the records of a burst stay together."""
+"""The backoffs before the first three retries. They have no jitter, so that records which failed together are
+retried together.
+"""
 _CHEAP_CALL_S: Final = 0.02
 """A record whose calls fail faster than this gets all its retries before a later record overtakes it. For
 slower calls, the last retry is saved for after the first witness, so that a bad record costs no extra call.
@@ -61,7 +63,9 @@ _LINGER_S: Final = 0.25
 _STALE_S: Final = 0.5
 """After a backoff of this length, a success says nothing about the failures before it."""
 _STALE_STREAK: Final = 32
-"""The same holds after this many records have failed in a row, as they do under a strict rate limit."""
+"""After this many records have failed in a row, an earlier success no longer counts as proof that the
+function works. This happens under a strict rate limit, for example.
+"""
 _PATIENCE_FACTOR: Final = 4
 _PATIENCE_MAX_S: Final = 4.0
 _PATIENCE_LASTS_S: Final = 30.0
@@ -137,11 +141,15 @@ class Suspect:
     confirmed: int | None = None
     """The ticket number of the failure after that, which only lacks the second witness."""
     had_witness: int = 0
-    """The ticket number of the latest first witness, even if it has become stale, or 0 if there was none."""
+    """The ticket number at which another record's success last showed that the code works, or 0 if none has.
+    Unlike ``witnessed``, this value is not reset when that evidence becomes stale.
+    """
     is_in_streak: bool = False
-    """Whether no call that could be its witness has succeeded since the first failure."""
+    """True until another record succeeds in the code in which this record has failed."""
     failing_since: float | None = None
-    """The time of the first failure since such a call last succeeded."""
+    """When this record first failed after the latest success of the same code, or None if it has not failed
+    since.
+    """
 
     @property
     def needs_witness(self) -> bool:
@@ -150,14 +158,18 @@ class Suspect:
 
     def has_witness_in(self, items: Sequence[Item[Any]], success: Success) -> bool:
         """Return whether the successful calls of these records show that the failed code is working."""
-        if self.failure.is_invalid_field:  # another topic may have other fields, and a tombstone has none
+        # The record lacks a valid field. Only a record of the same topic that has a value can show that the
+        # field's name is right, because other topics have other fields, and tombstones have none.
+        if self.failure.is_invalid_field:
             topic = self.item.record.topic
             if not any(each.record.topic == topic and each.record.value is not None for each in items):
                 return False
         return success.is_witness_for(self.failure)
 
     def is_ready_to_confirm(self, now: float) -> bool:
-        """Return whether the record has a witness, and the retry that may confirm its failure is due."""
+        """Return whether another record has succeeded since this one failed, and the retry that would confirm
+        this record as bad is due.
+        """
         return (
             self.witnessed is not None
             and self.confirmed is None
@@ -177,7 +189,9 @@ class Ruling:
     broken_at: Suspect | None = None
     """The record at which the worker stops, because ``failures_max`` is reached."""
     misspelt_at: Suspect | None = None
-    """The record at which a call with ``until`` stops, because no record has had valid fields."""
+    """The record at which ``log.process(until=…)`` stops with an error, because no record has had the fields
+    that the program names.
+    """
 
 
 class Next(Enum):
@@ -199,14 +213,16 @@ class FailurePolicy:
         self.rules: Final = rules
         self.suspects: Final[dict[Item[Any], Suspect]] = {}
         self.failing_since: float | None = None
-        """The time of the first failure that no witness has followed."""
+        """When the current series of failures began, or None if the failing code has succeeded since."""
         self.wake_at = math.inf
         """When to ask again, after :meth:`next_call` has named no call."""
         self.paused_until = -math.inf
         """The time before which the function has asked not to be called."""
         self.history: Final = History(has_sink=rules.has_sink, has_windows=rules.has_windows)
         self._given_up_on: Failure | None = None
-        """The failure that a call with ``until`` has waited out in vain, until there is a witness for it."""
+        """The failure whose outage ``log.process(until=…)`` has stopped waiting for. It is reset to None when
+        the failing code succeeds again.
+        """
         self._paused_at = 0.0
         self._random = random
         self._tickets = 0
@@ -215,21 +231,25 @@ class FailurePolicy:
         """The number of calls that may overlap at present."""
         self._bad_in_a_row = 0
         self._streak = 0
-        """The number of records that have become suspects since their last possible witness."""
+        """The number of records that have begun to fail since the failing code last succeeded."""
         self._has_probed = False
         self._newest_suspect_at = 0.0
         self._has_new = False
         self._out_of_records_at = math.inf
-        """Since when the source has had no further record to try."""
+        """The time at which the source ran out of new records to try, or infinity if it has some."""
         self._patience = 0.0, 0.0
         """For how long a suspect must keep failing after its first witness, and until when that applies."""
         self._round = _Round()
         self._due: deque[Suspect] = deque()
-        """Suspects that have a witness and were found to be due, so that a burst needs few searches."""
+        """A cache of the failed records whose confirming retry is due. It avoids scanning all failed records
+        before every retry.
+        """
 
     @property
     def has_given_up(self) -> bool:
-        """Whether a call with ``until`` has waited in vain, and counts retries for now."""
+        """Whether ``log.process(until=…)`` has stopped waiting for an outage to end, and now dead-letters
+        each record that uses up its retries.
+        """
         return self._given_up_on is not None
 
     @property
@@ -255,7 +275,7 @@ class FailurePolicy:
         )
 
     def has_tried_all(self, now: float) -> bool:
-        """Return whether the search for a witness has run out of records, so that they may all be bad."""
+        """Return whether the worker has tried all available records without finding one that succeeds."""
         return now >= self._out_of_records_at + _LINGER_S and not self.is_counting
 
     def waiting_since(self, now: float) -> float | None:
@@ -350,7 +370,8 @@ class FailurePolicy:
             current.idle_since = now
             if current.is_charged:
                 current.backs_off_since = now
-        # Calls that cost no probe do not postpone the next round, or a busy topic could postpone it for ever.
+        # Measure the backoff from the last call that put load on the failing service. If every call restarted
+        # the backoff, a busy topic could postpone the next round of retries for ever.
         begins_at = current.backs_off_since + current.backoff_s
         begins_at = min(begins_at, self._next_deadline(current.backs_off_since))
         may_probe = current.probes_left and now < min(current.idle_since + _LINGER_S, begins_at)
@@ -372,7 +393,9 @@ class FailurePolicy:
         return idle[0] if idle else Next.NEW if self._has_new else Next.NOTHING
 
     def _forget_witnesses(self) -> None:
-        """Start all verdicts afresh, because the latest success was too isolated to show that all is well."""
+        """Discard the evidence against all failed records, because a single success among many failures does
+        not show that the function works.
+        """
         for suspect in self.suspects.values():
             suspect.witnessed = suspect.confirmed = None
 
@@ -390,7 +413,9 @@ class FailurePolicy:
         return _SLOW_BACKOFF.delay(failures - _QUICK_RETRIES, self._random)
 
     def _lone_at(self, *, is_network: bool) -> float:
-        """Return when a few suspects are judged without a further witness."""
+        """Return the time at which a few failing records are dead-lettered even if no other record has
+        succeeded.
+        """
         wait_s = NETWORK_WAIT_S if is_network else LONE_AT_END_S if self.rules.has_end else LONE_S
         return self._newest_suspect_at + wait_s
 
@@ -411,7 +436,9 @@ class FailurePolicy:
     def succeeded(
         self, items: Sequence[Item[Any]], success: Success, ticket: Ticket, now: float
     ) -> Ruling | None:
-        """Note that the calls for these records have worked. Return None if nothing follows from that."""
+        """Record that the calls for these records have succeeded. Return the consequences for the records
+        that failed earlier, or None if there are no such records.
+        """
         success = self.history.weigh(success, now, is_failing=bool(self.suspects or self._given_up_on))
         if self._given_up_on is None or success.is_witness_for(self._given_up_on):
             self._successes, self._bad_in_a_row, self._given_up_on = self._successes + 1, 0, None
@@ -437,7 +464,9 @@ class FailurePolicy:
         return ruling
 
     def _note_witness(self, suspect: Suspect, ticket: Ticket, now: float) -> bool:
-        """Note a success that is a witness for this suspect, and return whether it completes the verdict."""
+        """Record that another record has succeeded in the code in which ``suspect`` failed. Return True if
+        ``suspect`` is now proven to be a bad record.
+        """
         if suspect.failure.is_invalid_field:
             return not suspect.is_running
         if suspect.witnessed is not None:
@@ -470,7 +499,7 @@ class FailurePolicy:
     def failed(
         self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
     ) -> Ruling:
-        """Note that a record has failed by itself."""
+        """Record that a call with this single record has failed, and return the consequences."""
         is_cheap = now - ticket.time < _CHEAP_CALL_S
         suspect = self.suspects.get(item) or self._open(item, error, failure, is_cheap, now)
         suspect.error, suspect.failure = error, failure
@@ -488,7 +517,9 @@ class FailurePolicy:
         if self.failing_since is None:
             self.failing_since = now
         if failure.is_invalid_field and not self._round.number:
-            self._round.backoff_s = 0.0  # the search for a witness puts no load on any service
+            # An invalid field does not indicate an overloaded service, so try the next records without a
+            # backoff.
+            self._round.backoff_s = 0.0
         oldest = next(iter(self.suspects.values()))
         is_misspelt = self.history.may_be_misspelt(oldest.failure, oldest.item.record)
         if self._has_waited_in_vain(oldest.failure, is_misspelt, now):
@@ -509,21 +540,30 @@ class FailurePolicy:
         return Ruling(self._judge_lone(now))
 
     def _has_waited_in_vain(self, failure: Failure, is_misspelt: bool, now: float) -> bool:
-        """Return whether a call with ``until`` stops waiting for a witness."""
+        """Return whether ``log.process(until=…)`` should stop waiting for the failing code to succeed
+        again.
+        """
         if self.is_counting or not self.rules.has_end:
             return False
-        # Invalid fields have no outage to wait out. A few of them are left to `_judge_lone`.
+        # Invalid fields are not caused by an outage, so waiting longer cannot help. Give up early if a
+        # field's name seems misspelt or many records are affected. ``_judge_lone`` handles a few such
+        # records.
         is_hopeless = is_misspelt or (failure.is_invalid_field and len(self.suspects) > LONE_RECORDS_MAX)
         return now >= self._gives_up_at() or (is_hopeless and now >= self._lone_at(is_network=False))
 
     def note_cost(self, failure: Failure, ticket: Ticket, now: float) -> None:
-        """Note a failed call for the pace of probing. This is all that a whole batch's failure tells."""
-        # A burst of bad records is passed at full speed, unless a recent recovery suggests a rate limit.
+        """Decide whether a failed call counts towards the limit on calls during a suspected outage. For a
+        failed batch, the policy records nothing else.
+        """
+        # A quick failure without a network error suggests a bad record, so the call does not count towards
+        # the limit on calls. The exception is if a failed record has recently succeeded on a retry, which
+        # suggests a rate limit.
         if now - ticket.time < _CHEAP_CALL_S and not failure.is_network and now >= self._patience[1]:
             self._round.refund()
 
     def _needs_no_witness(self, item: Item[Any], failure: Failure) -> bool:
-        # Retried dead letters arrive together, and would look like an outage if they needed witnesses.
+        # Dead letters that a user retries arrive together. If they all failed again, they would look like an
+        # outage, so they are dead-lettered without waiting for another record to succeed.
         return self.rules.waits_out_outages and (failure.is_proven or item.was_judged)
 
     def _open(
@@ -533,7 +573,9 @@ class FailurePolicy:
         suspect = Suspect(item, error, failure, self.ticket(now), self._successes, needed, needed)
         if not self._needs_no_witness(item, failure):
             if self._is_probing or (self.rules.is_ordered and self.suspects):
-                suspect.quick_tries = 1  # this record was called in search of a witness
+                # This record was tried only to see whether the function works at all. Move on to the next
+                # record after one failure, instead of retrying this one.
+                suspect.quick_tries = 1
             elif not (failure.is_retried and self.rules.is_ordered and is_cheap):
                 suspect.quick_tries = needed - 1
             suspect.is_in_streak = True
@@ -546,7 +588,9 @@ class FailurePolicy:
         return suspect
 
     def _judge_lone(self, now: float) -> list[Suspect]:
-        """Return and forget the suspects that have waited long enough for a witness, if they are few."""
+        """Remove and return the failing records that have waited long enough for another record to succeed.
+        If many records are failing, return none, because that suggests an outage.
+        """
         if self._has_new or now < self._lone_at(is_network=False):
             return []
         doubtful = sum(not each.had_witness for each in self.suspects.values())
@@ -557,7 +601,9 @@ class FailurePolicy:
             for each in self.suspects.values()
             if each.tries >= each.needed_tries
             and not each.is_running
-            and each.tried > each.had_witness  # otherwise its failures may all belong to an outage
+            # Require a failure after another record's success, because the earlier failures may all have been
+            # caused by an outage.
+            and each.tried > each.had_witness
             and (each.had_witness or self._has_waited_for_witness(each, doubtful, now))
         ]
         for each in bad:
@@ -621,11 +667,11 @@ class _Round:
     idle_since: float | None = None
     """Since when the worker could have made another call."""
     backoff_s: float | None = None
-    """The time between the last call that has cost a probe and the next round."""
+    """The backoff between this round's last counted call and the next round of retries."""
     backs_off_since: float = 0.0
-    """When that call ended."""
+    """When the backoff began, which is the end of the last call that counted towards ``probes_left``."""
     is_charged: bool = True
-    """Whether the latest call has cost a probe."""
+    """Whether the latest call counted towards ``probes_left``."""
     is_refundable: bool = False
 
     def spend(self, choice: Suspect | Next) -> Suspect | Next:
@@ -636,8 +682,8 @@ class _Round:
         return choice
 
     def refund(self) -> None:
-        """Do not count the latest call if it was for a new record, because it has put no load on a service
-        that is failing.
+        """Give back the latest call to this round's budget, if it was for a new record. Call this if the call
+        put no load on a failing service.
         """
         if self.is_refundable:
             self.probes_left += 1

@@ -58,7 +58,7 @@ class FailureReport:
         self.skipped = RecentCount()
         """The records that were deleted before the worker could read them."""
         self.skipped_stored = RecentCount()
-        """Those of the skipped records that the metadata has stored as a loss."""
+        """Counts the skipped records that have also been reported to the cluster's metadata."""
         self.state_size: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """Returns the number of entries in the worker's keyed state, and their size in bytes."""
         self.doubt: Callable[[], str | None] = lambda: None
@@ -128,7 +128,9 @@ class FailureReport:
         )
 
     def no_valid_record_error(self, record: Record, error: BaseException) -> ProcessingFailed:
-        """Build the error that ends a call with ``until`` in which no record has had the named fields."""
+        """Build the error that ends ``log.process(until=…)`` if no record has had the fields that the program
+        names.
+        """
         return self.stop_error(
             record,
             f"at {place_of(record)}, because no record of that topic has been valid: {format_error(error)}",

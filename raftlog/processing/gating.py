@@ -1,4 +1,6 @@
-"""Connects ``log.process`` to the gate of a deployment (``raftlog.client.work.gate``)."""
+"""Makes ``log.process`` in a deployed program wait until the previous version has stopped, and report its
+progress (``raftlog.client.work.gate``).
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,8 @@ def join_gate(
     last_error: Callable[[], str | None],
     obstacle: Callable[[], str | None] = lambda: None,
 ) -> GatedLoop | None:
-    """Add a call of ``log.process`` to the gate, or return None outside a deployment.
+    """Register a call of ``log.process`` with the program's deployment, and return its handle. Return None
+    outside a deployment.
 
     Args:
         stop: Makes the workers end after their current calls. It must be thread-safe.
@@ -58,7 +61,8 @@ def join_gate(
 async def check_before_gate(
     cluster: ClusterClient, gated: GatedLoop, stages: Sequence[PlannedStage], is_stopped: Callable[[], bool]
 ) -> None:
-    """Raise if a pipeline lacks a topic, or if its state cannot continue. The old version keeps running.
+    """Raise if a pipeline's topics are missing or its stored state is incompatible. This runs before a deploy
+    stops the old version.
 
     Args:
         stages: all stages for the first one, and none for the others. With ``until``, the later stages start

@@ -37,12 +37,14 @@ class GroupReader:
         consumer._core.on_missed_tombstones = self.skip_tombstones
 
     def skip_tombstones(self, missed: MissedTombstones) -> None:
-        """Continue without the tombstones, and count their offsets as skipped records."""
+        """Continue past tombstones that compaction has removed unread, and count their offsets as skipped
+        records.
+        """
         self._consumer._core.continue_without(missed)
         self.count_tombstones(missed, len(missed.offsets))
 
     def count_tombstones(self, missed: MissedTombstones, count: int) -> None:
-        """Count this many of the missed offsets as skipped records."""
+        """Report ``count`` skipped records for a range in which compaction has removed unread tombstones."""
         self._count_skipped(missed.place, missed.offsets.stop - count, missed.offsets.stop)
 
     def _count_skipped(self, place: TopicPartition, start: int, end: int) -> None:
@@ -67,7 +69,9 @@ class GroupReader:
         records = await (consumer.poll(0.0, room) if room > 0 else consumer._poll(0.0, list[Record]))
         self._stop_watching = consumer._core.when_arrived(seen, self._wake)
         self._share_rate_limit()
-        if self._skipped_to_store:  # store the loss before the worker can commit an offset beyond it
+        # The consumer has skipped deleted records. Report that to the cluster now, because after the next
+        # commit a crash would leave no trace of the gap.
+        if self._skipped_to_store:
             await self._store_skipped()
         return records
 

@@ -34,11 +34,15 @@ from raftlog.util.names import name_with_suffix
 log = logging.getLogger("raftlog.client")
 
 TRIM_S: Final = 60.0
-"""How often a worker deletes what its stage has committed. It also does so when it ends."""
+"""How often a worker deletes the processed records from its internal topics. It also does so when it
+stops.
+"""
 _LAST_TRIM_S: Final = 5.0
-"""The longest time by which that may delay the end of a worker."""
+"""The time limit for deleting processed records while a worker is stopping."""
 _UNTOUCHED_OFFSETS_MAX: Final = 20_000
-"""A topic keeps its start record until a record succeeds, or its reader has passed this many offsets."""
+"""An internal topic is not trimmed until one of its records succeeds, so that a failed deploy can be undone.
+Beyond this many consumed offsets, it is trimmed anyway.
+"""
 _CATCH_UP_CHECK_S: Final = 0.1
 
 Offsets: TypeAlias = dict[TopicPartition, int]
@@ -70,7 +74,9 @@ async def create_internal_topics(cluster: ClusterClient, work: Work, topics: Map
             )
             config = {
                 "max_message_bytes": min(max(map(int, limits)) + EXTRA_BYTES, BATCH_BYTES_LIMIT),
-                "segment_bytes": SEGMENT_BYTES,  # disk space is freed in whole segments
+                # Use small segments, because the space of processed records is freed only when a whole
+                # segment can be deleted.
+                "segment_bytes": SEGMENT_BYTES,
             }
             replicas = await replication_factor_like(cluster, origins)
             count = partitions_for(work, reader, topics)
@@ -148,8 +154,11 @@ async def is_untouched(
     position: Offsets | None = None,
     ignored: Container[tuple[int, int]] = (),
 ) -> bool:
-    """Return whether a reader at this position, by default the end, is known to have passed no record."""
-    # The order matters, because a worker that has just left its group may still be trimming.
+    """Return whether an internal topic provably has had no data records before ``position``, which defaults
+    to its end.
+    """
+    # Look for records first, and for deletions second. In the other order, a worker could delete processed
+    # records between the two checks, and the topic would seem unused.
     return not (await has_records(cluster, topic, {}, position, ignored) or await _is_trimmed(cluster, topic))
 
 
@@ -167,7 +176,8 @@ async def wait_until_caught_up(
                     ):
                         break
                     await asyncio.sleep(_CATCH_UP_CHECK_S)
-    except (RaftlogError, TimeoutError) as error:  # the records stay in the topic for the next run
+    except (RaftlogError, TimeoutError) as error:
+        # Giving up is safe, because the unprocessed records stay in the topic for the next run.
         log.info("group %s: stopping before all regrouped records are processed: %r", work.group, error)
 
 
@@ -182,15 +192,19 @@ class Trimmer:
         self._work = work
         self._own = [each for each in work.stages if each.group == work.group]
         self._checked: dict[str, Offsets] = {}
-        """For each topic, the offsets below which its records are deleted or have not succeeded."""
+        """For each internal topic, the offsets up to which it has been searched without finding a
+        successfully processed record.
+        """
 
     async def start(self, stack: AsyncExitStack) -> None:
-        """Keep trimming until ``stack`` is closed.
+        """Start deleting processed records in the background, until ``stack`` is closed.
 
         Raises:
             PermissionDenied: the worker may not delete records, so the topics would grow for ever.
         """
-        for name in self._work.regrouped:  # this deletes nothing, and only checks the permission
+        # Deleting the records below offset 0 removes nothing, but fails at once if the worker lacks the
+        # permission.
+        for name in self._work.regrouped:
             await Admin(self._cluster).delete_records(name, {(name, 0): 0})
         stack.push_async_exit(self._trim_at_end)
         stack.callback(asyncio.create_task(self._keep_trimming()).cancel)
@@ -201,7 +215,9 @@ class Trimmer:
             await self._trim(self._own, TRIM_S)
 
     async def _trim_at_end(self, kind: object, _error: object, _trace: object) -> None:
-        if kind is None:  # the last stage ends last, and deletes what the others had to keep
+        # After a clean exit, delete the processed records once more. The last stage stops after all others,
+        # so it does this for the whole pipeline.
+        if kind is None:
             is_last = self._work.group == self._work.pipeline
             await self._trim(reversed(self._work.stages) if is_last else self._own, _LAST_TRIM_S)
 
@@ -212,7 +228,8 @@ class Trimmer:
                     for name in stage.source:
                         if name in self._work.internal_topics and not await self._may_be_taken_back(stage):
                             await self._trim_topic(stage.group, name)
-        except (RaftlogError, TimeoutError) as error:  # the next attempt deletes these records too
+        except (RaftlogError, TimeoutError) as error:
+            # A failure is harmless, because the next attempt also deletes these records.
             log.info("group %s: cannot delete processed records yet: %r", self._work.group, error)
 
     async def _may_be_taken_back(self, stage: Stage) -> bool:

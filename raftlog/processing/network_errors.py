@@ -64,7 +64,9 @@ def _has_network_name(kind: type) -> bool:
 
 def _says_unavailable(holder: Any) -> bool:
     """Return whether an exception or its response has a status that blames the service."""
-    if isinstance(holder, dict):  # botocore, whose services report some of these with the status 400
+    # botocore's responses are dicts. AWS reports some temporary errors, such as throttling, with status 400,
+    # so check the error code too.
+    if isinstance(holder, dict):
         status = holder.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
         return _is_service_fault(status) or bool(_AWS_CODES.search(holder.get("Error", {}).get("Code", "")))
     for name in _STATUS_ATTRIBUTES:

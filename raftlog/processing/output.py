@@ -82,7 +82,8 @@ def _copy_of(output: Output, value: Any) -> Output:
     headers: Any = output.headers
     if headers is not _NO_HEADERS:
         try:
-            if hasattr(headers, "__next__"):  # an iterator may be endless
+            # The user's iterator of headers may be endless, so read it with a size limit.
+            if hasattr(headers, "__next__"):
                 headers = read_headers(headers, BATCH_BYTES_LIMIT, above_all_limits)
             headers = tuple(check_headers(headers or ()))
         except (InvalidRecord, RecordTooLarge) as error:
@@ -126,7 +127,9 @@ class Converter:
         """Whether plain bytes need no conversion, and stand for one output with the input's key."""
         self._has_seen_pair = False
         self._may_mean_keys = work.group != work.pipeline and config.state is None
-        """Whether this is the function of a ``regroup``, which users mistake for a key or a predicate."""
+        """Whether this is the ``fn`` of a ``regroup``. Users sometimes return a key or a boolean from it by
+        mistake, which deserves a warning.
+        """
 
     def input_of(self, record: Record) -> Record:
         """Return the record as the function receives it.
@@ -165,7 +168,9 @@ class Converter:
         """Return a function that calls this one with the deserialized record."""
         if self._deserializer is None:
             return function
-        if type(function) is CopyRecord:  # this function needs the stored value too
+        # CopyRecord forwards the record's raw bytes, so give it the raw record, and let it deserialize when
+        # it needs to.
+        if type(function) is CopyRecord:
             return partial(function, deserialized=self.input_of)
         return lambda record: function(self.input_of(record))
 
@@ -180,10 +185,14 @@ class Converter:
         return self._check.checked(self.outputs_of(made, record))
 
     def _result_of_task(self, made: Any, task: Any) -> bytes | list[Output]:
-        """Do the same as :meth:`result_of`, and copy the task's result, which is only written later."""
+        """Convert a return value like :meth:`result_of`. Also copy ``task.result``, because the function may
+        change it before it is written.
+        """
         try:
             return self.result_of(made, task)
-        finally:  # a generator sets the result only while its outputs are collected
+        finally:
+            # Copy the result last, because a generator function sets ``task.result`` only while its outputs
+            # are being collected.
             if task.result is not None:
                 task.result = fixed_bytes(task.result)
 
@@ -240,7 +249,9 @@ class Converter:
             except Exception as error:  # the serializer is user code, and may raise anything
                 problem = f"cannot serialise a value of type {type(given.value).__name__}: {error!r}"
                 failed = SerializationError(problem, hint="")
-                failed.__cause__ = error  # the failure policy looks for network errors among the causes
+                # Chain the original error, so that the failure policy can recognize a network error in the
+                # serializer.
+                failed.__cause__ = error
                 raise FailedResult(failed) from error
             if given is each or type(value) is not bytes:
                 outputs.append(_copy_of(given, value))

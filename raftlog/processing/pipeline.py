@@ -1,4 +1,5 @@
-"""The handles of a pipeline with ``regroup``, each of which drives the handles of its stages.
+"""The objects that ``log.process`` returns for a pipeline with ``regroup``. They start, await and stop all
+its stages.
 
 Without ``until``, all stages run at once, and the end of one stops the others. With ``until``, a stage starts
 when the one before has reached its end, so that no stage has to guess whether more records will come.
@@ -26,9 +27,11 @@ from raftlog.processing.outcome import STOP_S, Processing, log_failure, not_ende
 from raftlog.processing.stages import PlannedStage, combined_stats
 
 _CHECK_S: Final = 0.25
-"""How soon the end of one running stage stops the others."""
+"""How often to check whether a stage has ended, in which case the others are stopped."""
 CATCH_UP_S: Final = 10.0
-"""The longest time for which later stages keep working after a stop. It is at most a third of the timeout."""
+"""When a pipeline stops, later stages get up to this long to process what earlier stages have written, and at
+most a third of the stop's timeout.
+"""
 
 
 class StageHandle(Protocol):
@@ -107,7 +110,9 @@ class PipelineProcessing(Processing):
                 if self._stopping.is_set() or not started[-1].has_reached_end:
                     break
                 started.append(self._start(stage))
-                if self._stopping.is_set():  # stop() may have missed the new stage
+                # If stop() was called while this stage was starting, it has missed the stage, so repeat the
+                # request.
+                if self._stopping.is_set():
                     self._request_stop()
             if not self._stages[0].work.until_end:
                 while not (self._stopping.wait(_CHECK_S) or any(each.done() for each in started)):
@@ -265,5 +270,5 @@ class AioPipelineProcessing(AioProcessing):
                 errors.append(error)
         _raise_first(errors)
         if self._driving.done():
-            self._driving.result()  # raises if a stage could not be started
+            self._driving.result()  # If a stage could not be started, this raises its error.
         return self.stats

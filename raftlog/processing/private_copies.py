@@ -42,7 +42,8 @@ def fingerprint(value: Any) -> object:
 
 
 class FreshValues:
-    """Stands in for a deserializer until its first value shows whether it refills one object every time.
+    """Wraps a deserializer to detect whether it returns the same mutable object on every call, in which case
+    its values are copied.
 
     Such a deserializer would give all records of a batch, or both sides of a join, the same value.
 

@@ -36,8 +36,8 @@ class _Owner(msgspec.Struct):
 
 
 class _NamedBlocks(dict[bytes, Any]):
-    """A row with stored forms of named aggregates. The row itself has to say so, because the copies of a
-    table share their rows, and only one of them sees the identity.
+    """A state row whose values are accumulators of named aggregates. The row's type records this, because
+    copies of a table share their rows, and only one copy reads the operator's description.
     """
 
     __slots__ = ()
@@ -78,7 +78,9 @@ class StateFormat(Format):
         return sys.getsizeof(value) + sum(map(sys.getsizeof, parts))
 
     def check_identity(self, identity: str | None) -> None:
-        """Prepare to decode the state of this operator, or raise ConfigError. Release 1.1 stores None."""
+        """Choose how to decode the state from its stored operator description, or raise ConfigError. The
+        description is None in state from release 1.1.
+        """
         if identity is None:
             return
         if not (is_window := identity.startswith(WINDOW_IDENTITIES)) and identity != FUNCTION:
@@ -127,7 +129,9 @@ def window_results(record: Record) -> bytes | None:
     if not (record.key and record.value and record.key.startswith(layout.SLOT_PREFIX)):
         return None
     blocks = {layout.split_address(record.key)[1]: layout.value_of(record.value)}
-    if TAG_START in record.value:  # a single record does not have the identity
+    # A single state record does not say which operator wrote it, so recognize the built-in aggregates by
+    # their tag.
+    if TAG_START in record.value:
         blocks = _NamedBlocks(blocks)
     try:
         return values.as_json(_decode_windows(serdes.json, blocks))

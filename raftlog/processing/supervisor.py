@@ -150,7 +150,8 @@ class Supervisor:
         self._has_placed = False
 
     def join_gate(self, stop: Callable[[], object], check: Callable[[GatedLoop], Awaitable[None]]) -> None:
-        """In a deployment, make the pool wait at the gate as soon as one worker has loaded.
+        """In a deployment, report the pool as ready once one worker has loaded, and make it wait until the
+        old version has stopped.
 
         The others need not be awaited: there may be no room for them until the old version has stopped.
 
@@ -413,9 +414,8 @@ class Supervisor:
 
     async def _update_last_error(self, slot: _Slot) -> None:
         if self.stats.succeeded:
-            self._last_error = (
-                None  # only errors before the first success matter, so further calls to the workers are saved
-            )
+            # Errors matter only until the first record has succeeded, so stop asking the workers for them.
+            self._last_error = None
         else:
             self._last_error = await slot.worker.last_error() or self._last_error
 

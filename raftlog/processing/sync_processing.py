@@ -83,7 +83,9 @@ class ThreadProcessing(Processing):
 
     @property
     def gated(self) -> GatedLoop | None:
-        """The place at the gate of a deployment, or None outside a deployment."""
+        """The handle through which a deployment starts and watches this processor, or None outside a
+        deployment.
+        """
         return self._loop.gated
 
     @property

@@ -47,7 +47,9 @@ class Trials:
         return bool(new)
 
     def take_verdict(self, identity: Hashable) -> Item[Any] | None:
-        """Remove and return the trial that has shown this call to be bad, if there is one."""
+        """If this call has already been found bad in a trial, remove and return that trial. Otherwise return
+        None.
+        """
         if (trial := self.verdicts().pop(identity, None)) is not None:
             self._bad_until = asyncio.get_running_loop().time() + _VERDICT_LASTS_S
         return trial

@@ -108,7 +108,8 @@ class PartitionSource:
         if work.until_end:
             core = self._consumer._core
             core.poll_stop_offsets = await core.assignment.end_offsets()
-            # The previous stage has ended, but the markers of its last commit may still be in flight.
+            # The previous stage has finished, but its last transaction may not be visible to consumers yet.
+            # Stop at the true end of its topic, so that those records are not missed.
             for name in self._regrouped:
                 core.poll_stop_offsets |= await offsets_at(self._cluster, name, OFFSET_LATEST)
 
@@ -251,9 +252,11 @@ class PartitionSource:
     def _add_pending(self, records: list[Record]) -> list[Item[Record]]:
         items: list[Item[Record]] = []
         if self._regrouped and any(map(is_watermark, records)):
-            # Even without event time, there is a start record, and an earlier version may have left more.
+            # Hide raftlog's own control records from the user's function. A ``regroup`` topic has some even
+            # if the pipeline does not use event time.
             records = [each for each in records if not (is_watermark(each) and each.topic in self._regrouped)]
-            self._calls.changed.set()  # the room is not used up, so poll again at once
+            # Dropping the control records has left room in the batch, so wake the loop to poll again.
+            self._calls.changed.set()
         for place, run in groupby(records, _PLACE_OF):
             some = list(map(Item, run))
             self._pending.setdefault(place, deque()).extend(some)

@@ -32,7 +32,9 @@ from raftlog.record.types import Record, TopicPartition
 
 
 def retried_window(stored: Record, source: str) -> TimerRecord | None:
-    """Return the timer that writes a retried window, or None for any other record of a retry topic."""
+    """If a record of a retry topic holds a dead-lettered window, return a timer that emits that window.
+    Otherwise return None.
+    """
     if timer_kind_of(stored) != "window":
         return None
     key, headers = dict(stored.headers).get(WINDOW_KEY_HEADER), ((TIMER_HEADER, b"window"),)

@@ -1,4 +1,4 @@
-"""Carries open windows over to other named aggregates.
+"""Converts the state of open windows when a program adds, removes or renames aggregates.
 
 Aggregates are matched by their *definitions*, such as ``sum("amount")``, and not by their names. A worker
 converts a partition's entries in memory when it loads them, and stores them all with the first transaction
@@ -24,7 +24,9 @@ _MEMBER: Final = re.compile(rf"(?:({_STRING}): )?(\w+\((?:{_STRING})?[^)]*\))")
 
 
 def window_in(identity: str) -> str | None:
-    """Return the window's own identity, given that of named aggregates. Return None for other identities."""
+    """Extract the part that describes the window from the stored description of a window with named
+    aggregates. Return None for other operators.
+    """
     return identity.rpartition(" of ")[2] if identity.startswith(IDENTITY_START) else None
 
 
@@ -37,7 +39,9 @@ class AggregateChange:
 
     @classmethod
     def of(cls, stored: str | None, operator: Operator) -> AggregateChange | None:
-        """Return the change if a stored identity differs from the operator's only in the aggregates."""
+        """Return how the aggregates have changed since the state was stored, or None unless they are the only
+        difference.
+        """
         if not isinstance(operator, NamedWindows) or stored is None or stored == operator.identity:
             return None
         if window_in(stored) != window_in(operator.identity):
@@ -55,7 +59,7 @@ class AggregateChange:
         return [f"{effect} {names}" for effect, names in effects.items() if names]
 
     def converted(self, entry: bytes) -> bytes:
-        """Return the entry of a block of windows with the new aggregates."""
+        """Convert one state entry, which holds some windows of a key, to the new aggregates."""
         head, _, forms = entry.partition(b";")
         return b"%s;%s" % (head, msgspec.json.encode(list(map(self._window, msgspec.json.decode(forms)))))
 

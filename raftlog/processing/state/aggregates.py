@@ -1,7 +1,8 @@
 """The implementation of ``raftlog.agg``: how each aggregate adds values, merges, and is stored.
 
-An aggregate's *stored form* is JSON, and is either its result or an array that begins with a tag, such as
-``["agg.mean", 30, 2]``. Readers of the state can therefore compute the results without having the program.
+An aggregate's accumulator, or *stored form*, is JSON. It is either the result itself or an array that begins
+with a tag, such as ``["agg.mean", 30, 2]``. Readers of the state can therefore compute the results without
+having the program.
 """
 
 from __future__ import annotations
@@ -19,19 +20,23 @@ from raftlog.processing.state import held_sets, hyperloglog
 from raftlog.record.fields import Field, name_of, path_of
 
 ByKey: TypeAlias = dict[bytes, Any]
-"""The stored form that each key has in one window."""
+"""Maps each record key to its accumulator in one window."""
 
 UNKNOWN: Final = ["agg.unknown"]
-"""The stored form of an aggregate that was added after its window had opened. Its result stays null."""
+"""The accumulator of an aggregate that was added after its window had opened. Its result stays null."""
 
 _NUMBERS: Final[frozenset[type]] = frozenset({int, float, NoneType})
 _SCALARS: Final[frozenset[type]] = _NUMBERS | {str, bool}
 _ACCURACY: Final = 0.0099
-"""The relative error of a quantile's bucket. The rest of the promised 1% is left for rounding."""
+"""The relative error of the histogram buckets behind ``agg.quantile``. It is just below the promised 1%, to
+leave room for rounding.
+"""
 _GROWTH: Final = (1 + _ACCURACY) / (1 - _ACCURACY)
 _LOG_GROWTH: Final = log(_GROWTH)
 _BUCKET_OF_ONE: Final = 40_000
-"""With this offset, even the smallest positive float has a positive bucket, so buckets sort as numbers do."""
+"""The number of the histogram bucket for the value 1. It is large enough that every positive float has a
+positive bucket number.
+"""
 
 
 class Aggregate(ABC):
@@ -39,7 +44,7 @@ class Aggregate(ABC):
 
     _types: ClassVar[frozenset[type]] = _NUMBERS
     _empty: ClassVar[int | None] = None
-    """The stored form, and the result, without any values."""
+    """The accumulator, and also the result, of an aggregate that has seen no values."""
     _needs_field: ClassVar[bool] = True
 
     def __init__(self, field: str | None, optional: bool) -> None:
@@ -49,14 +54,15 @@ class Aggregate(ABC):
         self._field = Field(path_of(field), self._types, optional) if has_field else None
 
     def __repr__(self) -> str:
-        # This is part of the identity of stored state, so it must not change. It omits ``optional``, which
-        # does not affect the meaning of what is stored.
+        # This string is stored with the state to identify the aggregate, so its format must never change. It
+        # omits ``optional``, which users may change without invalidating the state.
         name = "" if self._field is None else json.dumps(name_of(self._field.path), ensure_ascii=False)
         return f"{type(self).__name__.lower()}({name})"
 
     @abstractmethod
     def _add(self, stored: Any, value: Any, at: int) -> Any:
-        """Return the stored form with one more value, which is not null. ``stored`` may be changed in place.
+        """Add a non-null value to the accumulator ``stored``, and return the new one. ``stored`` may be
+        changed in place.
 
         Raises:
             OverflowError: a float would become infinite.
@@ -65,13 +71,15 @@ class Aggregate(ABC):
     def _fold(
         self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
     ) -> None:
-        """Add many values to their keys. A faster override must give exactly the same stored forms."""
+        """Add each value to the accumulator of its key. An override must give exactly the same results as
+        calling ``_add`` for each.
+        """
         add = self._add
         for key, value, at in zip(keys, values, times, strict=True):
             by_key[key] = add(by_key[key], value, at)
 
     def _merge(self, earlier: Any, later: Any) -> Any:
-        """Combine the stored forms of two sessions, both of which have values."""
+        """Merge the non-empty accumulators of two session windows."""
         return self._add(earlier, later, 0)
 
 
@@ -82,7 +90,7 @@ def _finite(total: Any) -> Any:
 
 
 class Count(Aggregate):
-    """Stored as its result."""
+    """Implements ``agg.count``. The accumulator is the count itself."""
 
     _types, _empty, _needs_field = _SCALARS, 0, False
 
@@ -100,7 +108,7 @@ class Count(Aggregate):
 
 
 class Sum(Aggregate):
-    """Stored as its result."""
+    """Implements ``agg.sum``. The accumulator is the sum itself."""
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         return value if stored is None else _finite(stored + value)
@@ -108,20 +116,24 @@ class Sum(Aggregate):
     def _fold(
         self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
     ) -> None:
-        # The built-in sum() compensates rounding errors from Python 3.12 on, so its results would depend on
-        # where a batch ends.
+        # Add the values one by one. From Python 3.12 on, sum() compensates for rounding errors, so the total
+        # would depend on how the records were divided into batches.
         for key, value in zip(keys, values, strict=True):
             total = by_key[key]
             by_key[key] = value if total is None else total + value
-        for total in by_key.values():  # a sum that has become infinite stays so
+        # One overflow check at the end is enough, because a sum that has overflowed never becomes finite
+        # again.
+        for total in by_key.values():
             _finite(total)
 
 
 class Mean(Aggregate):
-    """Stored as the tag, the sum and the count."""
+    """Implements ``agg.mean``. The accumulator is ``["agg.mean", sum, count]``."""
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
-        float(value)  # the result is a float, so this rejects an integer that is too large for one
+        # Raise OverflowError now if the value is an integer too large for a float, instead of later when the
+        # mean is computed.
+        float(value)
         if stored is None:
             return ["agg.mean", value, 1]
         return ["agg.mean", _finite(stored[1] + value), stored[2] + 1]
@@ -129,7 +141,9 @@ class Mean(Aggregate):
     def _fold(
         self, by_key: ByKey, keys: Sequence[bytes], values: Sequence[Any], times: Sequence[int]
     ) -> None:
-        sum(values, 0.0)  # like float(), this raises for an integer that is too large
+        # The result is unused. The call raises OverflowError if any value is an integer too large for a
+        # float.
+        sum(values, 0.0)
         for key, value in zip(keys, values, strict=True):
             if (stored := by_key[key]) is None:
                 by_key[key] = ["agg.mean", value, 1]
@@ -144,7 +158,7 @@ class Mean(Aggregate):
 
 
 class Min(Aggregate):
-    """Stored as its result."""
+    """Implements ``agg.min``. The accumulator is the lowest value so far."""
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         return value if stored is None or value < stored else stored
@@ -158,7 +172,7 @@ class Min(Aggregate):
 
 
 class Max(Aggregate):
-    """Stored as its result."""
+    """Implements ``agg.max``. The accumulator is the highest value so far."""
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         return value if stored is None or value > stored else stored
@@ -172,7 +186,7 @@ class Max(Aggregate):
 
 
 class First(Aggregate):
-    """Stored as the tag, the value and its event time."""
+    """Implements ``agg.first``. The accumulator is a list of a type tag, the value and its event time."""
 
     _types = _SCALARS
 
@@ -184,14 +198,15 @@ class First(Aggregate):
 
 
 class Last(First):
-    """Stored as the tag, the value and its event time."""
+    """Implements ``agg.last``. The accumulator is a list of a type tag, the value and its event time."""
 
     def _add(self, stored: Any, value: Any, at: int) -> Any:
         return ["agg.last", value, at] if stored is None or at >= stored[2] else stored
 
 
 class Distinct(Aggregate):
-    """Stored as the tag and a list of the values, in the order in which they first arrived.
+    """Implements ``agg.distinct``. The accumulator has a type tag, and the distinct values in order of
+    arrival.
 
     The list may have both 7 and "7", as in release 1.3. They count as one value in the result.
     """
@@ -229,7 +244,7 @@ def _count_distinct(values: list[str | int]) -> int:
 
 
 class ApproxDistinct(Aggregate):
-    """Stored as the tag and a sketch."""
+    """Implements ``agg.approx_distinct``. The accumulator has a type tag and a HyperLogLog sketch."""
 
     _types, _empty = Distinct._types, 0
 
@@ -257,7 +272,8 @@ class ApproxDistinct(Aggregate):
 
 
 class Quantile(Aggregate):
-    """Stored as the tag, ``q``, the lowest and the highest value, and the count in each bucket.
+    """Implements ``agg.quantile`` with a histogram. The accumulator is ``["agg.quantile", q, min, max, counts
+    by bucket]``.
 
     The buckets grow geometrically, as in DDSketch, so each has the same relative error.
     """
@@ -291,7 +307,8 @@ class Quantile(Aggregate):
 
 def _quantile_of(q: float, lowest: float, highest: float, counts: dict[str, int]) -> float:
     total = sum(counts.values())
-    rank = ceil(round(q * total, 9))  # without rounding, 0.07 * 100 would be above 7
+    # Round before ``ceil``, because in floating point 0.07 * 100 is slightly above 7, and would give rank 8.
+    rank = ceil(round(q * total, 9))
     if rank <= 1 or rank == total:
         return lowest if rank <= 1 else highest
     for bucket in sorted(map(int, counts)):
@@ -312,11 +329,15 @@ _RESULTS: Final[dict[str, Callable[..., Any]]] = {
     "agg.quantile": _quantile_of,
 }
 TAG_START: Final = b'["agg.'
-"""Encoded stored forms that do not contain these bytes are their own results."""
+"""The bytes with which a tagged accumulator begins in JSON. State that does not contain them can be emitted
+as a result without conversion.
+"""
 
 
 def result_of(stored: Any) -> Any:
-    """Return the result for a stored form, or for a dict of them. A result stays as it is."""
+    """Compute the result of an accumulator, or of each in a dict. A value that is already a result is
+    returned unchanged.
+    """
     if type(stored) is dict:
         return {name: result_of(each) if type(each) is list else each for name, each in stored.items()}
     return _RESULTS[stored[0]](*stored[1:]) if type(stored) is list else stored

@@ -19,7 +19,7 @@ from raftlog.record.types import Headers
 
 
 class Copier:
-    """Computes the outputs of runs for one worker. It runs no user code."""
+    """Rekeys many records at once for a ``regroup`` by fields. It runs no user code."""
 
     def __init__(self, parser: ColumnParser) -> None:
         self.parse: Final = parser.parse
@@ -31,13 +31,17 @@ class Copier:
             return None
         try:
             parser = ColumnParser.of(function.fields, work)
-        except ConfigError:  # the time's field contains a key's field, or the reverse, so no record is valid
+        except ConfigError:
+            # One of the time field and the key field is nested inside the other, so no record can be valid.
+            # Let the record-by-record path report that.
             return None
         return None if parser is None else cls(parser)
 
     @staticmethod
     def copy(columns: Columns, start: int, stop: int, time_max: int) -> OutputRun | None:
-        """Return the outputs of the longest run from ``start`` up to ``stop``, or None if it is empty."""
+        """Rekey the records from ``start`` until ``stop``, or until one needs individual handling. Return
+        their outputs, or None if there are none.
+        """
         times = columns.times
         for position in range(start, stop):
             if not 0 <= times[position] <= time_max:

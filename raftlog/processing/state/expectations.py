@@ -19,11 +19,13 @@ log = logging.getLogger("raftlog.client")
 _MANY_RECORDS: Final = 1000
 _FEW_RECORDS: Final = 20
 _CHECK_S: Final = 60.0
-"""A few records are reported after this long. The other workers' partitions are read at this interval."""
+"""How long to wait before warning on the basis of only a few records. It is also the interval for reading
+what other workers have seen.
+"""
 
 
 class Expectations:
-    """Follows the expectations of one worker's operator."""
+    """Watches for likely mistakes in a program, such as a join that never matches."""
 
     def __init__(self, group: str, topic: StateTopic) -> None:
         self._group = group
@@ -37,7 +39,9 @@ class Expectations:
         return "; ".join(self._unmet.values()) if self._is_reported and self._unmet else None
 
     async def check(self, parts: Collection[PartitionState], now: float, *, is_at_end: bool = False) -> None:
-        """Warn once if enough records have failed to meet an expectation. No step may be running."""
+        """Warn once if many records have passed without a join match, or without a value in an optional
+        field. Call this only between batches.
+        """
         self._unmet = {
             name: text for name, text in self._unmet.items() if all(name in part.unseen for part in parts)
         }

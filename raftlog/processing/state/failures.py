@@ -1,7 +1,8 @@
-"""Finds out what becomes of a call with state that has failed, while its step is paused.
+"""Decides whether a failed call of a stateful function is retried or dead-lettered. Its batch is paused
+meanwhile.
 
-The failed call is retried on the state as it is, and only its own success is applied afterwards. Later
-records and timers serve as witnesses in a ``rehearsal``, whose outputs and state changes are discarded.
+The failed call is retried on the current state. To rule out an outage, later records and timers are tried on
+a scratch copy of the state (``rehearsal``), and their outputs and state changes are discarded.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ from raftlog.stateful import NEVER
 
 
 def _success_of(items: list[Item[Any]], effects: list[Any]) -> Success:
-    """Return what the successful retries and trials of calls with state have shown."""
+    """Summarize successful stateful calls for the failure policy: which parts of the user's code ran, and
+    which had outputs.
+    """
     ran: set[Code] = set()
     with_outputs: set[Code] = set()
     for item, effect in zip(items, effects, strict=True):
@@ -37,7 +40,8 @@ def _success_of(items: list[Item[Any]], effects: list[Any]) -> Success:
             ran.add("timestamp")
         if effect.ran_user_code:
             ran.add(code)
-        # A join deserializes the records that it only buffers, but nothing deserializes a late record.
+        # The deserializer has run for every record with a value, even one that a join only buffers. The
+        # exception is a late record, for which ``changes`` is None.
         if code == "function" and item.record.value is not None and effect.changes is not None:
             ran.add("deserializer")
         if effect or effect.value is not None:
@@ -69,7 +73,8 @@ class StateFailures:
             calls.policy.history.has_had_valid_record = self._has_had_valid_record
 
     def _has_had_valid_record(self, topic: str) -> bool:
-        # The progress names a former owner until a call of this operator has succeeded.
+        # Count only partitions in which the current version of the function has succeeded. While
+        # ``saved.former`` is set, the stored times may come from an earlier version that read other fields.
         return any(
             part.input_of(topic).newest > NEVER
             and not part.is_converted
@@ -80,7 +85,8 @@ class StateFailures:
     def begin(self, item: Item[Record]) -> None:
         """Note that a step has paused at this call, which is then passed to the failure policy."""
         self._failed = item
-        # The trial may have seen other state, so its verdict only counts now that the call has failed too.
+        # This record may already have been found bad in a trial call, which ran ahead on a copy of the state.
+        # Accept that result now that the real call has failed too.
         if (trial := self._trials.take_verdict(call_id(item.record))) is not None:
             item.was_judged, item.attempts = True, trial.attempts
 
@@ -92,7 +98,8 @@ class StateFailures:
         if not (failed.is_done or failed.is_discarded) or self._calls.running:
             return True
         self._failed = self._rehearsal = None
-        self._trials.verdicts()  # ends the trials
+        # The result is unused. The call ends the trial calls that were made for later records.
+        self._trials.verdicts()
         if not failed.is_discarded and (part := self._parts.get(failed.record.partition)) is not None:
             self.verdicts.add_provisional(part, failed)
         return False
@@ -109,7 +116,9 @@ class StateFailures:
     # -- trials ----------------------------------------------------------------------------------------------
 
     def lacks_trials(self, now_ms: int) -> bool:
-        """Submit a trial if the failure policy wants one, and return whether more records must be polled."""
+        """Start a trial call for a later record if the failure policy needs one. Return True if more records
+        must be polled first.
+        """
         if self._failed is None or not self._trials.are_wanted:
             return False
         if self._rehearsal is None or not self._trials.current:

@@ -1,9 +1,9 @@
-"""Keeps the values of large ``agg.distinct`` aggregates decoded while a step is running.
+"""Caches the decoded values of large ``agg.distinct`` aggregates while a batch is being processed.
 
-A call decodes and encodes its whole entry, so each record would otherwise cost as much as all values before
-it. While a set is *held*, its entry has only a short *reference*, which is the tag, ``true``, the set's
-number, its length, its result and its encoded size. No list of values contains ``true``, so none can be
-mistaken for a reference. The step writes the values back before anything else sees the entries.
+Without the cache, every record would decode and encode all distinct values of its window. While a set is
+cached (*held*), its state entry has only a short *reference* in place of the values: the type tag, ``true``,
+the set's index, its length, its result and its encoded size. A real list of values never contains ``true``,
+so the two cannot be confused. The values are written back before any other code reads the state.
 """
 
 from __future__ import annotations
@@ -22,17 +22,23 @@ from raftlog.processing.state.store import Store
 DISTINCT: Final = "agg.distinct"
 HELD: Final = "agg.held"
 _ENTRY_BYTES_MIN: Final = 2048
-"""A smaller entry is cheap enough to decode for each record."""
+"""The size from which a state entry's distinct values are cached. A smaller entry is cheap enough to decode
+for each record.
+"""
 _REFERENCE: Final = re.compile(rb'(\["agg\.held",true,\d+,\d+,\d+,(\d+)\])')
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder().decode
 
 current: Final[ContextVar[HeldSets]] = ContextVar("raftlog_held_sets")
-"""The sets of the run on this thread. A call that was abandoned thus cannot reach those of a later run."""
+"""The cache of ``agg.distinct`` sets for the batch on this thread. As a context variable, it keeps a
+timed-out call that is still running away from a later batch's cache.
+"""
 
 
 def too_many_values(bytes_max: int) -> RecordTooLarge:
-    """Build the error for a record that does not fit into an entry with ``agg.distinct``."""
+    """Build the error for a record that would make a window's ``agg.distinct`` state exceed the size
+    limit.
+    """
     return RecordTooLarge(
         f"agg.distinct stores every value, and the open windows of this key would exceed {bytes_max} bytes",
         hint="use agg.approx_distinct, which needs at most 16 KiB for each window",
@@ -40,21 +46,25 @@ def too_many_values(bytes_max: int) -> RecordTooLarge:
 
 
 def may_be_held(entry: bytes) -> bool:
-    """Return whether an entry has references, or is large enough to get some."""
+    """Return whether a state entry's distinct values are already cached, or are large enough to be cached."""
     return len(entry) >= _ENTRY_BYTES_MIN or b'["agg.held",' in entry
 
 
 class HeldSets:
-    """The sets that one run of a step holds."""
+    """The decoded ``agg.distinct`` sets of the current batch. State entries hold short references to them
+    until :meth:`write_back`.
+    """
 
     def __init__(self) -> None:
         self._sets: list[tuple[dict[Any, None], dict[str, None]]] = []
         """The values of each set, and their texts, in the order in which they first arrived."""
         self.stores: Final[set[Store]] = set()
-        """The stores that have references."""
+        """The state stores whose entries currently refer to cached sets."""
 
     def hold(self, store: Store, addresses: Iterable[bytes]) -> None:
-        """Replace the lists of values with references in those of these entries that are large."""
+        """Move the distinct values of large state entries into this cache, and leave references in the
+        entries.
+        """
         for address in addresses:
             entry = store.entries.get(address, b"")
             if len(entry) >= _ENTRY_BYTES_MIN and b'["agg.distinct",[' in entry:
@@ -72,10 +82,11 @@ class HeldSets:
         return [HELD, True, len(self._sets) - 1, len(values), len(texts), len(_encode(stored))]
 
     def add(self, reference: list[Any], value: str | int) -> list[Any]:
-        """Return the reference to a set with one more value."""
+        """Add a value to a cached set, and return the updated reference."""
         _, _, number, length, result, size = reference
         values, texts = self._sets[number]
-        # The previous call may have added its value and then failed, in which case its entry was discarded.
+        # The previous call may have added a value to the shared set and then failed. Remove that value, so
+        # that the set matches the lengths in the reference.
         if len(values) > length:
             values.popitem()
         if len(texts) > result:
@@ -90,7 +101,9 @@ class HeldSets:
         return list(islice(self._sets[reference[2]][0], reference[3]))
 
     def would_exceed(self, changes: Mapping[bytes, bytes | None], bytes_max: int) -> bool:
-        """Return whether one of these entries would be too large once its values are written back."""
+        """Return whether any of these state entries would exceed the size limit once its cached values are
+        written back.
+        """
         return bool(self.stores) and any(
             sum(int(size) - len(reference) for reference, size in _REFERENCE.findall(entry))
             > bytes_max - len(address) - len(entry)
@@ -99,10 +112,12 @@ class HeldSets:
         )
 
     def write_back(self) -> None:
-        """Replace all references with their values."""
+        """Write the cached sets back into the state entries that refer to them, and empty the cache."""
         while self.stores:
             store = self.stores.pop()
-            for address in store.undo:  # a session moves to another address when it grows
+            # Check every entry that has changed since the last commit, because a session window's entry moves
+            # to a new address when the session grows.
+            for address in store.undo:
                 if (entry := store.entries.get(address)) is not None:
                     whole = _REFERENCE.sub(self._stored_form, entry)
                     store.put(address, whole)

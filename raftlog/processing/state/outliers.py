@@ -16,14 +16,17 @@ from raftlog.stateful import FOREVER
 
 JUMP_MS: Final = 3_600_000
 SUCCESSORS: Final = 3
-"""An outlier is ahead of this many successors. With only one, a straggler behind a real gap would mislead."""
+"""A timestamp is an outlier only if it is far ahead of this many following records. With just one, a single
+late record would make a real jump in time look like an outlier.
+"""
 _SEARCHED_MAX: Final = 100
-"""How many records are searched for successors that have a valid time."""
+"""How many following records to search for valid timestamps when checking a possible outlier."""
 
 
 def ordinary_time_max(source: Input) -> int:
     """Return the highest time that the input's next record can have without being a possible outlier."""
-    # A table that is being loaded may be in any order, and a retried dead letter has no neighbours.
+    # Do not look for outlying timestamps where records are not in time order: in a join's table during its
+    # initial load, and among retried dead letters.
     if source.lateness_ms is None or source.load_until or source.retried:
         return FOREVER
     return source.watermark + source.lateness_ms + JUMP_MS

@@ -35,7 +35,9 @@ class Peers:
         self._topic = topic
         self._parts = parts
         self._others: dict[int, tuple[int, bool]] = {}
-        """The watermark of each partition of another worker, and whether it is idle. A read is used once."""
+        """For each partition of another worker, its watermark and whether it is idle. The values are
+        discarded after one use.
+        """
         self._reading: asyncio.Task[None] | None = None
 
     def advance_idle_partitions(self, now_ms: int) -> None:
@@ -44,7 +46,8 @@ class Peers:
         if time is None or not time.forward or time.idle_ms is None or time.lateness_ms is None:
             return
         others, self._others = self._others, {}
-        # A partition without timers holds nothing back, and one near the clock is as far as it can safely be.
+        # Advance only idle partitions that have pending timers and lag behind the clock. The others either
+        # hold back no results, or cannot safely advance further.
         present_ms = now_ms - time.lateness_ms - time.idle_ms
         behind = [
             part

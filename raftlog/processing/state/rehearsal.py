@@ -1,4 +1,5 @@
-"""Chooses the trials for a failed call with state, and lets them build on each other.
+"""After a stateful call has failed, runs later calls as trials on a scratch copy of the state, to see whether
+they fail too.
 
 Many calls happen only after earlier ones have changed the state. A join calls ``combine`` once it has
 buffered the other side, and a timer fires once records have set it and advanced the watermark. A *rehearsal*
@@ -34,19 +35,21 @@ _FIRST_TIMERS: Final = 32
 
 
 class _Changes:
-    """What the trials have changed in one partition. Earlier versions stay readable."""
+    """The state changes that trial calls have made in one partition. They are versioned, so that each trial
+    can be retried on the state that it first saw.
+    """
 
     def __init__(self, store: Store, *, is_ordered: bool) -> None:
         self.store: Final = store
         self.version = 0
         self.entries: Final[dict[bytes, list[tuple[int, bytes | None]]]] = {}
-        """The entries that each address has had, each with the version from which it holds."""
+        """The history of each changed state entry, as (version, value) pairs."""
         self.slots: Final[dict[bytes, list[tuple[bytes, bytes]]]] = {}
-        """The changed slots of each key, with their addresses."""
+        """For each record key, the (slot, address) of each state entry that trial calls have changed."""
         self._is_ordered = is_ordered
 
     def add(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Begin a new version with these changes."""
+        """Record a trial call's state changes as a new version."""
         self.version += 1
         for address, entry in changes.items():
             if self._is_ordered and address not in self.entries:
@@ -56,7 +59,7 @@ class _Changes:
 
 
 class _StoreView:
-    """Stands in for the store, as it was at one version. It has the methods that operators use."""
+    """A read-only view of the state store, with the changes of trial calls applied up to one version."""
 
     def __init__(self, changes: _Changes) -> None:
         self.entries: Final = self
@@ -84,7 +87,7 @@ class _StoreView:
 
 @dataclass(slots=True)
 class Scene:
-    """What one trial sees.
+    """The snapshot of a partition's state on which one trial call runs.
 
     A retry of the trial sees the same. If it succeeded only because later trials had changed the state, the
     failure policy would mistake that for the end of an outage.
@@ -96,7 +99,9 @@ class Scene:
 
 
 def _copy_of(part: PartitionState, store: _StoreView) -> PartitionState:
-    """Return a partition with watermarks of its own and this store."""
+    """Return a copy of a partition that uses this store, and whose watermarks can change without affecting
+    the original.
+    """
     other, inputs = copy(part), list(map(copy, part.inputs))
     input_of = {each.place.topic: each for each in inputs}.__getitem__
     vars(other).update(store=store, inputs=inputs, input_of=input_of)
@@ -104,7 +109,9 @@ def _copy_of(part: PartitionState, store: _StoreView) -> PartitionState:
 
 
 def _timers_of(store: Store) -> Iterator[tuple[int, bytes]]:
-    """Yield the stored timers in order. A commit may tidy the store's heap, so no walk of it is left open."""
+    """Yield the stored timers in time order. No iterator over the store's heap is kept between yields,
+    because a commit may rebuild that heap.
+    """
     start, stop = 0, _FIRST_TIMERS
     while some := list(islice(store.timers(FOREVER), start, stop)):
         yield from some
@@ -112,7 +119,7 @@ def _timers_of(store: Store) -> Iterator[tuple[int, bytes]]:
 
 
 class _Scratch:
-    """The rehearsal of one partition.
+    """A scratch copy of one partition, on which trial calls run without affecting the real state.
 
     Args:
         has_timers: whether time advances and timers fire.
@@ -128,7 +135,7 @@ class _Scratch:
         for source in self._part.inputs:
             vars(source).update(waiting=deque())
         self._copied = [0] * len(real.inputs)
-        """How many of each input's waiting records the rehearsal has received."""
+        """For each input, how many of its waiting records have been copied to this scratch partition."""
         self._stored_timers = _timers_of(real.store) if has_timers else iter(())
         self._next_stored = next(self._stored_timers, None)
         self._new_timers: list[tuple[int, bytes]] = []
@@ -143,14 +150,20 @@ class _Scratch:
         return found
 
     def scene_for(self, record: Record) -> Scene:
-        """Return what the call for the latest timer or record sees."""
+        """Return the state snapshot for the trial call of the record or timer that :meth:`next_call` has just
+        returned.
+        """
         part = _copy_of(self._part, _StoreView(self._changes))
-        if type(record) is TimerRecord:  # a fixed timer may not be due yet
+        # A trial call may fire a window's timer before it is due, so advance the copy's watermark past that
+        # timer.
+        if type(record) is TimerRecord:
             part.watermark = max(part.watermark, record.timestamp_ms + 1)
         return Scene(part)
 
     def apply(self, record: Record, scene: Scene, changes: Mapping[bytes, bytes | None]) -> None:
-        """Apply what a trial has changed, and advance the watermark for its record."""
+        """Apply a trial call's changes to the scratch state, and advance the scratch watermark for its
+        record.
+        """
         self._changes.add(changes)
         if not self._has_timers:
             return
@@ -162,7 +175,8 @@ class _Scratch:
             self._part.note_time(source, scene.event_time)
 
     def _next_timer(self) -> TimerRecord | None:
-        # The user's on_timer must not run early, because it may act on the absence of records.
+        # raftlog's own timers may be tried before they are due. The user's ``on_timer`` may not, because it
+        # could act on the absence of records that have yet to arrive.
         stored_before = FOREVER if self._call.operator.has_fixed_timers else self._part.watermark
         view, new = _StoreView(self._changes), self._new_timers
         while True:
@@ -176,7 +190,9 @@ class _Scratch:
                 return self._call.timer_record(self._part, at, address)
 
     def _next_record(self, now_ms: int) -> Record | None:
-        """Return the oldest of the inputs' next records that the operator could be called for."""
+        """Return the next record to try, which is the oldest usable one at the front of any input, or
+        None.
+        """
         inputs = self._part.inputs
         for side, (real, source) in enumerate(zip(self._real.inputs, inputs, strict=True)):
             if not source.waiting and len(real.waiting) > self._copied[side]:
@@ -196,13 +212,16 @@ class _Scratch:
         if self._has_timers and self._event_time is not None and source.lateness_ms is None:
             try:
                 forwarded = forwarded_in(record)
-            except msgspec.DecodeError:  # the step makes a dead letter of this record
+            except msgspec.DecodeError:
+                # Ignore a malformed watermark record in this trial run. It is dead-lettered when it is really
+                # processed.
                 return
             self._part.follow_forwarded(source, forwarded, record.timestamp_ms)
 
 
 class Rehearsal:
-    """The trials for one failed call. Timers take part only if that call is a timer's.
+    """Runs later records as trial calls after one call has failed. Timers are tried too if the failed call
+    was a timer's.
 
     Args:
         call: calls the operator.
@@ -220,16 +239,20 @@ class Rehearsal:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the first call of the latest trial has yet to end."""
+        """Whether the latest trial call is still in its first attempt."""
         trial = self._latest
         return trial is not None and not (trial.is_done or trial.is_discarded or trial.attempts)
 
     def scene_of(self, record: Record) -> Scene | None:
-        """Return what the trial of this record or timer sees, or None if it has no trial. Thread-safe."""
+        """Return the state snapshot for this record's or timer's trial call, or None if it has no trial.
+        Thread-safe.
+        """
         return self._scenes.get(call_id(record))
 
     def next_trial(self, now_ms: int) -> Item[Any] | None:
-        """Apply the effect of the latest trial, and return the next trial, or None if records are lacking."""
+        """Apply the latest trial call's changes to the scratch state, and return the next call to try, or
+        None if there are no more records.
+        """
         if (latest := self._latest) is not None:
             self._latest, effect, record = None, latest.outputs, latest.record
             changes = effect.changes if isinstance(effect, Effect) else None

@@ -69,10 +69,12 @@ class TimeReport:
         """The number of each recent period of ``_BUCKET_S`` seconds, its records and its late records."""
         self._standstills: dict[int, _Standstill] = {}
         self._stalled: set[int] = set()
-        """The partitions that are still waiting although ``idle`` has had time to take effect."""
+        """The partitions whose watermark is still stalled, although the ``idle`` timeout has passed."""
         self._has_warned_at_end = False
         self._counted_drains: set[int] = set()
-        """The drained partitions whose remaining timers have been counted."""
+        """The partitions that have finished ``until="drain"``, and whose unfired timers have already been
+        counted.
+        """
         self._named: set[str] = set()
         self._stall_warned_at = -math.inf
         self._late_count = 0
@@ -185,7 +187,7 @@ class TimeReport:
         return max((each.newest for each in held), default=NEVER)
 
     def warn_of_timers_left(self, parts: Collection[PartitionState]) -> None:
-        """Warn, at the end of a drain, of the timers that it has not fired."""
+        """Warn if timers are still pending at the end of a run with ``until="drain"``."""
         drained = [part for part in parts if part.is_drained and part.index not in self._counted_drains]
         self._counted_drains.update(part.index for part in drained)
         entries = (entry for part in drained for entry in part.store.entries.values())
@@ -223,7 +225,8 @@ class TimeReport:
         if slowest.has_lag or (time.idle_ms is not None and not slowest.is_regrouped):
             return False
         if part.newest == NEVER < slowest.limit and part.watermark == NEVER:
-            return False  # all sources are idle, and have never had a record
+            # All sources are idle and have never had a record, so no results are waiting for the watermark.
+            return False
         return time.forward or self._work.drains or part.store.first_timer(FOREVER) is not None
 
     def _stall_advice(self) -> str:

@@ -36,17 +36,19 @@ log = logging.getLogger("raftlog.client")
 
 @dataclass(slots=True)
 class _Rebuild:
-    """A rebuild whose deletions have not been applied yet."""
+    """A rebuild of a join's table that is in progress, and has not deleted the stale rows yet."""
 
     missed: MissedTombstones
     keys: asyncio.Task[set[bytes]]
     is_at_gap: bool = True
-    """False after a rollback, until the input has reached the gap again. The keys are read meanwhile."""
+    """Whether the input has reached the offset at which tombstones are missing. It is False after a rollback,
+    until the input gets there again.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class _Applied:
-    """What is needed to forget a rebuild whose transaction does not commit."""
+    """The information needed to undo a table's rebuild if its transaction aborts."""
 
     view: PartitionView
     needed_from: int
@@ -54,7 +56,7 @@ class _Applied:
 
 
 class TableRebuilds:
-    """The rebuilds of one worker."""
+    """Rebuilds a worker's join tables after compaction has removed tombstones that they had not read."""
 
     def __init__(
         self,
@@ -78,7 +80,9 @@ class TableRebuilds:
         return self._operator.table_input is not None and source is part.inputs[self._operator.table_input]
 
     def begin(self, part: PartitionState, missed: MissedTombstones) -> None:
-        """Note that the partition's table has reached a gap, and start reading the topic's keys."""
+        """Start rebuilding a join's table that has missed tombstones, by reading which keys its topic still
+        has.
+        """
         if part in self._running:
             self._running[part].is_at_gap = True
             return
@@ -87,11 +91,12 @@ class TableRebuilds:
         self._running[part] = _Rebuild(missed, keys)
 
     def holds_back(self, part: PartitionState, source: Input) -> bool:
-        """Return whether the input must not be read, because it waits for a rebuild."""
+        """Return whether reading this input must pause until its join table has been rebuilt."""
         return part in self._running and self._running[part].is_at_gap and self.is_table(part, source)
 
     def apply_finished(self) -> None:
-        """Delete the rows of the rebuilds that have read their keys. No step may be using the partitions.
+        """Delete the stale rows of each join table whose scan of its topic has finished. Call this only
+        between batches.
 
         Raises:
             RaftlogError: The keys could not be read. The next poll of the input begins another rebuild.
@@ -119,7 +124,8 @@ class TableRebuilds:
         """Delete all rows except those with these keys, and return how many were deleted."""
         count = 0
         for key in sorted(part.store.keys_with_slots - kept):
-            # Deletions get the earliest time that they can have had, so that no record joins a deleted row.
+            # The real tombstone was compacted away, so its time is unknown. Use the earliest possible time,
+            # so that no record is joined with a row that was already deleted.
             tombstone: Record = Record(*source.place, source.offset, source.newest + 1, key, None, ())
             scope = Scope(part, key, sys.maxsize, lambda record: record, lambda made, record: Effect())
             count += self._operator.delete_row(scope, tombstone)
@@ -132,7 +138,8 @@ class TableRebuilds:
         if part in self._running:
             self._running[part].is_at_gap = False
         applied = self._applied.pop(part, None)
-        # Every commit of a partition replaces ``saved``.
+        # Each commit replaces ``part.saved``. If it is still the same object, the table's rebuild was never
+        # committed, and has now been rolled back.
         if applied is not None and applied.saved is part.saved:
             self._watch.set_needed_from(applied.view.topic_id, applied.view.index, applied.needed_from)
 
@@ -153,7 +160,8 @@ async def _read_keys(cluster: ClusterClient, view: PartitionView) -> set[bytes]:
             async for records in batches:
                 keys.update(record.key or b"" for record in records)
                 await asyncio.sleep(0)  # buffered records need no wait, and heartbeats must still be sent
-        # Compaction may have removed a key's record in favour of a newer one beyond the end.
+        # During the scan, compaction may have replaced a key's record with a newer one beyond ``end``. Read
+        # further in that case, or the key would seem to be deleted.
         if not (further := await compacted_beyond(cluster, {view: end})):
             return keys
         start, end = end, further[place]

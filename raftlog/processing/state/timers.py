@@ -1,4 +1,4 @@
-"""The order in which the timers of one partition are due."""
+"""A priority queue for the timers of one partition."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from typing import Final, TypeVar
 T = TypeVar("T", int, bytes)
 
 _BULK_SHARE: Final = 8
-"""A change to at least an eighth of a heap is faster as one pass over the whole heap."""
+"""If an operation affects at least one in this many of a heap's elements, rebuilding the heap is faster than
+pushing or popping each.
+"""
 
 
 class TimerQueue:
@@ -26,7 +28,9 @@ class TimerQueue:
         self.times: Final[list[int]] = []
         """A heap of the different times."""
         self._addresses: dict[int, bytes | list[bytes]] = {}
-        """A heap of addresses for each time. To save memory, a time's only address needs no list."""
+        """For each due time, a heap of the addresses of its timers. A single address is stored without a
+        list, to save memory.
+        """
 
     def push(self, at: int, address: bytes) -> None:
         """Add a timer."""
@@ -74,7 +78,8 @@ class TimerQueue:
         """Remove up to this many of the timers with the earliest time, and return their sorted addresses."""
         heap = self._heap_at(self.times[0])
         if count_max * _BULK_SHARE >= len(heap):
-            heap.sort()  # what remains of a sorted list is still a heap
+            # Sorting is faster than many pops, and the rest of a sorted list is still a valid heap.
+            heap.sort()
             taken, heap[:count_max] = heap[:count_max], []
         else:
             taken = [heappop(heap) for _ in range(count_max)]
@@ -92,7 +97,7 @@ class TimerQueue:
 
 
 def _in_order(heap: list[T]) -> Iterator[T]:
-    """Walk a heap from its root, so that the cost does not depend on the elements that are not reached."""
+    """Yield a heap's elements lazily in sorted order, without modifying or copying the heap."""
     frontier = [(heap[0], 0)] if heap else []
     while frontier:
         element, position = heappop(frontier)

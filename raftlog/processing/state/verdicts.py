@@ -32,11 +32,13 @@ class Verdicts:
         self._provisional: dict[tuple[int, bytes], dict[CallId, tuple[int, Item[Record]]]] = {}
         """By partition and key, each outcome with the watermark that its call has seen."""
         self._unused: set[CallId] = set()
-        """The final outcomes that no step has reached since they were added, or since the last rollback."""
+        """The calls that are known to be dead letters, but that processing has not reached yet, or must reach
+        again after a rollback.
+        """
 
     @property
     def are_all_used(self) -> bool:
-        """Whether no outcome concerns a call that is still to come, so that a step may take shortcuts."""
+        """Whether no upcoming call has a stored outcome. Only then may records be processed in bulk."""
         return not (self._provisional or self._unused)
 
     def add_provisional(self, part: PartitionState, item: Item[Record]) -> None:

@@ -38,12 +38,14 @@ def header_of(bounds: Iterable[Iterable[int]]) -> bytes:
 
 
 def entry_start_of(bounds: Sequence[Bounds]) -> bytes:
-    """Return the timer and the header with which the entry of a block with these sorted windows begins."""
+    """Encode the beginning of a state entry that holds these sorted windows: its timer and its header."""
     return b"%d %s" % (bounds[0][1] - 1, header_of(bounds))
 
 
 def bounds_in(head: bytes) -> list[Bounds]:
-    """Return the windows of a block in a slot, given its entry up to the semicolon."""
+    """Parse the windows' start and end times from a state entry's header, which is the part before the
+    semicolon.
+    """
     times = map(int, head.partition(b" ")[2].split(b","))
     return list(zip(times, times, strict=True))
 
@@ -54,7 +56,8 @@ class BlockCodec:
     def __init__(self, serde: serdes.Serde[Any]) -> None:
         self.is_default: Final = serde == serdes.json
         self._serde = serde
-        # Merging sessions needs two aggregates at once.
+        # The user's deserializer may reuse one object for all its results. Guard against that, because
+        # merging two sessions needs both aggregates at once.
         self._deserialize = FreshValues(serde.deserialize, partial(setattr, self, "_deserialize"))
 
     def load(self, stored: Any) -> Any:

@@ -89,7 +89,7 @@ class Window(ABC):
 
     @staticmethod
     def _result_of(stored: Any) -> Any:
-        """Return the value that an output has for this aggregate."""
+        """Convert a window's stored aggregate to the value for its output."""
         return stored
 
     def _new_aggregate(self) -> Any:
@@ -195,7 +195,7 @@ class WindowOperator(Window, Operator):
         return self._codec.encode_list(self._split(self._codec.decode(slot, value))[0])
 
     def on_retried_window(self, scope: Scope, value: bytes) -> list[Output]:
-        """Return the results of the windows in a dead letter's value."""
+        """Return the outputs for a dead-lettered window that the user has retried."""
         rows = self._codec.decode_list(value)
         return [self._output(scope.key, start, end, self._codec.load(each)) for start, end, each in rows]
 
@@ -219,7 +219,7 @@ class WindowOperator(Window, Operator):
 
 
 class _ReusedAggregate(Exception):
-    """Adding a record to later windows may have changed the aggregate of the first one."""
+    """Raised if the user's ``add`` may have reused one aggregate object for several windows of a record."""
 
 
 class _Share(NamedTuple):
@@ -245,7 +245,9 @@ class FixedWindows(WindowOperator):
     _offset_ms = 0
     _zone: str | None = None
     _needs_copies = False
-    """Whether ``add`` has been seen to change a value that the windows of a record shared."""
+    """Whether the user's ``add`` mutates shared objects, so that each window needs its own copy of a record's
+    value.
+    """
 
     def __init__(self, size_ms: int, step_ms: int, offset_ms: int, zone: str | None, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -339,8 +341,9 @@ class FixedWindows(WindowOperator):
         if self._size_ms <= self._step_ms:
             return self._add_to_plan(scope, plan, self._add, scope.deserialized(record))
         if not self._needs_copies:
-            # A copy for each window would cost more than a typical add. The windows therefore share the value
-            # until add is seen to change it, or to reuse an aggregate, and that one record is added again.
+            # The record belongs to several windows, and copying its value for each would be slow. Share the
+            # value, and switch to copies, starting with this record, if the user's ``add`` mutates it or
+            # reuses an aggregate.
             shared = scope.deserialized(record)
             before = None if type(shared.value) in IMMUTABLE else fingerprint(shared.value)
             try:
@@ -355,9 +358,13 @@ class FixedWindows(WindowOperator):
         return self._add_to_plan(scope, plan, partial(self._add_raw, scope), record)
 
     def _add_raw(self, scope: Scope, aggregate: Any, record: Record) -> Any:
-        """Call ``add`` with a value of its own, and return an aggregate that no later call can change."""
+        """Call the user's ``add`` with a freshly deserialized value, and return an aggregate that later calls
+        cannot mutate.
+        """
         aggregate = self._add(aggregate, scope.deserialized(record))
-        if not self._is_json or type(aggregate) in IMMUTABLE:  # the user's serde runs before the next call
+        # No copy is needed if the aggregate is immutable, or if a custom serde serializes it before ``add``
+        # is called again.
+        if not self._is_json or type(aggregate) in IMMUTABLE:
             return aggregate
         return values.decode(values.encode(aggregate, scope.part.version))
 
@@ -417,7 +424,9 @@ class FixedWindows(WindowOperator):
                 aggregate = values.decode(data)[0]
             elif entry is None and end > part.watermark and KEY_PREFIX + (record.key or b"") not in entries:
                 aggregate = self._new_aggregate()
-            else:  # the record is late, or its key has to be converted from the old format
+            else:
+                # The record is late, or its key's state is in an earlier release's format. Leave both cases
+                # to the general path.
                 return False
             aggregate = add(aggregate, record if deserialized is None else deserialized(record))
             entry = entry_start + self._encode_list([aggregate])
