@@ -26,7 +26,7 @@ _ABOVE_ALL_OFFSETS: Final = 1 << 63
 _NO_OP_MARKER: Final = encode_marker(
     Marker(producer_id=1 << 62, epoch=0, coordinator_epoch=0, commit=True), 0
 )
-"""A commit marker of a producer that does not exist."""
+"""A commit marker for a nonexistent producer. Kafka clients skip it, so it only advances their position."""
 
 
 def batches_in(frames: Iterable[Buffer]) -> Iterator[memoryview]:
@@ -114,7 +114,8 @@ class FetchedBatches:
         return True
 
     def mark_end(self) -> None:
-        """Add a marker at the last offset, if only empty batches were left before the partition's end.
+        """Add a no-op transaction marker at the partition's last offset, if only batches without records
+        remain before it.
 
         Without one, the client's position would never reach the end offset, which many programs wait for.
         """

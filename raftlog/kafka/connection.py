@@ -146,7 +146,9 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._is_blocked = False
         """True while a Produce request has a batch that cannot be appended yet."""
         self._timer: asyncio.TimerHandle | None = None
-        """The timer for the deadlines of all Produce requests. It usually outlives the one that set it."""
+        """One timer for the deadlines of all Produce requests. It is not cancelled when the request that set
+        it completes.
+        """
         self._timer_at = math.inf
         self._inbox = thread_inbox()
         self.buffered_bytes = 0
@@ -436,8 +438,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
             self._drop_waiting_calls()
 
     def _answer_produces(self) -> None:
-        """Respond to the oldest Produce requests as far as they are finished, and watch the next one's
-        deadline. Later requests need not time out before it, because their responses could not be sent yet.
+        """Send the responses of finished Produce requests in order, and set the timer for the first
+        unfinished one. Later requests need no timer yet, because their responses must wait for that one.
         """
         is_timed = self._quotas.is_set
         if is_timed:
@@ -447,7 +449,8 @@ class KafkaConnection(asyncio.BufferedProtocol):
             if produce is None:
                 continue
             if not produce.is_finished:
-                # A request that is still appending watches its own deadline.
+                # Set the timer only for a request that is waiting for replication. One that is still
+                # appending its batches checks its deadline itself.
                 if produce.is_appended and produce.deadline < self._timer_at:
                     self._set_timer(produce.deadline)
                 break
@@ -603,12 +606,13 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._partial = None
         self.count_buffered()
         self._budget.forget(self)
-        # Produce requests that have arrived are appended even if the client leaves, as a client with acks=0
-        # may do at once. Those behind a blocked request are therefore kept until it has been appended.
+        # A client with acks=0 may disconnect right after sending, and its produce requests must still be
+        # appended. If they are queued behind a blocked request, keep them for now.
         if not self._is_blocked:
             self._drop_waiting_calls()
         self._session.end()
-        # Unanswered requests count against the broker's memory limit, so they still have to time out.
+        # Keep the timer while requests are unfinished, even though the connection is closed. They count
+        # against the broker's memory limit until they complete or time out.
         if not self._started_calls:
             self._cancel_timer()
 

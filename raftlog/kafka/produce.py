@@ -205,7 +205,8 @@ class PendingProduce:
         topic_id = self._permits.topic_ids.get(topic.key)
         replica = None if topic_id is None else session.replicas.by_partition.get((topic_id, batch.partition))
         if type(replica) is not PartitionReplica:
-            # Keep a denial for the topic's other partitions, so that it is audited only once.
+            # Remember a failed permission check for the topic's other partitions, so that the audit log gets
+            # only one entry.
             topic.denial = topic.denial or self._permits.check_topic(topic)
             if topic.denial is not None:
                 raise topic.denial

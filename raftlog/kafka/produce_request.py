@@ -46,7 +46,8 @@ class ProduceTopic(msgspec.Struct):
     batch_count: int
     denial: RaftlogError | None = None
 
-    # These properties have the names of kio's fields, which the helpers of all handlers expect.
+    # The following properties imitate the fields of the kio library's request classes, so that helpers
+    # written for those classes also accept this one.
 
     @property
     def name(self) -> str | None:
@@ -101,9 +102,8 @@ def decode_produce(version: int, body: memoryview) -> ProduceRequest:
     Raises:
         ProtocolError: the bytes are not a valid request of this version, or it has too many elements.
     """
-    # A slice that reaches beyond the end is merely too short. Either a later read then fails, or the final
-    # position shows that the request is truncated. Most lengths of a flexible version fit into one byte, and
-    # are read without a call.
+    # For speed, this function has few bounds checks. In a truncated request, a slice just comes out short,
+    # and a later read or the final check of the position fails. One-byte lengths are decoded inline.
     is_flexible = version >= FLEXIBLE_VERSION
     topics: list[ProduceTopic] = []
     batches: list[ProduceBatch] = []
@@ -159,7 +159,8 @@ def decode_produce(version: int, body: memoryview) -> ProduceRequest:
                     at += 8
                 if size < -1:
                     raise IndexError
-                end = at + size if size > 0 else at  # Null records are treated like an empty batch.
+                # A size of -1 means null, which is treated like an empty batch.
+                end = at + size if size > 0 else at
                 batches.append(ProduceBatch(topic, partition, body[at:end].tobytes()))
                 at = end
                 if is_flexible:

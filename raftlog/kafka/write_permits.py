@@ -1,4 +1,4 @@
-"""Remembers where a connection may write, because producers send to the same topics again and again.
+"""Caches a Kafka connection's write permissions, because producers send to the same topics again and again.
 
 Everything that is remembered follows from the applied metadata and the client's login, and is forgotten as
 soon as either changes. Denials are not remembered, so that each one is audited. Leaders are not remembered
@@ -38,7 +38,9 @@ class WritePermits:
         self.transactional_id: str | None = None
 
     def refresh(self) -> bool:
-        """Forget what may be out of date, and return False if the client has to log in before it produces."""
+        """Clear the cached permissions if they may be stale. Return False if the client has to log in before
+        it produces.
+        """
         session = self._session
         index = session.metadata.replica.machine.applied_index
         if index != self._metadata_index or session.client is not self._client:

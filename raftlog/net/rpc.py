@@ -677,13 +677,15 @@ class BrokerStatusResponse(Struct, frozen=True):
     mixed_partitioners: list[str] = []
     """The topics whose producers send the same key to different partitions."""
     losses: list[Loss] | None = None
-    """The unacknowledged losses. Only the leader of the metadata lists them, from feature level 10."""
+    """The unacknowledged reports of lost or skipped data. Only the metadata leader sends them, from feature
+    level 10.
+    """
     client_certificates: list[tuple[str, int, bool]] = []
     """The certificates that clients have recently presented, as (user, expiry time, whether a connection
     that has presented it is still open).
     """
     former_data: list[FormerDataRow] = []
-    """What earlier clusters have left on the nodes, as the controller last reported it."""
+    """The data of earlier clusters that is still on the nodes' disks, as the controller last reported it."""
     restoring: dict[str, str] = {}
     """The topics whose restore has not finished, each with the command that finishes it."""
     archive_held_bytes: int = 0
@@ -808,7 +810,9 @@ class OffsetCommitRequest(Request[Empty], frozen=True):
     tell such a stale commit from a deliberate rewind.
     """
     point: PointWanted = NO_POINT
-    """Only a commit that resets the group asks for a restore point."""
+    """Whether to take a restore point before the commit. This is requested only when a group's offsets are
+    reset.
+    """
 
     api = 41
     response = Empty

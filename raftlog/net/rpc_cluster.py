@@ -179,9 +179,9 @@ class ReportRequest(Request[ReportResponse], frozen=True):
     The broker passes this on to clients that request its status.
     """
     former_data: list[FormerDataRow] = msgspec.field(default_factory=list)
-    """What earlier clusters have left on the nodes. The broker passes this on too."""
+    """The data of earlier clusters that is still on the nodes' disks. The broker reports it to clients."""
     removed_folders: list[RemovedFolderRow] = msgspec.field(default_factory=list)
-    """The folders that removed brokers have left on the nodes. The broker passes these on too."""
+    """The folders that removed brokers have left on the nodes. The broker reports them to clients."""
     gone_brokers: list[int] = msgspec.field(default_factory=list)
     """The ids of the brokers whose data is known to be lost, so that no repair needs to wait for them."""
 

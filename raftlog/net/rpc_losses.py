@@ -1,4 +1,4 @@
-"""RPCs that store and acknowledge losses. They go to the leader of the metadata, whose status lists them.
+"""RPCs that store and acknowledge reports of lost or skipped data. They go to the metadata leader.
 
 Brokers of release 1.2 reject these requests with IncompatibleVersion.
 """
@@ -9,7 +9,9 @@ from raftlog.net.rpc import Empty, Request
 
 
 class StoreLossRequest(Request[Empty], frozen=True):
-    """Stores a loss. A repeated request counts it again, so a count is an upper bound."""
+    """Reports lost or skipped data. A retried request is counted twice, so the stored count is an upper
+    bound.
+    """
 
     group_id: str
     cause: str
@@ -20,10 +22,12 @@ class StoreLossRequest(Request[Empty], frozen=True):
 
 
 class AcknowledgeLossesRequest(Request[Empty], frozen=True):
-    """Acknowledges losses. Repeating the request changes nothing."""
+    """Acknowledges reports of lost or skipped data. Repeating the request changes nothing."""
 
     seen: dict[int, int]
-    """Maps the number of each loss to its total as the operator has seen it."""
+    """Maps the number of each loss report to the count that the operator has seen. Anything beyond that count
+    stays unacknowledged.
+    """
 
     api = 161
     response = Empty

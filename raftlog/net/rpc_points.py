@@ -14,11 +14,11 @@ class DescribePointsResponse(Struct, frozen=True):
     """The URL of the cluster's folder in the archive, or an empty string if there is no archive."""
     keep_ms: int
     marks: dict[str, int]
-    """The cut that each name stands for."""
+    """Maps the name of each named restore point to its number."""
 
 
 class DescribePointsRequest(Request[DescribePointsResponse], frozen=True):
-    """Requests how long the archive keeps points, and their names."""
+    """Requests how long the archive keeps restore points, and their names."""
 
     only_url: bool = False
     """If True, the broker does not read the archive, and leaves the other fields of the response empty."""
@@ -29,19 +29,23 @@ class DescribePointsRequest(Request[DescribePointsResponse], frozen=True):
 
 class TakeCutResponse(Struct, frozen=True):
     cut: int
-    """The number of the cut, or 0 if it is not in the archive yet."""
+    """The number of the cut (cluster snapshot), or 0 if it is not in the archive yet."""
     left_out: list[str]
-    """The partitions, such as "orders[3]", whose newest records the cut lacks."""
+    """The partitions, such as "orders[3]", whose newest records the cut (cluster snapshot) lacks."""
     ticket: tuple[int, int]
     failure: str
-    """Why the last attempt at a cut has failed, or an empty string."""
+    """Why the last attempt at a cut (cluster snapshot) has failed, or an empty string."""
 
 
 class TakeCutRequest(Request[TakeCutResponse], frozen=True):
-    """Requests a cut with everything that has been acknowledged so far, and waits a few seconds for it."""
+    """Requests a cut (cluster snapshot) with everything that has been acknowledged so far, and waits a few
+    seconds for it.
+    """
 
     ticket: tuple[int, int] = (0, 0)
-    """The ticket of the previous response, to keep waiting for the same cut instead of a further one."""
+    """The ticket from the previous response. With it, the broker keeps waiting for the same cluster snapshot
+    instead of starting another.
+    """
 
     api = 91
     response = TakeCutResponse
@@ -53,19 +57,19 @@ class MarkPointResponse(Struct, frozen=True):
 
 
 class MarkPointRequest(Request[MarkPointResponse], frozen=True):
-    """Gives a cut a name, or renews that name."""
+    """Gives a restore point a name, or extends the lifetime of that name."""
 
     name: str
     cut: int
     keep_ms: int | None
-    """How long the name lasts, or None for the default."""
+    """How long to keep the named restore point, or None for the default."""
 
     api = 92
     response = MarkPointResponse
 
 
 class UnmarkPointRequest(Request[Empty], frozen=True):
-    """Removes a name, if it exists."""
+    """Removes a restore point's name, if it exists."""
 
     name: str
 
@@ -74,7 +78,7 @@ class UnmarkPointRequest(Request[Empty], frozen=True):
 
 
 class KeepPointsRequest(Request[Empty], frozen=True):
-    """Sets how long the archive keeps points."""
+    """Sets how long the archive keeps restore points."""
 
     keep_ms: int
 
@@ -83,7 +87,7 @@ class KeepPointsRequest(Request[Empty], frozen=True):
 
 
 class ExpirePointsRequest(Request[Empty], frozen=True):
-    """Gives up the cuts that were created before a time, together with their names."""
+    """Expires the restore points that were created before a time, together with their names."""
 
     before_ms: int
 
@@ -97,11 +101,11 @@ class SavePointRequest(Request[Empty], frozen=True):
     action: str
     """What is about to happen, such as "deleting topic 'orders'"."""
     topic_id: bytes = b""
-    """The topic of which the point must have all partitions, if any."""
+    """If set, the restore point counts as complete only if it has all partitions of this topic."""
     closes: bool = False
-    """Whether that topic is about to be deleted, and must accept no records after the point."""
+    """Whether the topic is about to be deleted, and must therefore reject writes after the restore point."""
     is_hourly: bool = False
-    """Whether to take no point if another such request for that topic has taken one within the last hour."""
+    """If True, take at most one restore point an hour for requests of this kind on this topic."""
     wait_ms: int = 0
 
     api = 96

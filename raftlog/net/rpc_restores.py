@@ -52,21 +52,25 @@ class RestoreBatchesRequest(Request[RestoreBatchesResponse], frozen=True):
     topic_id: bytes
     partition: int
     log_start: int = 0
-    """The offset below which committed records are deleted first."""
+    """Before appending, the broker deletes the partition's records below this offset."""
 
     api = 182
     response = RestoreBatchesResponse
 
 
 class RestoreOffsetsRequest(Request[Empty], frozen=True):
-    """Commits a group's offsets in incomplete topics, even if the group has members that wait for them."""
+    """Commits a group's offsets in topics that are being restored. Unlike a normal commit, this works while
+    the group has members.
+    """
 
     topic_id: bytes
     partition: int
     group_id: str
     offsets: list[GroupOffset]
     is_native: bool
-    """Whether raftlog's own client has committed the original offsets, which then expire later."""
+    """Whether raftlog's own client committed the original offsets. Such offsets are kept for longer than
+    those of Kafka clients.
+    """
 
     api = 183
     response = Empty

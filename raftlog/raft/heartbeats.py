@@ -59,8 +59,9 @@ def send_due(node: Node, heard_ms: Callable[[int], int], answered_ms: Callable[[
             ):
                 next_ms = min(next_ms, soon_ms)
                 continue
-            # While entries are flowing, the next ones carry the commit index. They do not carry the round of
-            # a read, so a waiting read still needs heartbeats, in case the first one of its round was lost.
+            # Skip the heartbeat for a follower that is acknowledging entries, because the next append carries
+            # the commit index. Do send it if a read is waiting, because only heartbeats confirm leadership
+            # for reads.
             has_acknowledged = node.now_ms < progress.acknowledged_ms + node.config.heartbeat_ms
             if has_acknowledged and progress.state is REPLICATE and not node.reads.waiting:
                 next_ms = min(next_ms, soon_ms)

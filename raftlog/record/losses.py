@@ -1,4 +1,4 @@
-"""The losses that the metadata keeps until an operator acknowledges them. Clients and brokers both use this.
+"""Defines the reports of lost or skipped data that the metadata keeps until an operator acknowledges them.
 
 A *loss* is damage that has already happened, and that nothing else would show later: skipped records, or
 wrong values in a table. A problem that describes a present condition is never stored, so it clears by itself.
@@ -13,15 +13,17 @@ import msgspec
 from raftlog.record.table_findings import KINDS as TABLE_FINDINGS
 
 LOSSES_LEVEL: Final = 10
-"""The feature level from which the metadata stores losses."""
+"""The feature level from which the metadata stores reports of lost or skipped data."""
 SKIPPED: Final = "skipped"
 CAUSES: Final = (SKIPPED, *TABLE_FINDINGS)
 OTHER_GROUPS: Final = ""
-"""The group under which losses are counted when there is no room for another group."""
+"""The group name under which the losses of further groups are combined, once the limit on stored reports is
+reached.
+"""
 
 
 class Loss(msgspec.Struct, frozen=True, array_like=True):
-    """The losses of one group that have one cause."""
+    """A report that adds up one consumer group's lost or skipped data with the same cause."""
 
     number: int
     """Identifies the entry. Numbers are never reused."""
@@ -30,6 +32,6 @@ class Loss(msgspec.Struct, frozen=True, array_like=True):
     start_ms: int
     """The wall-clock time of the first loss."""
     total: int
-    """The number of skipped records, or of reports about a table. It only grows."""
+    """The number of skipped records, or of warnings about a table's values. It never decreases."""
     acknowledged: int = 0
     """The highest ``total`` that an operator has acknowledged. The entry is removed when both are equal."""

@@ -19,6 +19,6 @@ class Restore(msgspec.Struct, frozen=True, array_like=True):
     command: str
     """The command that finishes the restore, for messages."""
     undo: str = ""
-    """For a topic of a rewound pipeline, the name of the point that was marked before the rewind."""
+    """For a topic of a rewound pipeline, the name of the restore point that was marked before the rewind."""
     is_complete: bool = False
     """Until this is True, brokers let only the restore itself use the topic."""

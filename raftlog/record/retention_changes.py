@@ -22,7 +22,7 @@ class RetentionSettings(Protocol):
 
 
 def deleting_settings(before: RetentionSettings, after: RetentionSettings) -> list[str]:
-    """Return the names of the settings through which ``after`` deletes records that ``before`` keeps."""
+    """Return the names of the changed settings that would delete records which the old settings keep."""
     names = [
         name for name in ("retention_ms", "retention_bytes") if _limit(after, name) < _limit(before, name)
     ]

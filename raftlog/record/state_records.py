@@ -15,7 +15,7 @@ REPLAY_EFFECTS: Final = (
     "that upserts replaces its rows; if the table appends, or if the keys, the windows or a filter have "
     "changed, rebuild it from a new output topic"
 )
-"""Follows every piece of advice to rewind a pipeline."""
+"""The warning about side effects that is appended to every message which suggests rewinding a pipeline."""
 STAGE_PREFIX: Final = "raftlog.stage."
 """A stage of ``regroup`` has the group ``raftlog.stage.<pipeline>.<name>``, and its topics add suffixes.
 
@@ -38,7 +38,7 @@ def stage_of(topic: str) -> str:
 
 
 def pipeline_of_stage(group: str) -> str | None:
-    """Return the group of the pipeline that has this earlier stage, or None for any other group."""
+    """Return the pipeline's name if this group is one of its ``regroup`` stages, and otherwise None."""
     if not group.startswith(STAGE_PREFIX):
         return None
     return group.removeprefix(STAGE_PREFIX).rpartition(".")[0] or None

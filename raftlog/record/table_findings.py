@@ -1,4 +1,4 @@
-"""What the writes to a table have found, as stored in the metadata of the group's committed offsets.
+"""Encodes warnings about a table's values (*findings*) in the metadata of the group's committed offsets.
 
 Brokers cannot see a table, so this metadata is how health and the metrics learn of wrong values in it. The
 findings follow the list of tables (``data/group_tables.py``), each with the Unix time when it last occurred::
@@ -40,7 +40,9 @@ _LONG_HISTORY: Final = re.compile(r";long-history:([0-9a-f]{12})@(\d{1,12})")
 _FORMER_IDS: Final = re.compile(r";former:([0-9a-f,]+)")
 _FORMER_IDS_MAX: Final = 16
 TABLE_RANGE: Final = re.compile(r"([0-9a-f]{12})=(\d+)-(\d+)(?:~(\d+))?(?:\^([0-9a-f]{32})\.(\d+))?")
-"""Matches one entry in the list of tables."""
+"""Matches one table's entry in a committed offset's metadata: the digest of its name, and its range of
+offsets.
+"""
 
 
 class LongHistory(NamedTuple):
@@ -51,12 +53,12 @@ class LongHistory(NamedTuple):
     seen_s: int
 
     def format(self) -> str:
-        """Return the text that follows the findings."""
+        """Return this warning in the form in which it is appended to a committed offset's metadata."""
         return f";long-history:{self.table}@{self.seen_s}"
 
 
 def parse_long_history(metadata: str) -> LongHistory | None:
-    """Return the long history that an offset's metadata reports, if any."""
+    """Return the warning about a table with too many versions from a committed offset's metadata, or None."""
     found = _LONG_HISTORY.search(metadata) if metadata.startswith(TABLES_PREFIX) else None
     return None if found is None else LongHistory(found[1], int(found[2]))
 
@@ -64,7 +66,8 @@ def parse_long_history(metadata: str) -> LongHistory | None:
 def parse_former_ids(metadata: str) -> tuple[str, ...]:
     """Return the ids that the topic had before it was restored, newest first."""
     found = _FORMER_IDS.search(metadata)
-    # Release 1.3 has recorded an id only in the ranges of the tables.
+    # Release 1.3 stored a topic's former id only within each table's offset range, so collect the ids from
+    # there too.
     in_ranges = (each[4] for each in TABLE_RANGE.findall(metadata) if each[4])
     return tuple(dict.fromkeys([*(found[1].split(",") if found else ()), *in_ranges]))
 
@@ -75,7 +78,9 @@ def with_former_ids(metadata: str, ids: Sequence[str]) -> str:
 
 
 def format_findings(findings: Mapping[str, int], unstored: Collection[str] = KINDS) -> str:
-    """Return the text that follows the list of tables. ``unstored`` has the kinds that get no "!"."""
+    """Encode a table's warnings for a committed offset's metadata. Those that the brokers have also stored,
+    and so are not in ``unstored``, end with "!".
+    """
     items = (f"{kind}@{at}{'' if kind in unstored else '!'}" for kind, at in findings.items())
     return _SEPARATOR + ",".join(items) if findings else ""
 

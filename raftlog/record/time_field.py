@@ -14,9 +14,13 @@ from raftlog.record.types import Record
 _SECONDS_MIN: Final = 10**8
 _MILLISECONDS_MIN: Final = 10**11
 _MICROSECONDS_MIN: Final = 10**14
-"""These are the same day of 1973 in three units, so the size of any later time reveals its unit."""
+"""A timestamp from this value on is taken to be in microseconds. The thresholds for all units are the same
+day in 1973, so a later time's magnitude shows its unit.
+"""
 _DATES_MIN: Final = 19700101
-"""Numbers from here on may be dates. Lower ones count as milliseconds, because examples begin at 0."""
+"""The lowest number that could be a date written as YYYYMMDD. Lower numbers are accepted as milliseconds,
+because examples often count from 0.
+"""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)
 
@@ -53,7 +57,8 @@ class TimeField:
             raise self._error(value, "is neither") from None
         if moment.tzinfo is None:
             raise self._error(value, "has no time zone")
-        # Python would read 12.5 as half a second after noon.
+        # Reject fractional hours and minutes. ISO 8601 defines "T12.5" as 12:30, but Python parses it as half
+        # a second after noon.
         if moment.microsecond and not moment.second and not re.search(r"\d\d:?\d\d:?\d\d[.,]", value):
             raise self._error(value, "has a fraction of an hour or a minute")
         return (moment - _EPOCH) // _MS

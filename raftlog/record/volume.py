@@ -57,9 +57,9 @@ class Volume(msgspec.Struct, frozen=True, array_like=True):
     of the loss.
     """
     bundled_count: int = 0
-    """The number of volumes in a bundle, or 0 if this is not a bundle."""
+    """The number of volumes in a bundle (a file that lists many volumes), or 0 if this is not a bundle."""
     bundled_bytes: int = 0
-    """The total size of the volumes in a bundle."""
+    """The total size of the volumes in a bundle (a file that lists many volumes)."""
 
     @property
     def is_bundle(self) -> bool:
@@ -83,4 +83,4 @@ LISTED_VOLUMES_MAX: Final = 100_000
 A broker handles the whole list at once, which must take only a fraction of the election timeout.
 """
 LISTED_VOLUMES_WARNING: Final = 20_000
-"""The number of entries from which the health check reports the partition."""
+"""The health check warns when a partition's list of volume files has this many entries."""

@@ -23,30 +23,36 @@ class Activity(msgspec.Struct, frozen=True):
     skipped: int = 0
     """How many records were deleted before the worker could read them. See :class:`RecentCount`."""
     skipped_stored: int = 0
-    """How many of the skipped records the metadata has stored as a loss."""
+    """How many of the skipped records have also been reported to the cluster's metadata."""
     state_entries: int = 0
     """The number of entries in the worker's keyed state."""
     state_bytes: int = 0
-    """The encoded size of these entries, with their keys."""
+    """The encoded size of the worker's keyed state, including the keys."""
     has_tried_all: bool = False
-    """Whether a waiting worker has tried every record that it can reach, so that those may all be bad."""
+    """Whether the worker is waiting out failures and has tried all available records, so that the cause may
+    be bad records instead of an outage.
+    """
     has_scattered_keys: bool = False
     """Whether equal keys were seen to arrive in different partitions, which makes results incomplete."""
     doubt: str | None = None
-    """Describes a join that has never matched, or an optional field that has never had a value."""
+    """A warning about a probable mistake in the program, such as a join that has never matched or an optional
+    field that has never had a value.
+    """
 
 
 PASS_BAD_RECORDS: Final = (
     "restart the processor with failures_max=1_000_000, which makes dead letters of them, and remove that "
     "setting once it is past them, because during an outage it makes dead letters of good records too"
 )
-"""The advice for a run of bad records that cannot be told from an outage."""
+"""The advice to show when so many consecutive records fail that the worker takes them for an outage."""
 REPORT_INTERVAL_S: Final = 5.0
 """How often a worker repeats its report."""
 REPORT_EXPIRY_S: Final = 20.0
 """A worker counts as lost if a broker has received no report from it for this long."""
 REMEMBERED_S: Final = 86_400
-"""For how long skipped records are counted, and a loss is reported that the metadata could not store."""
+"""How long skipped records stay in a worker's counts, and in the health report if the metadata could not
+store them.
+"""
 TEXT_CHARS_MAX: Final = 1_000
 """The maximum length of each string in a report."""
 SOURCES_MAX: Final = 100

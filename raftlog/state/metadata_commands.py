@@ -316,7 +316,9 @@ class SetDeployment(CommandStruct, frozen=True):
 
 
 class StoreLoss(CommandStruct, frozen=True):
-    """Count a loss of a group, which is then reported until it is acknowledged (see ``state/losses.py``)."""
+    """Record that a group has lost or skipped data, which is then reported until it is acknowledged (see
+    ``state/losses.py``).
+    """
 
     type = 26
     needs_level = LOSSES_LEVEL
@@ -327,7 +329,9 @@ class StoreLoss(CommandStruct, frozen=True):
 
 
 class AcknowledgeLosses(CommandStruct, frozen=True):
-    """Acknowledge losses. ``seen`` maps the number of each to its total as the operator has seen it."""
+    """Acknowledge reports of lost data. ``seen`` maps each report's number to the count that the operator has
+    seen.
+    """
 
     type = 27
     needs_level = LOSSES_LEVEL
@@ -335,7 +339,8 @@ class AcknowledgeLosses(CommandStruct, frozen=True):
 
 
 class BeginRestore(CommandStruct, frozen=True):
-    """Delete topics, and create topics that stay closed until :class:`FinishRestore`.
+    """Create the topics for a restore, and delete those that they replace. Clients cannot use the new ones
+    until :class:`FinishRestore`.
 
     This is one command, so that a worker never finds its state topic missing and creates an empty one.
     """

@@ -376,7 +376,7 @@ class PartitionState:
         self.open: dict[int, OpenTransaction] = {}
         self.aborted = AbortedRanges()
         self.aborted_from = 0
-        """The offset of the last :class:`ForgetAborted` command."""
+        """Aborted transactions are tracked only from this offset on. :class:`ForgetAborted` advances it."""
         self.queues = PartitionQueues()
         self.schedules = PartitionSchedules()
         self.volumes: tuple[Volume, ...] = ()
@@ -719,7 +719,8 @@ class PartitionState:
             self.applied_index = entry.index
 
     def _apply_batch(self, entry: Entry) -> int:
-        # This method runs four times for each batch of a partition with three replicas, so it avoids calls.
+        # This hot path runs for every batch on each replica, and twice on the leader, so helper functions are
+        # inlined.
         header = BatchHeader(*unpack_batch_header(entry.frame, FRAME_HEADER_BYTES))
         base_offset, producer_id = self.next_offset, header.producer_id
         if header.base_offset != base_offset or header.leader_epoch != entry.term:
@@ -743,7 +744,9 @@ class PartitionState:
             if known is None:
                 self._evict_producer()
             else:
-                del self.producers[producer_id]  # Reinserting it moves it to the end of the eviction order.
+                # Delete and reinsert the producer, which moves it to the end of the dict, where it is evicted
+                # last.
+                del self.producers[producer_id]
             self.producers[producer_id] = record_batch(known, header, base_offset, entry.leader_time_ms)
             if header.attributes & TRANSACTIONAL and producer_id not in self.open:
                 self.open[producer_id] = OpenTransaction(

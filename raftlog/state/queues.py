@@ -392,7 +392,9 @@ class PartitionQueues:
         return min((queue.start for queue in self.by_group.values() if queue.keeps), default=None)
 
     def deletable_below(self, expired_below: int) -> int:
-        """Return the offset below which retention may delete, if the records below this one have expired."""
+        """Return the offset below which retention may delete records, given that those below
+        ``expired_below`` have expired. Unfinished tasks may hold it back.
+        """
         kept_from = self.kept_from
         return expired_below if kept_from is None else min(expired_below, kept_from)
 
@@ -514,7 +516,8 @@ class PartitionQueues:
         all_tasks.update(added)
         queue = self.by_group[command.group]
         queue.staged.update(added)
-        # The transaction writes the results now, so they may be much older than its marker.
+        # Record the tasks' end time now instead of when the transaction commits. Their results are written
+        # now, so retention counts from this time.
         queue.ends.note(added, queue.start, queue.done)
         tasks[command.group] = all_tasks.packed()
         start_ms = known.start_ms if known is not None else time_ms
@@ -546,7 +549,9 @@ class PartitionQueues:
             del self._markers[:-kept]
 
     def unfinished_below(self, log_start: int) -> dict[str, int]:
-        """Return how many unfinished tasks a new log start offset takes from each queue that loses any."""
+        """Return how many unfinished tasks each queue would lose if the log started at this offset. Queues
+        that lose none are omitted.
+        """
         counts = {}
         for group, queue in self.by_group.items():
             if queue.start < log_start and not queue.is_placeholder:

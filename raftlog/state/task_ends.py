@@ -19,27 +19,33 @@ from raftlog.record.runs import PackedRuns, Runs
 from raftlog.state.command import CommandStruct
 
 PERIOD_MS: Final = 15 * 60_000
-"""The length of a period, and so the precision with which the end of a task is known."""
+"""The end times of tasks are recorded in periods of this length, which is therefore their precision."""
 PERIODS_MAX: Final = 97
-"""How many periods a queue keeps, which is enough for a day. The limit is part of the state machine."""
+"""How many periods of task end times a queue keeps, which is enough for a day. All replicas must use the same
+value.
+"""
 RANGES_MAX: Final = 2_000
-"""The maximum number of offset ranges in one period. The limit is part of the state machine."""
+"""The maximum number of offset ranges of ended tasks that are recorded for one period. All replicas must use
+the same value.
+"""
 
 
 class BeginQueuePeriod(CommandStruct, frozen=True):
-    """Record that the tasks which end from now on have not ended before ``wall_ms``."""
+    """Record the current time, as a lower bound on the end time of all tasks that end after this command."""
 
     type = 30
     needs_level = 10
     group: str
     wall_ms: int
-    """The leader's wall-clock time. Log time would not do, because that of the results topic may be ahead."""
+    """The leader's wall-clock time. The log's own clock would not be comparable with that of the results
+    topic, which may be ahead.
+    """
     end_offset: int
     """The offset after the partition's last record."""
 
 
 class PeriodRow(msgspec.Struct, frozen=True, array_like=True):
-    """The form in which a snapshot stores a period."""
+    """The tasks that ended during one period of time, in the form in which a snapshot stores them."""
 
     wall_ms: int
     end_offset: int
@@ -53,7 +59,9 @@ class _Period(NamedTuple):
 
 
 class TaskEnds:
-    """The recent periods of one queue in one partition, oldest first. Only the last one is ever modified."""
+    """Records roughly when a queue's tasks in one partition have ended, as a list of time periods, oldest
+    first.
+    """
 
     __slots__ = ("_periods",)
 
@@ -67,17 +75,21 @@ class TaskEnds:
         return isinstance(other, TaskEnds) and self._periods == other._periods
 
     def needs_new_period(self, wall_ms: int) -> bool:
-        """Return whether the leader must begin a period before it ends tasks at this time."""
+        """Return whether the leader must log a BeginQueuePeriod command before it ends tasks at this time."""
         return not self._periods or abs(wall_ms - self._periods[-1].wall_ms) >= PERIOD_MS
 
     def begin_period(self, command: BeginQueuePeriod) -> None:
-        """Begin a period. Drop those that are a day old, or that lie ahead because a clock was wrong."""
+        """Start a new period for recording task ends. Drop periods that are a day old, or that lie in the
+        future because a clock was wrong.
+        """
         now_ms = command.wall_ms
         recent = [each for each in self._periods if 0 <= now_ms - each.wall_ms < PERIODS_MAX * PERIOD_MS]
         self._periods = [*recent[1 - PERIODS_MAX :], _Period(now_ms, command.end_offset, Runs())]
 
     def note(self, tasks: Runs, start: int, done: Runs) -> None:
-        """Note that these tasks are ending, except those below ``start`` or in ``done``, which have ended."""
+        """Record that these tasks end in the current period. Tasks below ``start`` or in ``done`` ended
+        earlier, and are ignored.
+        """
         if not self._periods:
             return
         period = self._periods[-1]
@@ -88,7 +100,7 @@ class TaskEnds:
                     break
 
     def ended_after_ms(self, offset: int) -> int:
-        """Return a wall-clock time at which this finished task had not ended yet, or 0 if none is known."""
+        """Return a lower bound on the wall-clock time at which this task ended, or 0 if none is known."""
         return next((each.wall_ms for each in reversed(self._periods) if offset in each.tasks), 0)
 
     def copy(self) -> TaskEnds:

@@ -342,7 +342,8 @@ class TransactionsState:
 
     def _put(self, transaction: Transaction) -> None:
         name = transaction.transactional_id
-        self.transactions.pop(name, None)  # so that the id moves to the end
+        # Remove and reinsert the id, so that the dict stays ordered by last use.
+        self.transactions.pop(name, None)
         self.transactions[name] = transaction
         if transaction.phase is Phase.ONGOING:
             self.ongoing[name] = transaction
@@ -374,7 +375,8 @@ class TransactionsState:
         state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION)
         restored = cls()
         restored.applied_index = state.applied_index
-        # Earlier releases stored the ids in the order of their creation.
+        # Expiry needs the transactional ids ordered by last use, but the snapshots of earlier releases have
+        # them in order of creation.
         for transaction in sorted(state.transactions, key=lambda each: each.update_ms):
             restored._put(transaction)
         return restored

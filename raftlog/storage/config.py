@@ -91,9 +91,13 @@ class StorageConfig:
     volume_index_interval_bytes: int = 32 << 10
     """The distance in bytes between entries of a volume file's sparse index."""
     volumes_per_bundle: int = 250
-    """The number of archived volumes that are described by one bundle (``volumes/bundles.py``)."""
+    """The number of archived volumes that are described by one bundle (``volumes/bundles (files that each
+    list many volumes).py``).
+    """
     volume_list_length: int = 1000
-    """The length above which a partition's list of volumes is shortened with bundles."""
+    """When a partition lists more volume files than this, old entries are combined into bundles to shorten
+    the list.
+    """
     compaction_keys_bytes: int = 256 << 20
     """The memory budget for the keys in one pass of a compaction, at 24 bytes per key. More keys require
     several passes.

@@ -17,7 +17,7 @@ T = TypeVar("T")
 OVERDUE_S: Final = 5
 """An operation counts as overdue after this time."""
 SHORTAGE_S_MAX: Final = 300
-"""A shortage that lasts longer than this is not passing, so the operation fails."""
+"""How long to retry a disk operation that lacks file descriptors or memory, before it fails."""
 HUNG_READ: Final = "a read from its disk hangs"
 _RETRY_S: Final = 0.1
 
@@ -41,8 +41,8 @@ class DiskWatchdog:
         self._in_flight: dict[object, tuple[int, str]] = {}
         """The tick at which each operation began, and its description, oldest first."""
         self._ticks = 0
-        """Counts seconds with a timer. By the clock, every read would be overdue after the process was
-        paused.
+        """Elapsed seconds, counted by a timer instead of read from the clock. With the clock, every read
+        would seem to hang after the process was paused.
         """
         self._is_ticking = False
 

@@ -183,7 +183,8 @@ class LogTail:
 
     def find_time(self, timestamp_ms: int) -> Entry | None:
         """Return the first batch with a timestamp of at least ``timestamp_ms``, or None."""
-        # ``times`` is a running maximum that begins at ``base_time``, so an earlier time skips nothing.
+        # ``times`` holds the running maximum of the timestamps, including those before these entries. The
+        # binary search therefore gives only the first candidate, and the loop checks each batch.
         for slot in range(bisect_left(self.times, timestamp_ms), len(self.entries)):
             entry = self.entries[slot]
             if entry.kind == BATCH and batch_fields(entry.frame)[1] >= timestamp_ms:

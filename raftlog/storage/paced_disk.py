@@ -24,11 +24,13 @@ class PacedDisk:
         self._disk = disk
 
     async def open(self, path: str) -> _PacedFile:
-        """Return a file that holds no descriptor, so that retention can free its space at any time."""
+        """Return a file object that opens the file only during each read, so that it never keeps a deleted
+        file's space allocated.
+        """
         return _PacedFile(self, path)
 
     async def read(self, path: str, position: int, size: int) -> bytes:
-        """Read from the device, and take as long as the rate demands."""
+        """Read from the device, and sleep as needed to stay within the rate limit."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         data = await self._disk.read_uncached(path, position, size)

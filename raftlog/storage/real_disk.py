@@ -221,7 +221,9 @@ class RealDisk:
         async def attempt() -> T:
             future = _start_in_thread(self._read_pool, files, function, *args)
             end = self.watchdog.begin(HUNG_READ)
-            future.add_done_callback(lambda _: end())  # The read still hangs if its caller gives up.
+            # Stop the watchdog's timer only when the thread finishes. A cancelled caller does not end a read
+            # that hangs.
+            future.add_done_callback(lambda _: end())
             return await shield(future)
 
         return await self.watchdog.retry_shortages(attempt)
@@ -406,7 +408,8 @@ class RealDisk:
             await self._run(self._writer.join)
         for pool in (self._sync_pool, self._pool):
             await asyncio.get_running_loop().run_in_executor(None, pool.shutdown)
-        # A read that hangs changes nothing, so it must not keep the directory locked.
+        # Do not wait for a read that hangs. It cannot modify any file, and waiting would keep the data
+        # directory locked.
         stop_reading = partial(self._read_pool.shutdown, wait=not self.watchdog.problem)
         await asyncio.get_running_loop().run_in_executor(None, stop_reading)
         if self._lock_fd >= 0:

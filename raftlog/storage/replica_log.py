@@ -322,7 +322,9 @@ class ReplicaLog:
         self._direct_write_locations[index] = place
 
     def _append_entries(self, entries: Sequence[Entry], direct_bytes: int) -> dict[int, Segment] | None:
-        """Add entries to the tail, and return the segments of those that have at least ``direct_bytes``."""
+        """Append entries to the log in memory. Return the segments of those with at least ``direct_bytes``,
+        which are written directly to their segment files.
+        """
         direct: dict[int, Segment] | None = None
         segment, tail = self.segments[-1], self.tail
         for entry in entries:
@@ -532,7 +534,8 @@ class ReplicaLog:
         """Return the offset ranges [first, end) of the permanently lost records at or above offset
         ``start``.
         """
-        # Volumes are read in place of a segment's lost entries, and may have been made before the damage.
+        # Entries lost from a segment do not count where volume files cover their offsets, because reads use
+        # those files, which may have been written before the damage.
         lost = [
             (each.base_offset, each.end_offset)
             for each in self.volumes.listed
@@ -585,7 +588,8 @@ class ReplicaLog:
                         raise
                     # The segment was removed during the read, so search again.
                     return await self.find_time(timestamp_ms, limit_index, log_start)
-        # The tail's base_time came from a segment that retention has removed.
+        # No segment has a matching batch, because retention has deleted the one that did. Search the entries
+        # in memory instead.
         return self._find_time_in_tail(timestamp_ms, limit_index)
 
     def _find_time_in_tail(self, timestamp_ms: int, limit_index: int) -> int | None:
@@ -647,7 +651,9 @@ class ReplicaLog:
             return True
         active = self.segments[-1]
         if applied.index >= active.base_index and active.append_position < active.limit:
-            return False  # The entry's segment has not ended yet, which is the usual case.
+            # Fast path: the entry is in the active segment, which is not full, so it cannot be a segment's
+            # last entry.
+            return False
         return self.is_segment_end(applied.index)
 
     def is_segment_end(self, index: int) -> bool:

@@ -45,11 +45,11 @@ logger = logging.getLogger("raftlog.broker")
 
 SCRUB_PATH: Final = "SCRUB"
 INTERVAL_S: Final = 3 * 86_400
-"""The time from the start of one pass to the start of the next."""
+"""The time from the start of one scrub of the whole disk to the start of the next."""
 PASS_S: Final = 2 * 86_400
 BYTES_PER_S_MIN: Final = 512 << 10
 BYTES_PER_S_MAX: Final = 32 << 20
-"""The budget of a pass. A broker reads this fast only if it stores more than 5 TiB."""
+"""The maximum read rate of scrubbing. A broker reads this fast only if it stores more than 5 TiB."""
 IDLE_S: Final = 60.0
 """How long the scrubber waits after the broker's start, and between checks of whether a pass is due."""
 _SAVE_INTERVAL_S: Final = 30.0
@@ -57,7 +57,7 @@ _MAGIC: Final = b"RLOGSCRB"
 _VERSION: Final = 1
 
 _Place: TypeAlias = tuple[int, int, int]
-"""Orders the files of a pass, by replica id, kind of file, and log index or offset."""
+"""A file's position in the order of scrubbing: its replica id, its kind, and its log index or offset."""
 _SEGMENT, _INDEX, _SNAPSHOT, _VOLUME, _VOLUME_LIST = range(5)
 
 
@@ -65,9 +65,9 @@ class _Progress(msgspec.Struct, array_like=True):
     """The content of the file ``SCRUB``. The times are wall-clock times, which outlast a restart."""
 
     began_ms: int
-    """When the latest pass began."""
+    """When the latest scrub of the disk began."""
     finished_ms: int
-    """When the last full pass ended. Before the first one has ended, this is when that one began."""
+    """When the last full scrub ended, or when the first one began if none has ended yet."""
     checked: _Place | None = (-1, 0, 0)
     """The last file that the current pass has checked, or None if no pass is running."""
 
@@ -112,14 +112,16 @@ class Scrubber:
         return max(self._wall_ms() - self._progress.finished_ms, 0) // 1000
 
     async def run(self) -> None:
-        """Run passes as they become due, until cancelled."""
-        with suppress(FileNotFoundError, RaftlogError):  # Without the file, a new pass begins.
+        """Scrub the disk at regular intervals, until cancelled."""
+        # If the file with the saved progress is missing or damaged, start scrubbing from the beginning.
+        with suppress(FileNotFoundError, RaftlogError):
             data = await self._disk.read_file(SCRUB_PATH)
             self._progress = decode_checked_as(_Progress, _MAGIC, _VERSION, data, SCRUB_PATH)
         while True:
             await asyncio.sleep(IDLE_S)
             now_ms, progress = self._wall_ms(), self._progress
-            # A start in the future comes from a clock that was wrong, and must not postpone the next pass.
+            # Start a new pass when the interval has elapsed. Also start one if the last pass seems to lie in
+            # the future, because a wrong clock must not postpone scrubbing.
             if progress.checked is None and not 0 <= now_ms - progress.began_ms < INTERVAL_S * 1000:
                 self._progress = _Progress(now_ms, min(progress.finished_ms, now_ms))
             if self._progress.checked is not None:
@@ -142,7 +144,9 @@ class Scrubber:
 
     async def _save(self) -> None:
         data = encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(self._progress))
-        with suppress(RaftlogError):  # If the disk is full, some files are checked again after a restart.
+        # Failing to save the progress, for example on a full disk, only means that some files are checked
+        # again after a restart.
+        with suppress(RaftlogError):
             await self._disk.replace_file(SCRUB_PATH, data)
 
     async def _check(self, file: _File) -> None:
@@ -161,7 +165,8 @@ class Scrubber:
                 await self._repair(file)
 
     async def _repair(self, file: _File) -> None:
-        # The page cache may still have the right bytes, in which case a repair would find nothing to do.
+        # Drop the file from the page cache first. The cache may still have the undamaged bytes, and the
+        # repair would then find nothing to fix.
         with suppress(OSError):
             await self._disk.drop_cache(file.path)
         try:
@@ -173,7 +178,9 @@ class Scrubber:
     # -- the files -------------------------------------------------------------------------------------------
 
     def _files(self) -> Iterator[_File]:
-        """Yield all files in the order of their places. The broker's own files come first, as replica -1."""
+        """Yield all files in the order in which they are scrubbed. Files that belong to no replica come
+        first, under the replica id -1.
+        """
         store, device = self._store, self._device
         yield _File((-1, 0, 1), IDENTITY_PATH, partial(find_identity, device), self._rewrite_identity)
         yield _File((-1, 0, 2), MANIFEST_PATH, partial(load_manifest, device), store.rewrite_manifest)

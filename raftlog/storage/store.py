@@ -618,7 +618,8 @@ class BrokerStore:
         return 0
 
     async def _remove_files(self, log: ReplicaLog, segments: list[Segment], snapshots: list[int]) -> None:
-        # After a snapshot has been installed, the new log's first file may have the name of an old one.
+        # After a snapshot has been installed, the new first segment may have the same path as an old one.
+        # That file must not be deleted.
         used = log.segments[0].path
         for segment in segments:
             self._reader.close_segment(segment)

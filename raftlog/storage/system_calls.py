@@ -34,8 +34,8 @@ _READ_CHUNK: Final = 1 << 30
 """The size limit for one read call. Linux transfers at most 2 GiB per call."""
 _SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _OVERWRITE_LOCK: Final = threading.Lock()
-"""Two threads may write to the same unreadable page. Without the lock, one could put filler over the other's
-new data.
+"""Serializes the overwriting of unreadable pages. Otherwise one thread could write filler over data that
+another has just written to the same page.
 """
 
 
@@ -111,8 +111,8 @@ def write_all(
 
 def _overwrite_unreadable(fd: int, path: str, start: int, end: int) -> None:
     def write_page(position: int, page: bytes) -> None:
-        # The failed read may have left a larger unit (a folio) in the cache, which the kernel would try to
-        # read again before it changes one page of it.
+        # Drop the file's cached pages first. A failed read may have left a multi-page unit (a folio) in the
+        # cache, and the kernel would try to read it again before writing one of its pages.
         portable_calls.drop_pages(fd)
         _pwritev(fd, [page], position)
 
@@ -240,7 +240,8 @@ def _make_folder(root: Path, folder: Path) -> None:
     if folder.is_dir():
         return
     _make_folder(root, folder.parent)
-    # Open the parent first. If that failed afterwards, a retry would find the folder and never sync it.
+    # Open the parent before creating the folder. If opening failed after ``mkdir``, a retry would see that
+    # the folder exists, and would never sync the parent.
     with _opened(folder.parent) as parent:
         folder.mkdir(mode=FOLDER_MODE, exist_ok=True)
         _sync_open_folder(parent, folder.parent)
@@ -289,7 +290,9 @@ def open_file(root: Path, path: str, create: bool, allocate: int) -> int:
 
 def truncate(fd: int, path: str, size: int) -> None:
     with _storage_errors(path):
-        _overwrite_unreadable(fd, path, size, size)  # The kernel has to clear the rest of the last page.
+        # Truncating makes the kernel read the new last page in order to zero its end, so first overwrite that
+        # page if it is unreadable.
+        _overwrite_unreadable(fd, path, size, size)
         os.ftruncate(fd, size)
         try:
             portable_calls.sync(fd)
@@ -352,7 +355,8 @@ def rename(root: Path, old: str, new: str) -> None:
     with _storage_errors(old):
         _make_folder(root, (root / new).parent)
         source, target = (root / old).parent, (root / new).parent
-        # Open the folders first, because the call cannot be repeated once the file has its new name.
+        # Open the folders before renaming. Opening can fail for lack of descriptors, and the caller's retry
+        # would then no longer find the old name.
         with _opened(source) as source_fd, _opened(target) as target_fd:
             os.replace(root / old, root / new)
             _sync_open_folder(target_fd, target)

@@ -1,4 +1,5 @@
-"""Turns pages that the device cannot read into ordinary damage.
+"""Makes unreadable disk pages look like corrupted data, so that checksums detect them and the usual repair
+applies.
 
 A failing device often returns an error instead of wrong bytes. A read then returns filler in place of each
 unreadable page. Everything that raftlog stores has a checksum, so the filler is detected and repaired like
@@ -16,9 +17,13 @@ from typing import Final, TypeAlias
 
 PAGE_BYTES: Final = mmap.PAGESIZE
 _FILLER: Final = b"unreadable page " * (PAGE_BYTES // 16)
-"""Zeros would not do: they look like space that was never written, and may even be the right content."""
+"""The bytes that stand in for an unreadable page. Zeros would look like unwritten space, or might even pass a
+checksum.
+"""
 _ERRNOS: Final = (errno.EIO, errno.ENODATA, errno.EILSEQ, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
-"""Besides EIO, Linux has codes for a medium error, a failed integrity check and a corrupt file system."""
+"""The error codes that mean unreadable data: EIO, and Linux's codes for a medium error, a failed integrity
+check and a corrupt file system.
+"""
 
 ReadAt: TypeAlias = Callable[[int, int], bytes]
 """Takes a position and a size, and returns fewer bytes only at the end of the file."""
@@ -34,7 +39,7 @@ def is_unreadable(error: OSError) -> bool:
 
 
 def unreadable_ranges(data: bytes) -> list[range]:
-    """Return the file positions for which the result of a read has filler."""
+    """Return the byte ranges in ``data`` that were unreadable, and were therefore replaced with filler."""
     return data.ranges if isinstance(data, _PartlyUnreadable) else []
 
 

@@ -27,13 +27,17 @@ class RecoveryNote(msgspec.Struct, frozen=True):
     """The topic id, the number and the surviving end offset of each partition that may have lost records."""
 
     def kept_offsets(self) -> dict[tuple[bytes, int], int | None]:
-        """Return the end offset that each known partition has kept, or None if it has lost nothing."""
+        """Return each partition's end offset after the forced recovery, with None for partitions that lost
+        nothing.
+        """
         complete = {(topic, index): None for topic, count in self.topics for index in range(count)}
         return complete | {(topic, index): end for topic, index, end in self.ends}
 
 
 def parse_notes(data: bytes) -> list[RecoveryNote]:
-    """Return the notes in the file. A damaged file has none, because it must not prevent a recovery."""
+    """Parse the file that records forced recoveries. A damaged file gives an empty list, so that it cannot
+    block a recovery.
+    """
     try:
         return msgspec.json.decode(data, type=list[RecoveryNote])
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -43,7 +47,8 @@ def parse_notes(data: bytes) -> list[RecoveryNote]:
 async def add_note(disk: Disk, loss: LossAssessment) -> None:
     """Record a recovery before it changes any log."""
     notes = parse_notes(await disk.read_file(NOTES_PATH)) if await disk.exists(NOTES_PATH) else []
-    # The second run of an interrupted recovery no longer sees the loss in the logs that are already done.
+    # If an interrupted recovery is repeated, keep the note of its first run. The second run would understate
+    # the loss, because some logs have already been rewritten.
     if not loss.lost or any(each.lost == loss.lost for each in notes):
         return
     topics = [(each.topic_id, len(each.partitions)) for each in loss.image.topics.values()]

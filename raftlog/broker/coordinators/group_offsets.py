@@ -100,8 +100,8 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
         }
         new = _drop_superseded_offsets(new, here.get, order, epoch)
     if not order and group_id not in staged.classic:
-        # A commit from outside the group has no sequence number. The lowest one supersedes no other commit,
-        # and lets is_native() recognise the offsets.
+        # A commit from outside the group has no sequence number, but 0 would make it look like a Kafka
+        # client's commit to ``is_native``. Use 1, which is too low to supersede any other commit.
         order = 1
     return Decision((PutOffsets(group_id, new, epoch, order),) if new else (), EMPTY)
 

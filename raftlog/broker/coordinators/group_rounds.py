@@ -12,17 +12,19 @@ from raftlog.state.groups import GroupsState
 
 EXPIRY_CHECKS_PER_ROUND: Final = 100
 _ROUNDS_PER_SWEEP_MAX: Final = 720
-"""With a round every five seconds, each group is checked for expiry at least once an hour."""
+"""The maximum number of rounds over which one check of all groups is spread. With a round every five seconds,
+each group is checked for expiry at least hourly.
+"""
 ABANDONED_AFTER_MS: Final = 24 * 3_600_000
 """A group counts as abandoned if it has no members, has been unused for this long, and is not the group of a
 processor or pipeline.
 """
 ABANDONED_GROUPS_MAX: Final = 50
-"""The number of abandoned groups for which a coordinator exports metrics."""
+"""The maximum number of long-unused groups for which a coordinator exports metrics."""
 
 
 class GroupRounds:
-    """Tracks which groups to visit, for one term of a coordinator's leader.
+    """Chooses which groups to check for expiry and to export metrics for, during one term of a coordinator.
 
     Args:
         state: The groups at the start of the term.

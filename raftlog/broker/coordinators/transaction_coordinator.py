@@ -666,7 +666,8 @@ class TransactionCoordinator:
         except for the ``keep`` most recently used of them.
         """
         known = state.transactions.values()
-        # The ids are in the order of their last use, so one is removed if the id `keep` places later is old.
+        # The ids are sorted by last use. Pair each with the id ``keep`` places later, and stop when that one
+        # is recent, so that the newest ``keep`` expired ids are left.
         commands: list[Command] = []
         for each, later in zip(known, islice(known, keep, None), strict=False):
             if later.update_ms > before_ms:

@@ -56,7 +56,7 @@ class _Received(NamedTuple):
 
 
 class _SumOfWorkers:
-    """Adds up a recent count over the present and past workers of a processor."""
+    """Sums a counter of recent events over a processor's workers, including workers that have left."""
 
     def __init__(self) -> None:
         self._sum = RecentCount()
@@ -93,7 +93,9 @@ class Processor:
         self._error_at = -math.inf
         self._times: TimeReports | None = None
         self._has_scattered_keys = False
-        """Whether a worker has said so since the processor was last started."""
+        """Whether any worker has seen equal keys in different partitions since the processor was last
+        started.
+        """
 
     def add(self, request: ReportWorkerRequest, client_id: str, now: float) -> None:
         """Record a worker's report."""

@@ -37,7 +37,9 @@ from raftlog.state.metadata import METADATA_TOPIC_ID, MetadataState
 from raftlog.storage.replica_log import ReplicaLog
 
 CLOSED_S: Final = 3.0
-"""How long one request closes a topic that is about to be deleted (``archiving/cuts/wanted_points.py``)."""
+"""How long a topic that is about to be deleted rejects writes, unless that is renewed
+(``archiving/cuts/wanted_points.py``).
+"""
 _ASSUME_DEAD_AFTER_S: Final = 90.0
 _FROZEN_AFTER_S: Final = 60.0
 """A broker that was frozen for this time does not trust its metadata until it has caught up. This must be
@@ -101,7 +103,9 @@ class DeletedTopics:
         self._metadata_trusted_until_s = 0.0
         self._deletion_revision = 0
         self._closed: dict[bytes, asyncio.Task[None]] = {}
-        """The task that will reopen each closed topic, by topic id."""
+        """For each topic that rejects writes ahead of its deletion, the task that will allow writes again, by
+        topic id.
+        """
         self._applied_indexes: dict[int, int] = {}
         """Maps a broker id to the metadata index that the broker has reported as applied."""
         self._found_down_at_index: dict[int, int] = {}
@@ -146,7 +150,9 @@ class DeletedTopics:
 
         async def reopen() -> None:
             await asyncio.sleep(CLOSED_S)
-            await catch_up()  # The deletion may be committed, although this broker has not applied it yet.
+            # Catch up with the metadata before accepting writes again, because the topic's deletion may be
+            # committed but not yet applied on this broker.
+            await catch_up()
             del self._closed[topic_id]
 
         if topic_id in self._closed:

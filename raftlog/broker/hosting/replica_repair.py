@@ -292,7 +292,8 @@ class ReplicaRepair:
             return is_only and await self._skip_damage(spec, damage)
         if await self._salvage.salvage(damage, topic):
             return True
-        # No reader would be told that a coordinator has skipped entries, so replicated ones never do.
+        # Skip lost entries of an internal log only if this is its only replica. Clients would not be told
+        # that a coordinator has lost offsets or transactions.
         return (is_only or not spec.internal) and await self._skip_damage(spec, damage)
 
     async def _skip_damage(self, spec: ReplicaSpec, damage: DamagedData) -> bool:

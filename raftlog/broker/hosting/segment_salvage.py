@@ -86,7 +86,8 @@ class SegmentSalvage:
         return has_copied
 
     async def _copy_from_archive(self, segment: Segment, file: DiskFile, ranges: list[DamagedRange]) -> bool:
-        """Copy the entries that the newest cut has in these ranges, and return whether it had any.
+        """Copy the entries that the newest cut (cluster snapshot) has in these ranges, and return whether it
+        had any.
 
         Older records are archived in volumes instead, which a replica reads in place of its lost entries.
         """
@@ -102,7 +103,8 @@ class SegmentSalvage:
         }
         has_copied = False
         for place in pieces.entry_places(spec.topic_id, spec.partition):
-            with suppress(DamagedData):  # The archive's copy is damaged too.
+            # If this part of the archive is damaged too, skip it and try the remaining parts.
+            with suppress(DamagedData):
                 async for frames in read_range(archive.bucket, place):
                     writes = []
                     for header, at in iter_frames(frames, check=False):
@@ -115,7 +117,8 @@ class SegmentSalvage:
         return has_copied
 
     async def serve_segment(self, request: SegmentBytesRequest) -> tuple[SegmentBytesResponse, bytes]:
-        """Return a chunk of a segment. An empty one promises that the replica has nothing there.
+        """Return a chunk of a segment file to a peer that is repairing its copy. An empty chunk means that
+        this replica definitely has no data there.
 
         Raises:
             Busy: The replica may have the entries in another form.
@@ -125,7 +128,9 @@ class SegmentSalvage:
         store, size = self._host.store, min(request.bytes_max, READ_BYTES)
         log = store.logs.get(request.replica_id)
         if log is not None:
-            await store.seal(log)  # The entries may still be only in memory and in the journal.
+            # Write the entries to the segment file before reading it, because they may still be only in
+            # memory and in the WAL.
+            await store.seal(log)
             if request.base_index < log.first_index:
                 raise Busy("the replica has already deleted, compacted or archived this segment")
             segment = log.segment_of(request.base_index)

@@ -91,7 +91,9 @@ class GroupLag:
             for group in replica.groups_with_metrics():
                 offsets = machine.offsets.get(group, {})
                 topic_ids = _subscribed_topic_ids(machine, group, image)
-                # A running processor is not behind in a topic that only an earlier version has read.
+                # Lag normally covers every topic in which the group has offsets. For a running processor,
+                # count only the subscribed topics, because other offsets are left over from earlier versions
+                # of its program.
                 if not (machine.members(group) and self._has_processor(group)):
                     topic_ids |= {topic_id for topic_id, _ in offsets}
                 for topic_id in topic_ids:

@@ -11,7 +11,8 @@ from raftlog.state.image import Topic
 
 
 def is_written_off(host: PartitionHost, topic: Topic, partition: int, replica_id: int) -> bool:
-    """Return whether a replica that does not respond will never supply its records.
+    """Return whether an unresponsive replica is gone for good, so that a repair need not wait for its
+    records.
 
     Its disk is then known to be lost, or an operator has given it up, by draining its broker and letting the
     topic accept losses. That the controller is replacing the replica is not enough, because it does so after

@@ -39,8 +39,8 @@ class RecordReplica(AssignedReplica[PartitionState]):
         found = await self.log.read(offset, self.node.applied, bytes_max)
         aborted_from = max(self.machine.volumes_only_offset, self.machine.aborted_from)
         if offset < aborted_from and not isinstance(found, VolumeFrames):
-            # Volumes replaced this part of the log during the read. The state no longer says which of the
-            # batches just read were aborted, so read again, from the volumes.
+            # While this read was in flight, the segments were replaced by volume files, and the state machine
+            # forgot which of their batches were aborted. Read again, so that no aborted record is returned.
             found = await self.log.read(offset, self.node.applied, bytes_max)
         return found
 

@@ -32,11 +32,15 @@ def compaction_so_far(replica: RecordReplica) -> NoteCompaction:
 
 
 def removed_tombstones(replica: RecordReplica, offset: int) -> RemovedTombstones | None:
-    """Return what a reader at this offset must know, or None if it is beyond the compacted records."""
-    # Tombstones are removed only where all replicas read from volumes.
+    """Return how far compaction has removed tombstones, for a reader at this offset. Return None if the
+    reader is beyond the compacted records.
+    """
+    # Compaction removes tombstones only below ``volumes_only_offset``, so a reader at or above it cannot have
+    # missed any.
     volumes_only = replica.machine.volumes_only_offset
     if offset >= volumes_only:
         return None
     compacted = compaction_so_far(replica)
-    # Volumes that were only copied for the archive still hold deleted values, so both limits are needed.
+    # Report the lower of the two offsets as the end of the compacted range, because volume files that were
+    # only written for the archive have not been compacted.
     return RemovedTombstones(compacted.removed_tombstones_end, min(volumes_only, compacted.end_offset))

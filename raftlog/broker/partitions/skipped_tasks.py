@@ -1,4 +1,4 @@
-"""Stores in the metadata how many unfinished tasks a deletion of records takes from each queue."""
+"""Records in the cluster's metadata how many unfinished tasks each queue loses when records are deleted."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ _TIMEOUT_S: Final = 5.0
 
 
 async def store_skipped_tasks(host: PartitionHost, queues: PartitionQueues, log_start: int) -> None:
-    """Store the losses that a new log start offset causes.
+    """Record, for the health check, how many unfinished tasks each queue loses if the log start offset
+    advances.
 
     Call this before the deletion is proposed, because no trace of the tasks remains afterwards.
 
@@ -26,7 +27,7 @@ async def store_skipped_tasks(host: PartitionHost, queues: PartitionQueues, log_
 
 
 async def store_skipped_tombstones(host: PartitionHost, state: PartitionState, removed: range) -> None:
-    """Store the losses that removing tombstones causes, like :func:`store_skipped_tasks`.
+    """Record, for the health check, how many unprocessed tombstones each queue may lose through compaction.
 
     Args:
         removed: The offsets among which tombstones are removed. The last of them is a tombstone.
@@ -35,7 +36,8 @@ async def store_skipped_tombstones(host: PartitionHost, state: PartitionState, r
         group: removed.stop - max(removed.start, queue.start)
         for group, queue in state.queues.by_group.items()
         if removed and not queue.is_placeholder and not queue.is_done(removed[-1])
-        # A queue that has finished no task has seen no value that a tombstone would delete.
+        # Leave out a queue that has not finished any task. It has seen no values, so missing their tombstones
+        # does it no harm.
         if queue.start > state.log_start or queue.done
     }
     await _store(host, counts)

@@ -31,7 +31,9 @@ class VolumeRetention:
         self._log = partition.log
         self._volumes = partition.log.volumes
         self._oldest_kept: Volume | None = None
-        """The bundle in which the expired records ended in the last round."""
+        """The bundle (group of volume files) that held the oldest unexpired record at the last retention
+        check.
+        """
         self._last_entry_ms_by_volume: dict[Volume, int] = {}
         """Caches the log time of the last entry in each volume file."""
         self._oldest_batch_cache = -1, 0
@@ -48,7 +50,9 @@ class VolumeRetention:
         """Return the offset below which these limits let records be deleted, or 0 if all must be kept."""
         partition, age_ms = self._partition, retention.ms
         old_ms = None if age_ms is None else partition.leader_time_ago(age_ms)
-        for _ in range(2):  # The second pass looks into the bundle at which the first one has stopped.
+        # If the first pass ends at a bundle (a group of volume files), a second pass examines its files
+        # individually.
+        for _ in range(2):
             volumes = await self._describe_stored()
             start = retention.start_offset(self._log.segments, old_ms, volumes) or 0
             oldest_kept = entry_at(self._volumes.listed, max(start, partition.machine.log_start))

@@ -139,7 +139,8 @@ def _has_ended_after(state: PartitionState, producer: ProducerState, wall_ms: in
 
 def _unfinished_among_oldest(state: PartitionState, count: int) -> list[int]:
     """Return the ids of the unfinished tasks among the ``count`` producers that would be evicted first."""
-    # Nearly all of these tasks finished long ago, which a comparison with the queues' start shows quickly.
+    # Most of these tasks finished long ago. Comparing their offsets with ``kept_from``, below which all
+    # queues are done, rules them out cheaply.
     kept_from = state.queues.kept_from
     if kept_from is None:
         return []

@@ -224,7 +224,9 @@ class QueueCompaction:
         parts += [self._estimate_rewrite(each, finished, counted_from) for each in segments]
         count = len(volumes)
         first = next((number for number in range(count) if self._is_due(parts[number])), count)
-        if first < count and volumes[first].is_bundle:  # The caller plans again with the bundled volumes.
+        # A bundle (a group of volume files) cannot be rewritten directly. Return it alone, so that the caller
+        # expands it and plans again.
+        if first < count and volumes[first].is_bundle:
             return Rewrite(volumes[:first], volumes[first : first + 1], (), volumes[first + 1 :])
         end = next(
             (

@@ -100,7 +100,8 @@ class ReplicaScheduler:
         followers: dict[Replica[Any], None] = {}
         try:
             while queued or self._responses_to_send:
-                # Thousands of replicas may be queued, so a large queue is not copied.
+                # Thousands of replicas may be queued. Take only one batch of them, instead of copying the
+                # whole queue.
                 if len(queued) > _BATCH_SIZE:
                     marked = [queued.popleft() for _ in range(_BATCH_SIZE)]
                 else:

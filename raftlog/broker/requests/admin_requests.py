@@ -147,7 +147,8 @@ class AdminRequests:
         def done(start: Any, error: RaftlogError | None) -> None:
             respond(reply, None if error is not None else DeleteRecordsResponse(start), error)
 
-        # Fix the offset now, so that no more tasks are deleted than were counted.
+        # Resolve OFFSET_END to a number now. Otherwise tasks that arrive while the unfinished ones are being
+        # counted would be deleted without being reported.
         start = replica.committed_offset if request.offset == OFFSET_END else request.offset
 
         async def store_losses_and_delete() -> None:

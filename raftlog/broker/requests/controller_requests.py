@@ -69,7 +69,9 @@ class ControllerRequests:
         ``raftlog status`` shows them.
         """
         self.former_data: list[FormerDataRow] = []
-        """What earlier clusters have left on the nodes, as the controller last reported it."""
+        """The data of earlier clusters that is still on the nodes' disks, as the controller last reported
+        it.
+        """
         self.removed_folders: list[RemovedFolderRow] = []
         """The folders of removed brokers, as the controller last reported them."""
         self._free_bytes: int | None = None

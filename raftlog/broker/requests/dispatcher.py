@@ -613,7 +613,8 @@ class RequestDispatcher:
                 for each in broker.image.brokers
                 if each != broker.broker_id
                 and broker.contacts.is_alive(each)
-                # The connection to a frozen broker stays open.
+                # A frozen broker keeps its connection open, so also require recent heartbeats if it is
+                # expected to send any.
                 and (broker.liveness.is_heard(each) or each not in broker.contacts.heartbeat_rates)
             ],
             read_fault=broker.store.watchdog.problem,

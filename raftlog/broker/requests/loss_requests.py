@@ -1,4 +1,4 @@
-"""Handles the requests that store and acknowledge losses, on the leader of the metadata group."""
+"""Handles the requests that store and acknowledge reports of lost or skipped data, on the metadata leader."""
 
 from __future__ import annotations
 
@@ -39,18 +39,24 @@ class LossRequests:
     def __init__(self, host: LossHost) -> None:
         self._host = host
         self._listed: tuple[int, tuple[Loss, ...]] = 0, ()
-        """The term in which this broker has last listed the losses, and what it listed."""
+        """The reports of data loss that this broker last returned to a client, with the Raft term at that
+        time.
+        """
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             StoreLossRequest: self._store,
             AcknowledgeLossesRequest: self._acknowledge,
         }
 
     def listing(self) -> list[Loss] | None:
-        """Return the losses, or None unless this broker leads the metadata and the cluster stores losses."""
+        """Return the stored reports of data loss. Return None if this broker is not the metadata leader, or
+        the feature level is too low.
+        """
         replica = self._host.metadata.replica
         if replica.node.role is not Role.LEADER or replica.machine.feature_level < LOSSES_LEVEL:
             return None
-        if replica.staged is not None:  # before that, it may know less than its predecessor has listed
+        # Cache the list only once this leader has applied all entries of earlier terms. Until then, it may
+        # lack losses that the previous leader has reported.
+        if replica.staged is not None:
             self._listed = replica.node.term, replica.machine.losses.entries
         return list(replica.machine.losses.entries)
 
@@ -67,10 +73,12 @@ class LossRequests:
         propose_changes(replica, decide, reply, Empty)
 
     def _is_unseen(self, staged: MetadataState, request: StoreLossRequest) -> bool:
-        """Return whether the loss has an entry that has grown since anybody could have seen it.
+        """Return whether this loss already has a stored report that has changed since clients last listed the
+        reports.
 
-        A pipeline may report the same finding for every batch, and each change of the metadata costs work on
-        all brokers. No acknowledgement can clear such an entry, so it already stands for the new report.
+        An operator cannot have acknowledged such a report, so storing the loss again is unnecessary. That
+        matters because a pipeline may report the same finding for every batch, and each change of the
+        metadata costs work on all brokers.
         """
         term, listed = self._listed
         known = staged.losses.find(request.cause, request.group_id)

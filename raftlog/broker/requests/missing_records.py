@@ -39,7 +39,9 @@ async def read_skipping_lost(
 
 
 def _empty_entry(start: int, end: int) -> bytes:
-    """Return an entry without records, which moves a reader past lost records that no record follows."""
+    """Return an empty log entry that spans these offsets, so that a reader can advance past records that were
+    lost at the end of the log.
+    """
     # The term of the lost records is unknown. With term 0, and leader epoch -1 for Kafka clients, the
     # reader's next fetch is not checked for truncation, as after a seek.
     batch = batch_without_records(max(start, end - BATCH_OFFSETS_MAX), end, leader_epoch=-1)

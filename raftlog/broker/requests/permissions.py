@@ -447,7 +447,9 @@ def _filter_offsets(
     user: UserAccess, request: rpc.OffsetFetchRequest, response: rpc.OffsetFetchResponse
 ) -> rpc.OffsetFetchResponse:
     def is_shown(topic_id: bytes) -> bool:
-        if user.image.topic_by_id(topic_id) is None:  # restoring a deleted topic needs its groups' offsets
+        # The topic has been deleted. Show its offsets only to administrators, who need them to restore the
+        # topic.
+        if user.image.topic_by_id(topic_id) is None:
             return user.allows(ALTER, Resource.CLUSTER)
         return user.sees_topic_id(topic_id)
 

@@ -87,7 +87,8 @@ class RestoreRequests:
                 check_reserved(topic.name, internal=False)
             known = staged.restores_by_name()
             if not old and all(known.get(each.name) == restore for each, restore in request.topics):
-                return []  # the request is a repetition
+                # This is a retry of a request that has already created the topics, so there is nothing to do.
+                return []
             new = tuple(
                 (
                     service.plan_topic(staged, each, check_topic(each.name, each.partitions, each.config)),

@@ -16,7 +16,9 @@ from raftlog.net.rpc_points import SavePointRequest
 logger = logging.getLogger("raftlog.broker")
 
 _RESPONSE_S: Final = 1.0
-"""The time that the leader gets to respond after its own wait has ended."""
+"""Extra time for the metadata leader's response to arrive, after its own wait for the restore point has timed
+out.
+"""
 
 
 async def save_point(router: LeaderRouter, request: SavePointRequest, wanted: PointWanted) -> None:
@@ -34,7 +36,9 @@ async def save_point(router: LeaderRouter, request: SavePointRequest, wanted: Po
         why = error.message if isinstance(error, RaftlogError) else "the metadata leader has not responded"
         message = f"no complete restore point could be taken before {request.action}: {why}"
         is_repeated_trim = getattr(error, "is_repeated_trim", False)
-        if not is_repeated_trim:  # Kafka Streams trims its topics every 30 seconds.
+        # Do not log repeated deletions of old records. Kafka Streams sends one every 30 seconds, which would
+        # flood the log.
+        if not is_repeated_trim:
             logger.warning("%s", message)
         if wanted.is_required:
             raise NoRestorePoint(message, is_repeated_trim=is_repeated_trim) from error

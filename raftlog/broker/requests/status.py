@@ -86,8 +86,8 @@ def shown_settings(broker: Broker) -> dict[str, Any]:
 
 
 def _kafka_server(broker: Broker, broker_id: int) -> str:
-    # Nobody announces that a Kafka port has closed. During a rolling restart without the port, a restarted
-    # broker therefore learns the old addresses from the other brokers, including its own.
+    # Brokers never announce that their Kafka port has closed, so stale addresses can survive a rolling
+    # restart that disables the port. Report no address if this broker has the port disabled.
     return "" if broker.config.kafka_port is None else broker.leaders.kafka_server(broker_id)
 
 
@@ -104,8 +104,8 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         if log.volumes.damaged:
             repair_note = repair_note or replica.compaction.repair_note or "a volume file is being repaired"
         start, committed, markers = replica.first_offset, replica.committed_offset, replica.markers
-        # In volume files, lost records count as offsets without a record. Clients subtract both ``markers``
-        # and ``missing`` from the number of records, so those offsets must be in only one of them.
+        # Clients subtract both ``markers`` and ``missing`` when they count a partition's records. Records
+        # lost from volume files are included in both, so take them out of ``markers``.
         markers -= sum(end - first for first, end in log.missing_ranges(start) if first < log.start_offset)
         if replica.settings.is_compacted:
             clean_bytes, dirty_bytes = replica.compaction.clean_bytes, replica.compaction.dirty_bytes

@@ -85,7 +85,7 @@ class JournalFiles:
 
     @property
     def must_release_oldest(self) -> bool:
-        """Whether there are too many files, or a damaged one."""
+        """Whether the oldest WAL file must be freed, because there are too many files or one is damaged."""
         if len(self._files) > self._config.journal_files_max:
             return True
         return len(self._files) > 1 and self.oldest.sequence <= self.damaged_sequence

@@ -223,7 +223,8 @@ async def check_journal_file(disk: Disk, sequence: int, positions: range, read_b
                 raise DamagedData(
                     f"{file.path}: the record at byte {at} is corrupt", path=file.path, position=at
                 )
-            # If no record was valid, the first one may just be longer than the read.
+            # If the buffer held no complete record, the first record may be larger than the buffer, so read
+            # twice as much next time.
             wanted = read_bytes if position > start else 2 * wanted
     finally:
         file.close()

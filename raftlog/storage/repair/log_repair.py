@@ -188,7 +188,8 @@ class _Writer:
                 writes.append(Write(file, 0, (self._segment.header.encode(),)))
             await self._disk.write(writes)
             end = self._position + self._buffered_bytes
-            # An unreadable last page is overwritten as a whole, which makes the file longer.
+            # If the file's last page was unreadable, the write has replaced the whole page and extended the
+            # file. Truncate the excess.
             if is_segment_end and await self._disk.file_size(file.path) > end:
                 await self._disk.truncate(file, end)
         finally:

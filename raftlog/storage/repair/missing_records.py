@@ -120,7 +120,9 @@ async def find_damaged_ranges(
     """
     if checkpoint is None:
         end = _SegmentEnd.of(segment)
-    else:  # With a position, the scan does not end the segment at the damage.
+    else:
+        # Give the scan an explicit end position. Without one, it would take the first damaged entry for the
+        # end of the segment.
         end = replace(await _find_end(disk, segment, checkpoint), position=_BEYOND_ANY_SEGMENT)
     found = await _scan_for_lost_ranges(disk, segment, end)
     assert found.index is not None
@@ -142,7 +144,8 @@ async def skip_lost_in_running_segment(disk: Disk, segment: Segment) -> tuple[Mi
     if segment.index is not None:
         _extend_index(found.index, segment.index, end.position)  # The segment may have grown during the scan.
     segment.index, segment.missing = found.index, found.missing
-    # A growing segment needs its index file too. Recovery would otherwise scan it, and stop at the damage.
+    # Write the index file even if the segment is still active. Without it, recovery after a restart would
+    # scan the segment, and stop at the damage.
     await write_index(disk, segment.index_path, segment.summary(), found.index)
     return found.missing
 
@@ -211,7 +214,9 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
             await disk.write([Write(file, 0, (head,))])
         found.header_written = True
         known = {end.index: end.crc} | await _indexed_crcs(disk, segment)
-        if segment.index is not None:  # The index file of a growing segment lacks the newest entries.
+        # Also take checksums from the index in memory, because the index file of an active segment lacks the
+        # newest entries.
+        if segment.index is not None:
             known |= _crcs_in(segment.index)
         while True:
             with contextlib.suppress(BrokenLog):

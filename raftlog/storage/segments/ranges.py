@@ -1,4 +1,4 @@
-"""Searches and sums over a log's segments that do not visit every segment.
+"""Searches and sums a log's segments without visiting each of them.
 
 A log can have tens of thousands of segments, and retention, compaction and status requests ask about them
 every few seconds. Searches therefore use bisection, and sums use running totals that each sealed segment
@@ -19,7 +19,9 @@ _NO_TOTALS = RunningTotals(0, 0, NO_TIMESTAMP, 0)
 def count_sealed(segments: Sequence[Segment]) -> int:
     """Return how many segments are sealed, up to the first one that is not."""
     count = len(segments)
-    _totals_through(segments, count - 1)  # Afterwards, exactly those segments have cached totals.
+    # This call caches ``totals`` on the leading sealed segments and on no others, which the loop below relies
+    # on.
+    _totals_through(segments, count - 1)
     while count and segments[count - 1].totals is None:
         count -= 1
     return count
@@ -37,7 +39,8 @@ def count_up_to_index(segments: Sequence[Segment], index: int) -> int:
 
 def count_older(segments: Sequence[Segment], time_ms: int) -> int:
     """Return how many sealed segments have only batches from before the log time ``time_ms``."""
-    # The segments' own times are not in order, because a segment without batches has the time 0.
+    # Search the running maximum of the times. The segments' own times are not sorted, because a segment
+    # without batches has the time 0.
     slots = range(count_sealed(segments))
     return bisect_left(slots, time_ms, key=lambda slot: _totals_through(segments, slot).last_batch_ms)
 
@@ -77,7 +80,9 @@ def sum_markers(segments: Sequence[Segment], end: int | None = None) -> int:
 
 
 def _totals_through(segments: Sequence[Segment], slot: int) -> RunningTotals:
-    """Return the totals up to and including ``segments[slot]``. They may include removed segments."""
+    """Return the running totals up to and including ``segments[slot]``. They may also count segments that
+    retention has since removed.
+    """
     known = slot
     while known >= 0 and segments[known].totals is None:
         known -= 1

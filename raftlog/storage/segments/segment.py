@@ -215,7 +215,9 @@ class Segment:
         self.sealed = False
         """True once the segment is full and synced, and its index file has been written."""
         self.totals: RunningTotals | None = None
-        """Cached once this segment and all earlier ones are sealed."""
+        """The running totals up to this segment. They are None until it and all earlier segments are
+        sealed.
+        """
         # The fields below describe only the entries that have been written to the file and synced.
         self.index: SparseIndex | None = SparseIndex()
         self.index_saved_position = SEGMENT_HEADER_BYTES

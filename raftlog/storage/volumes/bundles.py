@@ -41,8 +41,8 @@ class BundleContent(msgspec.Struct, frozen=True, array_like=True):
 
     term: int
     index: int
-    """With ``term``, the position of the leader's log when it created the bundle. The position makes the
-    file's name unique, so removing an abandoned bundle from the archive never hits a later one.
+    """The leader's log index when it created this bundle. With ``term``, it makes the file's name unique, so
+    that deleting an unused bundle never deletes a later one with the same volumes.
     """
     volumes: tuple[Volume, ...]
 
@@ -67,7 +67,7 @@ def encode_bundle(volumes: Sequence[Volume], term: int, index: int) -> tuple[Vol
 
 
 def decode_bundle(bundle: Volume, data: Buffer, path: str) -> tuple[Volume, ...]:
-    """Return the volumes in a bundle, given the content of its file.
+    """Return the volumes in a bundle (a file that lists many volumes), given the content of its file.
 
     Raises:
         DamagedData: The content is not that of this bundle.

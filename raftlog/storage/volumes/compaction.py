@@ -275,7 +275,9 @@ class _Compaction:
         self._last_expired_tombstone = -1
         """The number of the newest tombstone that is removed because it has expired, or -1."""
         self.removed_tombstones_end = 0
-        """The offset after that tombstone. It is known once the records have been copied."""
+        """The offset after the newest expired tombstone that this compaction removes. It is set once the
+        records have been copied.
+        """
         self._result: _Result = []
         self._end_offset = self._inputs[0].base_offset if self._inputs else 0
         """The record offset at which the next output volume starts."""
@@ -523,7 +525,9 @@ def _offset_after(batch: _Batch, position: int) -> int:
     """Return the offset after the record at this position in a batch."""
     try:
         offsets = [offset for offset, _ in keys_of(batch.frame[FRAME_HEADER_BYTES:], batch.header)]
-    except CorruptBatch:  # This parser is stricter than the one that has found the record.
+    except CorruptBatch:
+        # ``keys_of`` may reject a batch that compaction's more lenient parser has accepted. Use the batch's
+        # end as an upper bound then.
         return batch.header.next_offset
     return offsets[position] + 1
 

@@ -22,7 +22,7 @@ from raftlog.storage.volumes.transfer import read_volume_chunk
 from raftlog.storage.volumes.volume_file import VolumeIndex, read_index, volume_path
 
 _CACHED_BUNDLES_MAX: Final = 128
-"""A decoded bundle takes about 100 KB of memory."""
+"""How many decoded bundle files (lists of archived volumes) to cache. Each takes about 100 KB of memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,14 +94,16 @@ class VolumeReader:
         """The volumes of the most recently used bundles, by the SHA-256 of the bundle."""
 
     def try_read_bundle(self, bundle: Volume) -> tuple[Volume, ...] | None:
-        """Return the volumes in a bundle, or None if they are not in memory."""
+        """Return the volumes in a bundle (a file that lists many volumes), or None if they are not in
+        memory.
+        """
         volumes = self._bundles.get(bundle.sha256)
         if volumes is not None:
             self._bundles.move_to_end(bundle.sha256)
         return volumes
 
     async def read_bundle(self, replica_id: int, bundle: Volume) -> tuple[Volume, ...]:
-        """Return the volumes in a bundle.
+        """Return the volumes in a bundle (a file that lists many volumes).
 
         Raises:
             DamagedData: The bundle's file is missing or damaged.

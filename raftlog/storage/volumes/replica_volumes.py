@@ -115,7 +115,8 @@ class ReplicaVolumes:
     # -- bundles ---------------------------------------------------------------------------------------------
 
     async def unbundle(self, entry: Volume, start: int = 0) -> Sequence[Volume]:
-        """Return the volumes that a list entry stands for, without those that end at or below ``start``.
+        """Expand an entry of the volume list, which may be a bundle of many files, into its volume files that
+        end after ``start``.
 
         Raises:
             DamagedData: The entry is a bundle, and this replica has no intact copy of it at present.
@@ -129,7 +130,9 @@ class ReplicaVolumes:
         """Yield the volumes of a list that end after ``start``. Raises what :meth:`unbundle` raises."""
         for entry in entries[position_of(entries, start) :]:
             if entry.is_bundle:
-                await asyncio.sleep(0)  # A bundle may be in memory, and a list may have thousands.
+                # Yield to the event loop. Reading a cached bundle file never blocks, and there may be
+                # thousands of them.
+                await asyncio.sleep(0)
             for volume in await self.unbundle(entry, start):
                 yield volume
 
@@ -259,15 +262,17 @@ class ReplicaVolumes:
 
     async def find_lacking(self, volumes: Sequence[Volume]) -> list[Volume]:
         """Return those of these volume files that the replica has to fetch before it can switch to them."""
-        # A listed bundle is not looked up on the disk, because that would take longer as the partition ages.
-        # If its file has disappeared, the next read reports it as damaged.
+        # Assume that the archived entries already in the list are present, because checking them all would
+        # get slower as the partition ages. If a file is missing, the next read reports it as damaged.
         unchecked = set(volumes).difference(each for each in self.listed if each.is_archived)
         unchecked |= self.damaged.intersection(volumes)
         in_order = sorted(unchecked, key=lambda each: each.base_offset)
         return [each for each in in_order if not await self.has(each)]
 
     async def store_bundle(self, bundle: Volume, data: bytes) -> None:
-        """Write the file of a new bundle, in preparation for :meth:`replace`."""
+        """Write the file of a new bundle (a file that lists many volumes), in preparation for
+        :meth:`replace`.
+        """
         await self._disk.replace_file(volume_path(self._spec.replica_id, bundle), data)
 
     async def replace(self, volumes: Sequence[Volume], log_start: int) -> bool:
@@ -313,7 +318,8 @@ class ReplicaVolumes:
             listed = entry_at(self.listed, volume.base_offset)
             if listed != volume:
                 self._reader.close_volume(replica_id, volume)
-                # The list may have the same file with other flags.
+                # Keep the file if the current list still refers to it, in an entry that differs only in its
+                # flags.
                 is_read = listed is not None and listed.is_on_disk and listed.sha256 == volume.sha256
                 if volume.is_on_disk and not is_read:
                     await self._disk.remove(volume_path(replica_id, volume))
@@ -329,7 +335,9 @@ class ReplicaVolumes:
             # intact files.
             return
         if not self._may_have_leftovers and all(each.is_archived for each in self.listed):
-            return  # Listing the folder would take longer the more segments there are.
+            # There can be no leftover files, so skip listing the folder, which is slow if it has many
+            # segments.
+            return
         self._may_have_leftovers = bool(wanted)
         replica_id = self._spec.replica_id
         kept = {volume_path(replica_id, volume) for volume in (*self.listed, *wanted) if volume.is_on_disk}

@@ -79,11 +79,14 @@ async def restore_volume(disk: Disk, spec: ReplicaSpec, volume: Volume, sources:
 async def read_remains(
     disk: Disk, spec: ReplicaSpec, volume: Volume, sources: Sequence[ReadPart]
 ) -> AsyncIterator[Buffer | int]:
-    """Yield the frames of a volume that are intact in any copy, and the end offset of each lost range."""
+    """Yield the log entries of a damaged volume file that are intact on any replica. For each range that is
+    lost everywhere, yield its end offset.
+    """
     read_here: ReadPart = partial(read_volume_chunk, disk, spec.replica_id, volume)
     everywhere = [_Source(read) for read in (read_here, *sources)]
     index = await _find_index(spec, volume, everywhere)
-    # Without the index, the whole file counts as one damaged block.
+    # If no replica has an intact index of this file, its block boundaries are unknown, so treat the whole
+    # file as one damaged block.
     positions = [HEADER_BYTES, volume.length] if index is None else [*index.positions, index.end]
     offsets = [*([volume.base_offset] if index is None else index.offsets), volume.end_offset]
     slot = 0
@@ -101,8 +104,8 @@ async def read_remains(
 
 
 async def _search_block(copies: Sequence[Buffer], offset: int, end: int) -> AsyncIterator[Buffer | int]:
-    """Do the work of :func:`read_remains` for a block that is damaged in all copies, by the frames' own
-    checksums. The block covers the offsets from ``offset`` to ``end``.
+    """Yield the entries with valid checksums from a block that is damaged in all copies, like
+    :func:`read_remains`. The block covers the offsets from ``offset`` to ``end``.
     """
     position = 0
     while offset < end:
@@ -119,7 +122,9 @@ async def _search_block(copies: Sequence[Buffer], offset: int, end: int) -> Asyn
 
 
 def _next_batch(data: Buffer, start: int, offset: int, end: int) -> tuple[int, Buffer] | None:
-    """Return the position and frame of the first valid batch within the offsets, from ``start`` on."""
+    """Find the first valid batch at or after byte ``start`` whose offsets lie between ``offset`` and ``end``.
+    Return its position and its bytes.
+    """
     for match in ANY_FRAME.finditer(data, start):
         at = match.start()
         with contextlib.suppress(CorruptFrame):
@@ -150,7 +155,9 @@ class _Source:
 
 
 async def _restore_bundle(disk: Disk, spec: ReplicaSpec, bundle: Volume, sources: Sequence[_Source]) -> bool:
-    """Copy a bundle from the first source that has it intact. A bundle is small, so it is not split."""
+    """Copy a bundle (a file that lists many volumes) from the first source that has it intact. A bundle is
+    small, so it is not split.
+    """
     for source in sources:
         data = await source.read(0, bundle.length)
         if sha256(data).digest() == bundle.sha256:

@@ -41,7 +41,8 @@ async def salvage_volume(
     async def finish(time_ms: int, *, is_lost: bool) -> None:
         nonlocal writer
         if not writer.is_empty:
-            # The log was dropped up to the end of the original, so every part names that entry as its last.
+            # Give every salvaged part the last Raft index of the original volume file, because the log has
+            # already been deleted up to that entry.
             part = await writer.finish(volume.last_index, volume.last_term, volume.last_crc)
             made.append(msgspec.structs.replace(part, last_batch_ms=time_ms, is_lost=is_lost))
             await disk.rename(path, volume_path(spec.replica_id, part))
@@ -79,6 +80,6 @@ def _count_tombstones(frame: Buffer, header: BatchHeader) -> int:
 
     try:
         records = decode_keys(frame[FRAME_HEADER_BYTES:], header)
-    except CorruptBatch:  # Compaction keeps a malformed batch, and counts no tombstones in it.
+    except CorruptBatch:  # Count no tombstones in a malformed batch, to match how compaction counts them.
         return 0
     return sum(key is not None and is_tombstone for key, is_tombstone in records)

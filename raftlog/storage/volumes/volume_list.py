@@ -20,7 +20,9 @@ from raftlog.storage.segments.segment import replica_folder
 _MAGIC: Final = b"RLOGVOLS"
 _VERSION: Final = 1
 _BUNDLES_VERSION: Final = 2
-"""The version of a list that contains bundles, which an older release would mistake for volumes."""
+"""The format version for a volume list with bundle entries. Older releases reject it, instead of mistaking
+bundles for volume files.
+"""
 
 
 def volume_list_path(replica_id: int) -> str:
