@@ -30,7 +30,9 @@ __all__ = [
 
 
 def count(field: str | None = None, *, optional: bool = False) -> Aggregate:
-    """Count the records, without parsing them, or the numbers, strings and booleans in a field."""
+    """Count the records, without parsing them. With ``field``, count those in which it is a number, string or
+    boolean.
+    """
     if field == "*":
         raise ConfigError("field must be the name of a field, got '*'", hint="agg.count() counts all records")
     return aggregates.Count(field, optional)
@@ -80,5 +82,7 @@ def approx_distinct(field: str, *, optional: bool = False) -> Aggregate:
 
 
 def quantile(field: str, q: float, *, optional: bool = False) -> Aggregate:
-    """Estimate, within 1%, the lowest number in a field that a share ``q`` of the numbers does not exceed."""
+    """Estimate the ``q``-quantile of the numbers in a field, within 1%. That is the lowest number which a
+    share ``q`` of the numbers does not exceed.
+    """
     return aggregates.Quantile(field, q, optional)

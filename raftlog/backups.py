@@ -1,4 +1,4 @@
-"""Lists, verifies and restores the points in an archive. These functions need no running cluster.
+"""Lists, verifies and restores the restore points in an archive. These functions need no running cluster.
 
 The methods of a Log, such as ``keep_points`` and ``mark_point``, manage the points of a running cluster.
 """
@@ -49,7 +49,7 @@ def verify(
 
 
 def restore(archive: str, to: PointName, *, name: str = "default", dry_run: bool = False) -> RestorePlan:
-    """Restore a stopped cluster to a point, and start it with the options of its last start.
+    """Restore a stopped cluster to a restore point, and start it with the options of its last start.
 
     The brokers' folders are renamed and not deleted. To undo the restore, restore to "before-restore".
 

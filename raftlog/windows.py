@@ -108,7 +108,9 @@ def session(
 
 
 def _named(add: Any, initial: Any, serde: serdes.Serde[Any], merge: object = None) -> AggregateSet | None:
-    """Return the named aggregates in ``add``, or None for a function. Reject arguments that do not fit."""
+    """Return the named aggregates that were passed as ``add``, or None if it is a function. Reject other
+    arguments that conflict with that choice.
+    """
     if not isinstance(add, Aggregate | Mapping):
         if initial is ...:
             raise ConfigError(

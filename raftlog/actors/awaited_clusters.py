@@ -37,7 +37,9 @@ def _ray_errors_as_busy() -> Iterator[None]:
 
 
 def add(spec: ClusterSpec, *, overwrite: bool = False) -> None:
-    """Record that the cluster is awaited, together with the arguments of an automatic start for it."""
+    """Record that the cluster is waiting for the nodes with its data, together with the arguments with which
+    to start it when they arrive.
+    """
     automatic = msgspec.structs.replace(spec.without_one_time_options(), recover_only=True, is_automatic=True)
     with _ray_errors_as_busy():
         internal_kv._internal_kv_put(
@@ -46,7 +48,9 @@ def add(spec: ClusterSpec, *, overwrite: bool = False) -> None:
 
 
 def find(name: str) -> ClusterSpec | None:
-    """Return the arguments of an automatic start for the cluster, or None if the cluster is not awaited."""
+    """Return the arguments for starting a cluster that is waiting for its nodes, or None if it is not
+    waiting.
+    """
     with _ray_errors_as_busy():
         stored = internal_kv._internal_kv_get(_key(name), namespace=_NAMESPACE)
     spec: ClusterSpec | None = pickle.loads(stored) if stored else None
@@ -54,7 +58,7 @@ def find(name: str) -> ClusterSpec | None:
 
 
 def remove(name: str) -> None:
-    """Record that the cluster is no longer awaited."""
+    """Record that the cluster is no longer waiting for the nodes with its data."""
     with _ray_errors_as_busy():
         internal_kv._internal_kv_del(_key(name), namespace=_NAMESPACE)
 
@@ -66,5 +70,6 @@ def allows_empty_disks(spec: ClusterSpec) -> bool:
     if spec.accepts_lost_disks or spec.ephemeral:
         return True
     awaited = find(spec.name)
-    # The ids are equal if Ray has restarted the metadata actor during this very start.
+    # A cluster that is waiting for its disks must not start on empty ones. The exception is a wait that this
+    # same start has registered, which happens if Ray restarts the metadata actor halfway.
     return awaited is None or awaited.asked_by == spec.asked_by

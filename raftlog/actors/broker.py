@@ -160,7 +160,9 @@ def probe_here(data_dir: str, cluster: str) -> NodeProbe:
 
 
 def _check_access(folder: Path) -> str:
-    """Return why this user cannot keep data in a folder, or "". Such a folder would otherwise look empty."""
+    """Return why this user cannot store data in a folder, or "" if they can. Without this check, an
+    unreadable folder would look empty.
+    """
     existing = next(each for each in (folder, *folder.absolute().parents) if os.path.exists(each))
     if os.access(existing, os.W_OK | os.X_OK | (os.R_OK if existing == folder else 0)):
         return ""
@@ -405,7 +407,8 @@ class BrokerHost:
         open_files.raise_open_file_limit()
         raise_gc_thresholds()
         keep_freed_memory()
-        # The node's requirement is not one of the cluster's options, so that no start can leave it out.
+        # A node can require Kafka clients to log in through an environment variable. Apply it on top of the
+        # cluster's settings, so that a start with other options cannot turn the requirement off.
         of_node = {"kafka_login": "required"} if Environment.read().kafka_login == "required" else {}
         config = BrokerConfig.model_validate(launch.config | of_node)
         log_to_file(broker_name(launch.cluster, launch.broker_id), config)

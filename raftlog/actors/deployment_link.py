@@ -67,7 +67,9 @@ class SupervisorLink:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env={name: value for name, value in os.environ.items() if name != VARIABLE},
-                start_new_session=True,  # A signal to the program's process group must not end the relay.
+                # Give the relay subprocess its own session, so that it survives a signal to the program's
+                # process group.
+                start_new_session=True,
             )
         assert self._relay.stdin is not None, "the relay was started with pipes"
         assert self._relay.stdout is not None, "the relay was started with pipes"
@@ -96,8 +98,8 @@ def _relay(cluster: str) -> None:
     import ray
 
     ray.init(address="auto", logging_level=logging.ERROR, log_to_driver=False)
-    # Ray sends SIGTERM to all descendants of a job. The relay must still deliver the program's last report,
-    # and ends when its input does.
+    # When Ray stops a job, it sends SIGTERM to all the job's processes, including this one. Ignore it, so
+    # that the program's last report still reaches the supervisor. This process exits when its stdin closes.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     link = SupervisorLink(cluster, may_use_own_ray=True)
     with suppress(BrokenPipeError):

@@ -27,8 +27,8 @@ class DeploymentSupervisor:
     """
 
     def __init__(self, bootstrap: Bootstrap, settings: dict[str, Any]) -> None:
-        # The implementation uses ``raftlog.aio``, which can start a cluster, and that code imports this
-        # module. Loading it by name keeps that cycle out of every process but this one.
+        # A normal import of ``deployment_host`` would be circular, because it uses ``raftlog.aio``, which
+        # indirectly imports this module. Only the actor's own process needs it, so import it here.
         host = importlib.import_module("raftlog.actors.deployment_host")
         self._cluster_id = bootstrap.cluster_id
         self._supervisor, self._tasks = host.start_supervisor(bootstrap, settings)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 OUTPUT_BYTES_MAX: Final = 16 << 20
-"""The size at which the file is rotated, and the size of its older part."""
+"""A job's output file is rotated at this size, and this many bytes are kept in the rotated file."""
 _CHUNK_BYTES: Final = 1 << 20
 _LINE_BYTES_MAX: Final = 4096
 """The search for the last lines gives up after this many bytes for each line, plus one chunk. A progress bar
@@ -32,7 +32,7 @@ class _Readable(Protocol):
 
 
 class _Joined:
-    """The older part and the current file, read as one file."""
+    """Presents a job's rotated output file and its current output file as one file."""
 
     def __init__(self, older: _Readable, older_size: int, current: _Readable) -> None:
         self._older, self._older_size, self._current = older, older_size, current
@@ -98,8 +98,8 @@ def rotate_output(folder: Path, job_id: str) -> None:
             return
         rotated, older = _older_part(path)
         start = file.seek(size - OUTPUT_BYTES_MAX)
-        # What the program writes between the next two calls is lost, so nothing may come between them. The
-        # read includes what it has written since the size was taken.
+        # Output that the program writes between the read and the truncation is lost, so keep the two calls
+        # together. Read beyond the measured size, because the file may have grown since.
         data = file.read(2 * OUTPUT_BYTES_MAX)
         file.truncate(0)
         older.unlink(missing_ok=True)
@@ -125,7 +125,8 @@ def remove_output(folder: Path, job_id: str, driver_id: str | None) -> None:
 def _files_of_ended_workers(folder: Path, driver_id: str) -> list[Path]:
     names = os.listdir(folder)
     pattern = re.compile(rf"worker-([0-9a-f]+)-{re.escape(driver_id)}-(\d+)\.")
-    # A detached actor outlives the job that has created it.
+    # Select only workers whose process has exited. A detached actor keeps running after its job has ended,
+    # and still writes to its log files.
     ended = {found[1] for found in map(pattern.match, names) if found and not _is_running(int(found[2]))}
     matches = (re.match(r"(?:python-core-)?worker-([0-9a-f]+)[-_].*", name) for name in names)
     return [folder / found[0] for found in matches if found and found[1] in ended]
@@ -146,8 +147,11 @@ def _output_path(folder: Path, job_id: str) -> Path:
 
 
 def _older_part(path: Path) -> tuple[int, Path]:
-    """Return how many bytes have left a file, and the path of its older part, which may not exist."""
-    # An operator's logrotate may have left files such as "….log.1", whose numbers are much smaller.
+    """Return how many bytes have been rotated out of a log file so far, and the path of the rotated file,
+    which may not exist.
+    """
+    # Our rotated files are named after a byte count. Ignore small suffixes, as in "….log.1", which come from
+    # an operator's logrotate.
     suffixes = (each.suffix[1:] for each in path.parent.glob(f"{escape(path.name)}.*"))
     numbers = (int(each) for each in suffixes if each.isdecimal())
     rotated = max((each for each in numbers if each > OUTPUT_BYTES_MAX), default=0)

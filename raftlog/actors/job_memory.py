@@ -22,12 +22,15 @@ from raftlog.util.units import format_rounded_size, format_size
 logger = logging.getLogger("raftlog.actors")
 
 MARGIN: Final = 0.05
-"""The share of a node's memory by which raftlog acts earlier than Ray. A program is only killed if it exceeds
-its reservation by as much, because a smaller one is not the cause, and its end would not help.
+"""raftlog kills a program when its node's memory use comes within this share of Ray's own threshold. Only a
+program that exceeds its reservation by the same share is killed, because killing a smaller one would not
+help.
 """
 _RAY_THRESHOLD: Final = 0.95
 _LEAK_BYTES_PER_S: Final = 500e6
-"""The next check of a node comes before a leak of this speed could reach the limit."""
+"""The fastest memory growth to expect. Nodes are checked often enough to catch it before it reaches the
+limit.
+"""
 _INTERVAL_S_MIN: Final = 0.5
 _INTERVAL_S_MAX: Final = 10.0
 
@@ -45,7 +48,7 @@ class NodeMemory(NamedTuple):
 
     @property
     def headroom_bytes(self) -> float:
-        """How much more memory may be used before raftlog acts."""
+        """How much more memory the node may use before raftlog kills a program."""
         return (self.threshold - MARGIN) * self.total_bytes - self.used_bytes
 
 
@@ -100,7 +103,8 @@ class MemoryGuard:
         logger.warning("deployment %s: %s", job.deployment, self.reasons[job.id])
         if not await self._call(job, kill_program):
             self.reasons.pop(job.id, None)
-        await asyncio.sleep(1.0)  # The memory must be free before the next measurement.
+        # Give the killed program time to release its memory, or the next check might kill another one.
+        await asyncio.sleep(1.0)
 
 
 # -- in the actor of a job -----------------------------------------------------------------------------------
@@ -115,7 +119,7 @@ def measure_node(_actor: object) -> NodeMemory:
 
 def measure_program(_actor: object) -> int:
     """Return the bytes that the program's processes use, without shared memory such as Ray's object store."""
-    import psutil  # Ray brings its own copy.
+    import psutil  # psutil is not a dependency of raftlog, but Ray bundles it.
 
     total = 0
     for process in psutil.Process().children(recursive=True):

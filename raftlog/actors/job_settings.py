@@ -13,7 +13,9 @@ from raftlog.deployment.decide import STOP_S
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program
 
 _FOLDER_VARIABLE: Final = "RAY_RUNTIME_ENV_CREATE_WORKING_DIR"
-"""The variable through which a list of packages refers to the working directory."""
+"""The environment variable with which an entry in a pip requirements list can refer to the job's working
+directory.
+"""
 
 _LAUNCHER: Final = (
     "import os, shutil, sys; words = sys.argv[1:]; path = shutil.which(words[0]); "
@@ -22,7 +24,8 @@ _LAUNCHER: Final = (
     "words[:1] = [sys.executable, path] if python == os.path.realpath(sys.executable) else words[:1]; "
     "path or sys.exit('FileNotFoundError: no such command: ' + words[0]); os.execvp(words[0], words)"
 )
-"""Runs a command, but passes a console script of the node's Python to the Python that runs this code.
+"""A script that runs the user's command. If the command is a console script such as ``raftlog``, it is run
+with the Python of the job's environment instead of the node's.
 
 Ray installs packages into a virtual environment, which lacks the console scripts of the node, such as
 ``raftlog``. Their first line would start the node's own Python, which does not see those packages.
@@ -30,7 +33,9 @@ Ray installs packages into a virtual environment, which lacks the console script
 
 
 def entrypoint_of(program: Program, runtime_env: Mapping[str, Any]) -> str:
-    """Return the line for Ray's shell. After ``exec``, even the first word is only a name."""
+    """Return the shell command with which Ray starts the program. It begins with ``exec``, so that the shell
+    does not interpret the program's name as a keyword or an assignment.
+    """
     has_packages = runtime_env.get("pip") or runtime_env.get("uv")
     launcher = ("python", "-I", "-c", _LAUNCHER) if has_packages else ()
     return f"exec {shlex.join([*launcher, *program.command])}"
@@ -44,13 +49,15 @@ def runtime_env_of(package: Package, variables: Mapping[str, str], timeout_s: fl
         timeout_s: The version's ``--timeout``, which also applies to installing its packages.
     """
     runtime_env: dict[str, Any] = json.loads(package.runtime_env)
-    # By default, Ray sends SIGKILL three seconds after SIGTERM, and gives up installing after ten minutes.
+    # Override two defaults of Ray that are too short: it sends SIGKILL three seconds after SIGTERM, and stops
+    # installing packages after ten minutes.
     stop_wait = {"RAY_JOB_STOP_WAIT_TIME_S": f"{STOP_S:.0f}"}
     runtime_env["env_vars"] = {**stop_wait, **(runtime_env.get("env_vars") or {}), **variables}
     config = runtime_env.get("config") or {}
     if timeout_s > PREPARE_TIMEOUT_S and 0 < config.get("setup_timeout_seconds", 1) < timeout_s:
         runtime_env["config"] = config | {"setup_timeout_seconds": math.ceil(timeout_s)}
-    # Ray names a cached environment after the text of its list, and does not look at the files behind it.
+    # Ray caches an environment by the text of its package list. If the list refers to uploaded files, add
+    # their hash as a comment, so that Ray reinstalls when those files change.
     for settings, packages in _package_lists(runtime_env):
         if package.files is not None and _FOLDER_VARIABLE in json.dumps(settings):
             packages.append(f"# folder {hashlib.sha256(package.files).hexdigest()}")

@@ -286,7 +286,9 @@ class ActorProcessing(Processing):
 
     @property
     def gated(self) -> GatedLoop | None:
-        """The place at the gate of a deployment, or None outside a deployment."""
+        """The handle through which a deployment starts and watches this processor, or None outside a
+        deployment.
+        """
         return self._supervisor.gated
 
     @property

@@ -119,7 +119,8 @@ class RayJobs:
             reported = set(failed)
 
     async def _rotate(self, job: Job) -> None:
-        # Both errors mean that the job has just ended.
+        # If the job has just ended, its actor is either not found (ValueError) or dead, and there is nothing
+        # to rotate.
         with suppress(ValueError, ray.exceptions.RayActorError):
             actor = await asyncio.get_running_loop().run_in_executor(self._threads, _job_actor, job.id)
             async with asyncio.timeout(_HTTP_TIMEOUT_S):
@@ -145,9 +146,12 @@ class RayJobs:
         if job.error == HEAD_RESTARTED and not details.status.is_terminal():
             return  # Ray rejects the deletion until the job has timed out. A later pass tries again.
         driver_id = details.job_id
-        # The workers of a program that has attached to Ray may have run on any node.
+        # A program that has connected to Ray may have left workers' log files on any node. Any other program
+        # has log files only on its own node.
         nodes = [each for each in _alive_nodes() if driver_id or job.node_id in (None, each)]
-        try:  # The files go first, because nothing remembers the job afterwards.
+        # Delete the log files before the job, because nothing would lead to them once Ray has forgotten the
+        # job.
+        try:
             remove_output(nodes, job.id, driver_id)
         except ray.exceptions.RayError as error:
             logger.warning("the log files of job %s may be left on its nodes: %s", job.id, error)
@@ -181,8 +185,8 @@ class RayJobs:
             job = self._corrected(_job_of(details, parts))
             head = metadata.get(_HEAD_KEY)
             if job.state == "pending" and head and head not in nodes():
-                # The call that starts the program was lost with the previous head. Ray would still list the
-                # job as pending, and let its actor reserve resources.
+                # Ray's head restarted while this job was pending, so the program will never start. Kill the
+                # job's actor, which would otherwise keep its resources reserved, and treat the job as failed.
                 _kill_job_actor(job.id)
                 self._unrecorded_ends[job.id] = HEAD_RESTARTED
                 job = self._corrected(job)
@@ -217,14 +221,17 @@ class RayJobs:
         self._check_actors_at = time.monotonic() + LIVENESS_INTERVAL_S
         gone = _jobs_without_actor([job.id for job in self._running])
         if gone:
-            # This creates the manager, which then marks all such jobs as failed, so that they can be deleted.
+            # Stopping any job makes Ray create its job manager. The manager then marks every job whose actor
+            # is gone as failed, which allows those jobs to be deleted.
             self._connected().stop_job(gone[0])
         self._unrecorded_ends.update(dict.fromkeys(gone, _LOST))
 
     def _corrected(self, job: Job) -> Job:
-        """Add what Ray's table does not say about the end of a job."""
-        # An actor records its program's end before it exits, so a job that is listed as running after its
-        # actor was found to be gone will never record one.
+        """Return the job with a corrected state and error, if raftlog knows more about its end than Ray
+        does.
+        """
+        # Ray still lists the job as live, but its actor is gone. Only that actor would have recorded the
+        # program's end, so report the job as failed.
         if job.is_live and job.id in self._unrecorded_ends:
             job = replace(job, state="failed", error=self._unrecorded_ends[job.id])
         return job if job.is_live else replace(job, error=self.memory_guard.reasons.get(job.id, job.error))
@@ -331,7 +338,9 @@ def _connect() -> Any:
             found = _read_job_table()
             if found is None:
                 return super().list_jobs()
-            self.get_version()  # raises if the dashboard is down, in which case no job can be changed
+            # Reading the job table bypasses Ray's dashboard. Make one request to the dashboard, so that the
+            # caller gets an error if it is down and jobs cannot be started or stopped.
+            self.get_version()
             return found
 
     forget_other_clusters()
@@ -426,7 +435,8 @@ def _job_of(details: Any, parts: re.Match[str]) -> Job:
 
 def _reserved_bytes(details: Any) -> int:
     reserved = int(getattr(details, "entrypoint_memory", None) or 0)
-    return reserved if reserved > 1 else 0  # a program without a reservation is submitted with one byte
+    # A program that reserves no memory is submitted with a placeholder of one byte, so report that as 0.
+    return reserved if reserved > 1 else 0
 
 
 def cause_of(state: str, message: str) -> str:

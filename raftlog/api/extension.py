@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     from raftlog.client.consumer.sync_consumer import Consumer
 
 __all__ = [  # noqa: RUF022 - by subject
-    # handles and keyed state
+    # The client's classes, and a helper for the results of windows.
     "Log", "Producer", "window_results",
     # connections and metadata
     "client_of", "cluster_of", "connect", "io_thread", "Bootstrap", "ClusterClient", "ProcessClient",
@@ -174,7 +174,9 @@ def translate_offsets(log: Log, former: Mapping[Any, tuple[str, int]]) -> dict[A
 
 
 def ignore_missed_tombstones(consumer: Consumer[Any] | aio.Consumer[Any]) -> None:
-    """Stop a consumer from warning of removed tombstones, because it only looks at some records."""
+    """Turn off a consumer's warning that compaction has removed unread tombstones. Use this for consumers
+    that only inspect records.
+    """
     consumer._core.tombstones.is_enabled = False
 
 

@@ -79,7 +79,7 @@ class Row(msgspec.Struct, omit_defaults=True):
     key: DisplayData | None = None
     value: DisplayData | None = None
     windows: DisplayData | None = None
-    """The results so far as JSON, if the record stores open windows of a pipeline."""
+    """If this is a record of a state topic with open windows, their current results as JSON."""
     headers: list[tuple[str, DisplayData | None]] = []
     more_headers: int = 0
     """The number of headers that were omitted from ``headers``."""

@@ -85,9 +85,13 @@ class Observer:
         self.gone_brokers: list[int] = []
         """The brokers whose data is known to be lost. The polls pass this to the other brokers."""
         self.former_data: list[FormerDataRow] = []
-        """What earlier clusters have left on the nodes. The polls pass it to the brokers, for clients."""
+        """The data of earlier clusters that is still on the nodes. The controller sends this list to the
+        brokers, which report it to clients.
+        """
         self.removed_folders: list[RemovedFolderRow] = []
-        """The folders of removed brokers, which the polls pass on in the same way."""
+        """The folders of removed brokers. The controller sends this list to the brokers, which report it to
+        clients.
+        """
 
     def set_no_broker_reasons(self, reasons: Mapping[str, str]) -> None:
         """Set the reasons why nodes have no broker. The next polls send them to the brokers, which report

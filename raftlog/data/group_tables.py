@@ -57,9 +57,9 @@ class TableRange(NamedTuple):
     origin: int
     position: int
     needs_tombstones_from: int = 0
-    """See ``missed_tombstones``."""
+    """The offset from which the table must see all tombstones to stay correct. See ``missed_tombstones``."""
     before_restore: tuple[str, int] | None = None
-    """The topic id and the offset that stood for ``position`` before the topic was restored."""
+    """If the topic was restored, its old id and the old offset that corresponds to ``position``."""
 
     def __str__(self) -> str:
         note = f"~{self.needs_tombstones_from}" if self.needs_tombstones_from > self.position else ""
@@ -81,13 +81,15 @@ class GroupProgress:
     findings: Mapping[str, int] = field(default_factory=dict)
     """The Unix time at which each kind of finding last occurred. See ``record/table_findings.py``."""
     unstored: frozenset[str] = frozenset()
-    """The kinds whose last occurrence the brokers have not stored as a loss."""
+    """The kinds of write warning whose latest occurrence could not be stored in the cluster's metadata."""
     long_history: LongHistory | None = None
     former_ids: tuple[str, ...] = ()
     """The ids that the topic had before it was restored, newest first."""
 
     def with_history(self, table: str, is_long: bool, now_s: int) -> GroupProgress:
-        """Return a copy that records whether a table's history is too long. No other table clears this."""
+        """Return a copy that records whether this table has too many versions. A warning about another table
+        is not cleared.
+        """
         if is_long:
             return replace(self, long_history=LongHistory(table, now_s))
         is_cleared = self.long_history is not None and self.long_history.table == table
@@ -99,7 +101,9 @@ class GroupProgress:
         return replace(self, offset=offset, tables=dict([*others, (table, extent)][-TABLES_MAX:]))
 
     def with_findings(self, found: Mapping[str, bool], now_s: int) -> GroupProgress:
-        """Return a copy that also records the findings of a write, which :func:`store_findings` returned."""
+        """Return a copy that also records a write's warnings about wrong values, as :func:`store_findings`
+        has returned them.
+        """
         unstored = self.unstored.difference(found).union(kind for kind in found if not found[kind])
         return replace(self, findings={**self.findings, **dict.fromkeys(found, now_s)}, unstored=unstored)
 
@@ -144,7 +148,9 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
 
 
 def store_findings(log: Log, group: str, result: WriteResult) -> dict[str, bool]:
-    """Store the findings of a write as losses. Return for each kind that was found whether it was stored."""
+    """Store a write's warnings about wrong values in the cluster's metadata, for the health check. Return for
+    each kind of warning whether storing it succeeded.
+    """
     client, kinds = client_of(log), [kind for kind in KINDS if getattr(result, kind)]
     return {kind: client.io.call(store_loss(client.cluster, group, kind)) for kind in kinds}
 
@@ -192,7 +198,9 @@ class OpenBatch:
     def __init__(self, group: str, offsets: Offsets, tombstones: TombstoneWatch | None = None) -> None:
         self.group = group
         self.tombstones = tombstones
-        """Provides the notes for a write that commits the batch's offsets."""
+        """Tracks which tombstones the group still needs. A write stores that with the offsets that it
+        commits.
+        """
         self.offsets = offsets
         self.reached: dict[str, Mapping[Any, int]] = {}
         """For each table that has received this batch, the offsets at which its next write must start. The

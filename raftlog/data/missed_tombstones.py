@@ -39,7 +39,9 @@ class TombstoneCheck:
         self.watch: Final = TombstoneWatch()
         self._client = client_of(log)
         self._at_risk: dict[TopicPartition, int] = {}
-        """Where the current read resumes in the partitions in which that is among the compacted records."""
+        """The start offset of the current read, for each partition in which it resumes within the compacted
+        records.
+        """
 
     def before_read(self, offsets: Offsets, resumed: Collection[TopicPartition]) -> list[MissedTombstones]:
         """Return the tombstones that a read of these ranges misses. Each gap is returned only once.
@@ -51,7 +53,9 @@ class TombstoneCheck:
         return self._client.io.call(self._check(starts, resumed))
 
     def after_read(self) -> list[MissedTombstones]:
-        """Return the tombstones that were removed while the read was running, perhaps ahead of it."""
+        """Return the tombstones that compaction removed during the read, and that the read may therefore have
+        missed.
+        """
         starts = self._at_risk
         return self._client.io.call(self._check(starts, starts)) if starts else []
 
@@ -106,18 +110,20 @@ class GroupTombstoneCheck:
         self.has_tables = any(row.metadata.startswith(TABLES_PREFIX) for row in rows.values())
 
     def before_read(self, offsets: Offsets) -> None:
-        """Check a read that is about to start."""
+        """Warn if compaction has removed tombstones from the ranges that are about to be read."""
         if not self.has_tables:
             self._warn(self._check.before_read(offsets, self._resumed))
             self._resumed.update(offsets)
 
     def after_read(self) -> None:
-        """Check the latest read again, now that it is complete."""
+        """Warn if compaction has removed tombstones from the ranges while they were being read."""
         if not self.has_tables:
             self._warn(self._check.after_read())
 
     def with_notes(self, rows: Mapping[Any, tuple[int, str]], read: Offsets) -> dict[Any, tuple[int, str]]:
-        """Add the watch's notes to the (offset, metadata) pairs that are to be committed after a read."""
+        """Return the (offset, metadata) pairs to commit, with metadata that says from which offset the group
+        needs tombstones.
+        """
         return {
             name: (
                 offset,

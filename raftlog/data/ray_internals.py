@@ -118,7 +118,7 @@ def intercept_runs(
         executor = import_module("ray.data._internal.execution.streaming_executor").StreamingExecutor
         statistics = import_module("ray.data._internal.stats")._StatsManager
         log_file = import_module("ray.data._internal.logging").SessionFileHandler
-        # Older versions of Ray keep the id in a separate object.
+        # In older versions of Ray, ``get_dataset_id`` is a method of ExecutionPlan instead of Dataset.
         plan: Any = ray.data.Dataset
         if not hasattr(plan, "_create_executor"):
             plan = import_module("ray.data._internal.plan").ExecutionPlan
@@ -144,8 +144,8 @@ def intercept_runs(
 
     @wraps(shutdown)
     def shutdown_and_release(self: Any, *args: Any, **kwargs: Any) -> None:
-        # Ray calls this several times, from several threads, and finally from ``__del__``. Only the first
-        # call does the work, and the id is in use until that call returns.
+        # Ray calls ``shutdown`` several times and from several threads, but only the first call does the
+        # work. Let only that call release the dataset's id, after it has finished.
         taken = vars(self).pop("raftlog_id", None)
         try:
             shutdown(self, *args, **kwargs)
@@ -201,8 +201,8 @@ def share_remote_definitions() -> None:
             actor = ray.get_actor("AutoscalingCoordinator", namespace="AutoscalingCoordinator")
         except ValueError:
             actor = create_coordinator()
-        # The actor writes debug messages about every run to a file that is never rotated. Its level is set
-        # for each run, because the actor may have restarted.
+        # Ray's autoscaling coordinator logs debug messages for every Dataset run, to a file that is never
+        # rotated. Raise its log level each time, because the actor may have restarted.
         actor.__ray_call__.remote(lambda _: logging.getLogger(_AUTOSCALING).setLevel(logging.INFO))
         return actor
 

@@ -240,8 +240,8 @@ def _send_all(
         try:
             identity = send()
         except TransactionAborted as aborted:
-            # An outage can outlast the transaction's timeout. If the second attempt fails too, the cause is
-            # more likely that the timeout is too short for the data.
+            # The transaction may have timed out during an outage of the brokers, so retry once. A second
+            # abort is raised, because it suggests that the timeout is too short for this much data.
             logger.warning(
                 "writing to %r again, because the transaction was aborted: %s", layout.topic, aborted
             )

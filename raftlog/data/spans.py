@@ -68,7 +68,9 @@ class Span:
     in that partition. Otherwise the value is 0.
     """
     cut: int | None = None
-    """The number of the restore point that is read, or None if any newer cut may supply the records."""
+    """The number of the restore point that the user asked to read, or None if the records may come from any
+    newer cluster snapshot.
+    """
 
     @property
     def name(self) -> TopicPartition:

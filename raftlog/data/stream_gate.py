@@ -1,4 +1,6 @@
-"""Makes ``raftlog.stream`` wait at the gate of a deployment (``raftlog.client.work.gate``)."""
+"""Makes ``raftlog.stream`` in a deployed program wait until the previous version has stopped, and report its
+progress (``raftlog.client.work.gate``).
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,8 @@ class StreamGate:
     def __init__(self, group: str, topics: Sequence[str], stop: Callable[[], None]) -> None:
         self._id = LoopId("stream", group, tuple(topics))
         self._is_stopped: Callable[[], bool] = lambda: False
-        # A stream that is dropped without a call of ``stop`` may have been left through an exception.
+        # If the stream is garbage-collected, report that it has ended. It counts as finished only if it was
+        # stopped, because an exception may have ended the user's loop.
         self._stop = weakref.WeakMethod(stop, lambda _: self._end(is_finished=self._is_stopped()))
         self._gated: GatedLoop | None = None
         self._succeeded = self._in_batch = self._dead_letters = self._idle_checks = 0
@@ -53,11 +56,13 @@ class StreamGate:
         return Progress(self._succeeded, dead, dead, error, idle_checks=self._idle_checks)
 
     def note_idle(self) -> None:
-        """Note that the program is waiting for a batch, and that none is due."""
+        """Record that the stream has no records for the program, so that the deployment does not count as
+        stalled.
+        """
         self._idle_checks += 1
 
     def note_batch(self, offsets: int, dead_letters: int, row_counts: Iterable[int]) -> None:
-        """Note the batch that the program gets next.
+        """Remember the size of the batch that the program is about to get, to count it once it is committed.
 
         Args:
             offsets: How many offsets the batch covers, including transaction markers and aborted records.

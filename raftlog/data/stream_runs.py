@@ -1,4 +1,4 @@
-"""Keeps Ray from accumulating something for every micro-batch of ``raftlog.stream``.
+"""Keeps Ray from accumulating metrics and log files for every micro-batch of ``raftlog.stream``.
 
 Ray Data gives each run of a Dataset a new id. The id labels hundreds of metrics, which the statistics actor,
 the driver and the dashboard agent never forget, and it names a log file that is never deleted. Ray has no
@@ -34,8 +34,8 @@ _KEY: Final = "raftlog.batch"
 
 
 class RunIds:
-    """Lends ids to runs. No two runs in a Ray cluster have the same id at the same time, because Ray's
-    autoscaler tells their requests for resources apart by it.
+    """A pool of reusable ids for Dataset executions. Concurrent executions in a Ray cluster never share an
+    id, because Ray's autoscaler keys their resource requests by it.
 
     The methods take no lock, because the garbage collector may call :meth:`release` at any point.
     """
@@ -65,8 +65,8 @@ class RunIds:
 
 
 class _BatchMark:
-    """Marks the context of a batch. Ray sends the context to every worker that handles the batch, where
-    unpickling the mark intercepts Ray Data too.
+    """A marker in the DataContext of a stream's batch. Ray sends that context to its workers, where
+    unpickling the marker installs raftlog's patches of Ray Data.
     """
 
     def __deepcopy__(self, memo: object) -> _BatchMark:
@@ -79,7 +79,9 @@ class _BatchMark:
 _ids: Final = RunIds()
 _first_call: Final = threading.Lock()
 _has_received_batch: Final = threading.Event()
-"""Set in a worker that has run a task of a batch. A worker cannot tell which Dataset a message is about."""
+"""Set once this Ray worker has run a task for a stream's batch. From then on all routine log messages of Ray
+Data are dropped, because they do not name their Dataset.
+"""
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_ids.forget)
@@ -99,7 +101,8 @@ def _mark_in_worker() -> _BatchMark:
 
 
 def _is_batch(context: Any, sources: list[Any]) -> bool:
-    # A materialized batch has no source any more, and a union or join has the context of its first input.
+    # Recognize a stream's batch by its context or by its sources. Neither is enough alone: a materialized
+    # Dataset has lost its sources, and a union or join keeps only its first input's context.
     return context.get_config(_KEY) is not None or any(
         isinstance(each, TopicDatasource) and each.is_batch for each in sources
     )
@@ -112,10 +115,13 @@ def _is_logged(record: logging.LogRecord) -> bool:
 
 
 def _intercept_once() -> None:
-    if not _first_call.acquire(blocking=False):  # The lock is never released.
+    # The lock is never released, so only the first call in this process gets past this line.
+    if not _first_call.acquire(blocking=False):
         return
     try:
         intercept_runs(ID_PREFIX, _is_batch, _ids.take, _ids.release, _is_logged)
         share_remote_definitions()
-    except ConfigError as error:  # The results are still correct, so the stream continues.
+    except ConfigError as error:
+        # This version of Ray cannot be patched. That wastes memory and disk space but does not affect
+        # results, so only warn.
         logger.warning("Ray's memory and log folder will grow with every batch of this stream: %s", error)

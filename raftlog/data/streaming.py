@@ -229,7 +229,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
                 since = since or now
                 sized = self._runtime.io.call(self._sized(spans))
                 full = rows >= self._rows_max or sum(each.size for each in sized) >= self._bytes_max
-                # A deploy waits for the first success, so that batch is not collected for long.
+                # `raftlog deploy` waits until the stream has processed its first batch, so do not wait long
+                # for that batch to fill.
                 is_awaited = self._gate is not None and not self._gate.has_succeeded
                 wait_s = min(self._seconds_max, FIRST_BATCH_S) if is_awaited else self._seconds_max
                 if full or self._ends is not None or now - since >= wait_s:

@@ -43,7 +43,8 @@ def _continues_with(rollout: Rollout, timeout_s: float, stop_first: bool) -> boo
     """Return whether a deploy in progress satisfies a request for the same version with these options."""
     if rollout.phase == "withdrawing":
         return False
-    # After the gate, only the timeout still matters, and ``with_options`` changes it.
+    # In the phase "confirming", the new version is already running, so ``stop_first`` no longer matters, and
+    # the timeout can be changed in place.
     return rollout.phase == "confirming" or (rollout.timeout_s, rollout.stop_first) == (timeout_s, stop_first)
 
 
@@ -88,7 +89,8 @@ def add_version(
     number = max((each.number for each in declaration.versions), default=0) + 1
     rollouts = list(filter(None, (declaration.rollout, newest_rollout(declaration))))
     active = {declaration.current, *(each.version for each in rollouts)}
-    # Any other version can return only through a rollback, which may replace groups.
+    # ``inherited`` lists the groups that a version must keep using. Clear it for inactive versions, because
+    # they can run again only through a rollback, which skips that check.
     versions = [
         each if each.number in active else replace(each, inherited=()) for each in declaration.versions
     ]
@@ -106,14 +108,15 @@ def _groups_to_inherit(declaration: Declaration) -> tuple[LoopId, ...]:
     current = declaration.version(declaration.current)
     if current.outcome == "succeeded" and current.loops:
         return current.loops
-    # This version may never have got as far as creating all of its loops.
+    # The current version may have failed before it started all its processing loops, so also include those
+    # that it inherited from its predecessor.
     return tuple(dict.fromkeys([*current.loops, *current.inherited]))[:LOOPS_STORED_MAX]
 
 
 def with_options(
     declaration: Declaration, number: int, timeout_s: float, replaces_groups: bool
 ) -> Declaration:
-    """Store the options of a deploy that outlast it, or that may change while it is being confirmed."""
+    """Store a version's timeout, and whether it may replace the previous version's groups."""
     rollout = declaration.rollout
     if rollout is not None and (rollout.version, rollout.phase) == (number, "confirming"):
         declaration = replace(declaration, rollout=replace(rollout, timeout_s=float(timeout_s)))
@@ -139,7 +142,9 @@ def rollback_target(declaration: Declaration, to: int | None) -> int:
 
 
 def default_rollback(declaration: Declaration) -> int | None:
-    """Return the version that ran before the newest one that was requested, or None if it is not stored."""
+    """Return the default target of a rollback, which is the version that ran before the latest deploy, or
+    None if it is no longer stored.
+    """
     rollout, earlier = newest_rollout(declaration), _predecessors(declaration)
     if rollout is not None and rollout.version not in (declaration.current, *earlier):
         return declaration.current
@@ -159,7 +164,9 @@ def _predecessors(declaration: Declaration) -> list[int]:
 
 
 def _with_predecessor(declaration: Declaration, number: int) -> Declaration:
-    """Note which version this one takes over from. A rollback keeps its own, so another goes further back."""
+    """Record which version ran before this one. The target of a rollback keeps its original predecessor, so
+    that a second rollback goes further back.
+    """
     earlier = _predecessors(declaration)
     if number == declaration.current or number in earlier:
         return declaration

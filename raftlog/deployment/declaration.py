@@ -28,7 +28,7 @@ PROGRAM_BYTES_MAX: Final = 8192
 COPIES_BYTES_MAX: Final = 500 << 20
 """The maximum size of a zip file times the number of replicas. Ray's head keeps each copy in memory."""
 PREPARE_TIMEOUT_S: Final = 600.0
-"""The default for how long a version may take to reach the gate, and then to show progress."""
+"""The default for how long a new version may take to become ready, and then to show progress."""
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
 
 Outcome: TypeAlias = Literal["deploying", "succeeded", "failed", "stored"]
@@ -90,7 +90,9 @@ class Version(GrowingStruct, frozen=True):
     timeout_s: float = PREPARE_TIMEOUT_S
     """How long a group may go without progress. See ``progress.stall_s``."""
     inherited: tuple[LoopId, ...] = ()
-    """The loops of the version before, whose groups no new one may replace. Empty if that is allowed."""
+    """The previous version's processing loops. This version must not replace their groups with new ones. The
+    tuple is empty if the user has allowed that.
+    """
     previous: int | None = None
     """The version that ran before this one took over, 0 if none did, or None if release 1.2 has stored it."""
 

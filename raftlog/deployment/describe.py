@@ -169,7 +169,9 @@ def samples_of(status: DeploymentStatus, restarts_before: int) -> Iterator[Sampl
 
 
 def _is_running(job: Job, *, expects_loops: bool) -> bool:
-    """Return whether a program has passed the gate, or has no loops and has run for a while."""
+    """Return whether a program counts as running: it has been allowed to start processing, or has no
+    processing loops and has been up for a while.
+    """
     if job.state != "running":
         return False
     if not job.loops:

@@ -23,18 +23,20 @@ STALL_S_MIN: Final = 120.0
 """A group is stalled after its version's ``--timeout`` without progress, but never sooner than this."""
 _TOPICS_STORED_MAX: Final = 10
 _OUTAGE_S: Final = 60.0
-"""After so long without a reconcile pass, the watch begins again. An outage is not a version's fault."""
+"""If the supervisor has not checked a deployment for this long, it restarts the stall timers, so that an
+outage is not blamed on the program.
+"""
 
 
 class Group(NamedTuple):
-    """What one group of the working version has shown."""
+    """The observed progress of one consumer group of the running version."""
 
     id: LoopId
     loops: tuple[LoopReport, ...]
-    """The group's loops in the current runs."""
+    """The group's processing loops in the current runs."""
     progress_at_s: float
-    """When the group last showed progress, in seconds since the watch began. Until its first progress, the
-    value is 0 during a deploy, and otherwise the time at which the group appeared.
+    """When the group last showed progress, in seconds since the supervisor began to watch this version. Until
+    its first progress, the value is 0 during a deploy, and otherwise the time at which the group appeared.
     """
 
     @property
@@ -50,7 +52,7 @@ class Group(NamedTuple):
 
     @property
     def cause(self) -> str:
-        """The latest error of a loop after a colon, or an empty string."""
+        """The group's latest error as ": <error>", for appending to a message, or an empty string."""
         return next((f": {storable(each.error)}" for each in self.loops if each.error), "")
 
     def why_no_progress(self, for_s: float) -> str:
@@ -73,7 +75,7 @@ class Group(NamedTuple):
 
 
 class Watch(NamedTuple):
-    """What the supervisor has seen of the version that may work now."""
+    """The progress that the supervisor has observed for a deployment's active version."""
 
     version: int | None = None
     watched_s: float = 0.0
@@ -91,19 +93,19 @@ def stall_s(version: Version) -> float:
 
 
 def stored_id(loop: LoopId) -> LoopId:
-    """Return a loop's id as a declaration stores it."""
+    """Return a processing loop's id in the form in which it is stored in the cluster's metadata."""
     return replace(loop, topics=loop.topics[:_TOPICS_STORED_MAX])
 
 
 @dataclass(slots=True)
 class Watcher:
-    """Keeps the watch of one deployment. Times are in seconds, from a monotonic clock."""
+    """Tracks the progress of one deployment's groups. Times are in seconds, from a monotonic clock."""
 
     watch: Watch = field(default_factory=Watch)
     _began_at: float = 0.0
     _first_attempt: int | None = None
     _counts: dict[tuple[str, LoopId], tuple[int, int]] = field(default_factory=dict)
-    """The successes and the idle checks of each job's group at the previous update."""
+    """For each job and group, the counts of successes and of empty polls at the previous update."""
 
     def update(
         self,
@@ -113,7 +115,7 @@ class Watcher:
         lags: Mapping[LoopId, int | None],
         now: float,
     ) -> None:
-        """Take in what a reconcile pass has seen.
+        """Update the groups' progress from the jobs' latest reports and the groups' lags.
 
         Args:
             number: The version that may work now.
@@ -129,7 +131,8 @@ class Watcher:
             self._first_attempt, self.watch = rollout.first_attempt, Watch()
         if number != self.watch.version or now - self._began_at - self.watch.watched_s > _OUTAGE_S:
             self._began_at, self._counts, self.watch = now, {}, Watch()
-        # While a version is being confirmed, the loops that it had in an earlier deploy may be outdated.
+        # Normally, expect reports from the processing loops that the version had before. During a deploy,
+        # expect none, because the stored list may be outdated.
         expected = () if is_confirming else declaration.version(number).loops
         reports: dict[LoopId, dict[str, list[LoopReport]]] = {each: {} for each in expected}
         live = [job for job_id in runs if (job := jobs.get(job_id)) is not None and job.is_live]
@@ -144,13 +147,16 @@ class Watcher:
             loops = tuple(loop for each in by_job.values() for loop in each)
             counts = {(job_id, key): _counts_of(each) for job_id, each in by_job.items()}
             self._counts |= counts
-            # A count that is seen for the first time may be old, and shows nothing.
+            # Progress means that a counter has grown since the previous report. A counter's first report does
+            # not count, because that work may have been done long ago.
             has_grown = any(
                 a > b for k, new in counts.items() for a, b in zip(new, before.get(k, new), strict=True)
             )
             if loops:
                 shows_progress = has_grown or _has_nothing_waiting(loops, lags.get(key))
-            else:  # A working program may no longer need this loop, which is fine while nothing waits.
+            else:
+                # The program has not started this loop, and may no longer need it. That is not a stall if it
+                # runs other loops and this group has no lag.
                 shows_progress = any(job.loops for job in live) and not lags.get(key)
             last_s = progress_at_s.get(key, 0.0 if is_confirming else watched_s)
             groups.append(Group(key, loops, watched_s if shows_progress else last_s))
@@ -163,10 +169,12 @@ def _counts_of(loops: Sequence[LoopReport]) -> tuple[int, int]:
 
 
 def _has_nothing_waiting(loops: Sequence[LoopReport], lag: int | None) -> bool:
-    """Judge the loops that do not check their input themselves, or that have finished their work."""
+    """Return whether a group has no work left: its loops have finished, or they cannot report idleness
+    themselves and the lag is zero.
+    """
     if all(each.state == "ended" for each in loops):
         return loops[-1].is_finished
-    # A stream of release 1.2 has no known lag until its first commit.
+    # A stream of release 1.2 has no known lag until its first commit, so treat its unknown lag as zero.
     return any(
         each.state == "running"
         and each.idle_checks is None

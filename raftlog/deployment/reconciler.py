@@ -118,7 +118,9 @@ class Reconciler:
         self._waiters: list[asyncio.Future[None]] = []
 
     def context_of(self, uid: str) -> decide.Context:
-        """Return the circumstances under which decisions about a deployment are made now."""
+        """Return the inputs, such as the current time and progress, that ``decide`` needs for a
+        deployment.
+        """
         watch = self._watchers[uid].watch if uid in self._watchers else Watch()
         return decide.Context(
             self._wall_ms(), self._cluster_id, self.is_shutting_down, self._started_ms, watch

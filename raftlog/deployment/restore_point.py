@@ -14,7 +14,8 @@ MARK_TIMEOUT_S: Final = 15.0
 
 
 async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) -> DeployPoint | None:
-    """Return the point from before a version, or None if it needs none. A failure becomes a warning.
+    """Take or look up the restore point from before a version's deploy. Return None if there is no need for
+    one. A failure is returned as a warning.
 
     Args:
         is_new: Whether a version is about to be added. Otherwise the caller has repeated the deploy of the
@@ -30,7 +31,9 @@ async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) 
             if not (kept.keeps_points if is_new else name in kept.marks):
                 return None
             if is_new:
-                if name in kept.marks:  # An earlier attempt was interrupted before it added the version.
+                # If the name exists, an interrupted attempt at this deploy has left it. Replace it with a
+                # current restore point.
+                if name in kept.marks:
                     await log.unmark_point(name, missing_ok=True)
                 await log.mark_point(name, keep=kept.keep_ms / 1000)
     except NeedsUpgrade:

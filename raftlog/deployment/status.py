@@ -33,7 +33,7 @@ class VersionStatus(Description, frozen=True):
     outcome: Outcome
     """How the version's latest deploy has ended: "deploying", "succeeded", "failed" or "stored"."""
     error: str | None
-    """Why that deploy failed, or a warning if it has succeeded."""
+    """Why the latest deploy of this version failed, or a warning if it has succeeded."""
     has_opened_gate: bool
     """Whether that deploy got as far as letting the version take records."""
 
@@ -124,9 +124,9 @@ class DeployPoint(NamedTuple):
     """Describes the restore point that was marked before a deploy."""
 
     name: str
-    """The point's name, or an empty string if marking has failed."""
+    """The restore point's name, or an empty string if marking has failed."""
     groups: tuple[str, ...]
-    """The groups of the processors that were running at that point."""
+    """The groups of the processors that were running when the restore point was taken."""
     warning: str = ""
 
 

@@ -1,4 +1,5 @@
-"""Judges a new version by the rule of ``progress.py``, and by the groups that it takes over from the old one.
+"""Decides whether a deploy has succeeded: each of the new version's groups must show progress, and none may
+replace a group of the old version.
 
 The verdict only says whether the deploy has succeeded. ``decide.py`` decides whether the old version returns.
 """
@@ -18,17 +19,19 @@ from raftlog.record.state_records import pipeline_of
 from raftlog.util.units import format_rounded_duration
 
 CONFIRM_S: Final = 30.0
-"""Only progress counts that a group shows this long after the gate has opened, because a program may still be
-creating its loops.
+"""A deploy counts only progress that is made at least this long after the new version began processing,
+because its program may still be starting further loops.
 """
 MISSING_S: Final = 120.0
-"""How long a deploy waits for a loop that the old version had, unless its timeout is shorter."""
+"""How long a deploy waits for the new version to start a processing loop that the old version had, unless its
+timeout is shorter.
+"""
 DEAD_LETTERS_MAX: Final = 10
 """How many dead letters or late records of a group make a deploy fail, if no record has succeeded."""
 
 
 class Verdict(NamedTuple):
-    """What a deploy has come to. It has succeeded if neither ``error`` nor ``waits_for`` is set."""
+    """The outcome of a deploy so far. It has succeeded if neither ``error`` nor ``waits_for`` is set."""
 
     error: str | None = None
     waits_for: str | None = None
@@ -36,13 +39,16 @@ class Verdict(NamedTuple):
 
 
 def guard_of(version: Version, jobs: Iterable[Job]) -> GroupGuard:
-    """Return what keeps a version's new groups from taking the place of the old version's."""
+    """Return the guard that keeps this version from starting a new group on a topic whose old group it has
+    dropped.
+    """
     loops = (
         *version.loops,
         *(loop.id for job in jobs if job.version == version.number for loop in job.loops),
     )
     read = {(loop.owner, topic) for loop in loops for topic in loop.topics}
-    # Internal topics come and go with the stages of a pipeline.
+    # Treat a pipeline's internal topics as still being read, because a new version may remove stages without
+    # abandoning the group.
     read |= {(pipeline_of(topic) or "", topic) for old in version.inherited for topic in old.topics}
     unread = (
         replace(old, topics=tuple(topic for topic in old.topics if (old.owner, topic) not in read))
@@ -53,7 +59,9 @@ def guard_of(version: Version, jobs: Iterable[Job]) -> GroupGuard:
 
 
 def replacement(version: Version, jobs: Sequence[Job]) -> tuple[str, float] | None:
-    """Say which new group is held at the gate, and return for how many seconds it has waited there."""
+    """If a new group is blocked because it would replace an old one, return a message about it and how many
+    seconds it has waited.
+    """
     guard = guard_of(version, jobs)
     for loop in (loop for job in jobs for loop in job.loops if loop.state == "at_gate"):
         if (old := guard.replaced_by(loop.id)) is not None:
@@ -66,9 +74,10 @@ def replacement(version: Version, jobs: Sequence[Job]) -> tuple[str, float] | No
 
 
 def before_gate(version: Version, jobs: Sequence[Job], timeout_s: float) -> Verdict | None:
-    """Return the verdict on a version that has a new group in place of an old one, or else None.
+    """Check a version that has not begun processing. Return a verdict if it has a new group in place of an
+    old one, and otherwise None.
 
-    The old group's loop may still come, in which case the new group is only an addition.
+    The program may still start the old group later, in which case the new group is only an addition.
     """
     if (held := replacement(version, jobs)) is None:
         return None
@@ -79,7 +88,7 @@ def before_gate(version: Version, jobs: Sequence[Job], timeout_s: float) -> Verd
 
 
 def after_gate(version: Version, jobs: Sequence[Job], watch: Watch, timeout_s: float) -> Verdict:
-    """Judge a version that has passed the gate, and whose programs are still running."""
+    """Return the verdict on a new version that has begun processing, and whose programs are still running."""
     if error := next(filter(None, map(_early_failure, watch.groups)), None):
         return Verdict(error=error)
     if (held := before_gate(version, jobs, timeout_s)) is not None:

@@ -108,7 +108,8 @@ class DeadLetterRoutes:
             readers = [
                 each for each in stages if await self._positions_of(self._topic, each) == (True, False)
             ]
-            # A pipeline also holds the position in the internal topic of a removed stage, without reading it.
+            # Redirect the dead letter only if exactly one stage reads its topic now. Offsets in an internal
+            # topic do not show that, because a pipeline keeps them for removed stages too.
             is_clear = len(readers) == 1 and pipeline_of(self._topic) is None
             self._successors[group] = readers[0] if is_clear else group
         return self._successors[group]

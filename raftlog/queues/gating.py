@@ -1,4 +1,6 @@
-"""Makes ``queue.work`` wait at the gate of a deployment (``raftlog.client.work.gate``)."""
+"""Makes ``queue.work`` in a deployed program wait until the previous version has stopped
+(``raftlog.client.work.gate``).
+"""
 
 from __future__ import annotations
 

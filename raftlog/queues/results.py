@@ -320,7 +320,8 @@ class _Reader:
                 ]:
                     del self._waiters_by_key[key]
         except RaftlogError as error:
-            self._earliest_read_ms = None  # The seek may have failed, so the next caller has to repeat it.
+            # The consumer's position is unknown after an error, so make the next caller seek again.
+            self._earliest_read_ms = None
             waiting, self._waiters_by_key = self._waiters_by_key, {}
             for futures in waiting.values():
                 for each in futures:
@@ -352,14 +353,16 @@ class _Reader:
     async def may_have_expired(self, ended_after_ms: int) -> bool:
         """Return whether retention may have deleted the result of a task that ended after this time."""
         config = (await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)).config
-        # A retention above the default proves nothing, because it may have been raised after the deletion.
+        # Assume at most the default retention of one day. A longer setting may have been made only after the
+        # result was deleted.
         retention_ms = config.get("retention_ms")
         kept_ms = retention_ms if retention_ms is not None and 0 <= retention_ms < DAY_MS else DAY_MS
         is_recent = self._cluster.runtime.wall_ms() - ended_after_ms <= kept_ms
         if is_recent and config.get("retention_bytes") in (None, -1):
             return False
         finder, view = OffsetFinder(self._cluster), await self._view()
-        # Records are deleted in order, so the result would still exist if an older record does.
+        # Retention deletes the oldest records first. If a record from before the task's end still exists, its
+        # result cannot have been deleted.
         first_newer = await finder.find(view, max(ended_after_ms - _CLOCK_SKEW_MARGINS_MS[1], 0))
         start = await finder.find(view, OFFSET_EARLIEST)
         return start > 0 and first_newer <= start

@@ -66,7 +66,9 @@ class UnknownSchema(ConfigError):
 
 
 class HasConnection(Protocol):
-    """A ``Registry``, as the decoders see it. Unlike its connection, it can be pickled."""
+    """The part of a schema ``Registry`` that decoders use. They keep the registry instead of its connection,
+    because only the registry can be pickled.
+    """
 
     def connection(self) -> Connection: ...
 

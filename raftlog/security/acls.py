@@ -240,7 +240,9 @@ class Authorizer:
         if resource is Resource.GROUP and (pipeline := pipeline_of_stage(name)):
             found.append(self._find(client, operation, resource, pipeline))
         elif resource is Resource.TOPIC and (pipeline := pipeline_of(name, STAGE_TOPIC_SUFFIXES)):
-            if operation in (Operation.DESCRIBE, Operation.DELETE):  # as `groups describe` and `delete` do
+            # A user who may describe or delete a pipeline's group may do the same to its internal topics,
+            # because `raftlog groups describe` and `delete` include them.
+            if operation in (Operation.DESCRIBE, Operation.DELETE):
                 found.append(self._find(client, operation, Resource.GROUP, pipeline))
         else:
             return found[0]
@@ -255,7 +257,8 @@ class Authorizer:
         enough, because every consumer could then create and fill topics. An ACL for all groups does not count
         either: many users have one, and internal topics hold copies of records that they may not read.
         """
-        # No real id has this name, so only an ACL for a prefix or for all ids can match it.
+        # Workers use transactional ids of the form "<pipeline>-<random>". Test with an id that cannot exist,
+        # so that only a prefix or wildcard ACL matches.
         writes = self._find(client, Operation.WRITE, Resource.TRANSACTIONAL_ID, f"{pipeline[:200]}-\0")
         reads = self._find(client, Operation.READ, Resource.GROUP, pipeline, allows_by_wildcard=False)
         return reads if _is_allowing(writes) and _is_allowing(reads) else None
@@ -269,7 +272,9 @@ class Authorizer:
         *,
         allows_by_wildcard: bool = True,
     ) -> Acl | None:
-        """Return the deciding one among the ACLs that cover this very name, as Kafka does."""
+        """Return the ACL that decides access to this resource by Kafka's rules, without the special rules for
+        pipelines.
+        """
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         found: Acl | None = None
         for acl in self._acls_for_resource(resource, name):

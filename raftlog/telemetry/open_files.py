@@ -15,4 +15,5 @@ def open_files_and_limit() -> tuple[int, int]:
     except OSError as error:
         if error.errno not in (errno.EMFILE, errno.ENFILE):
             raise
-        return limit, limit  # no descriptor is left for the listing
+        # Listing /dev/fd needs a descriptor itself, and none is left, so report that the limit is reached.
+        return limit, limit

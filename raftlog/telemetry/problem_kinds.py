@@ -16,9 +16,9 @@ class ProblemKind(NamedTuple):
     """One value of ``Problem.kind``."""
 
     meaning: str
-    """A sentence for the reference."""
+    """A sentence that explains this kind of problem in the reference documentation."""
     alerts: tuple[str, ...] = ()
-    """The rules that detect this fault from other metrics. The general rule must then exclude the kind, so
+    """The Prometheus alerts that already cover this problem. The general health alert excludes it then, so
     that one fault does not page twice.
     """
 
@@ -26,7 +26,7 @@ class ProblemKind(NamedTuple):
 _OFFLINE: Final = ("RaftlogPartitionOffline",)
 
 PROBLEM_KINDS: Final = {
-    # Brokers, disks and replicas.
+    # Problems with brokers, disks and replicas.
     "metadata": ProblemKind("The cluster's metadata has no leader.", _OFFLINE),
     "power": ProblemKind("A partition has had no leader since a power failure.", _OFFLINE),
     "damaged": ProblemKind("No replica of a partition can run.", ("RaftlogReplicasOutOfService", *_OFFLINE)),
@@ -52,7 +52,7 @@ PROBLEM_KINDS: Final = {
     "restore": ProblemKind("A topic is incomplete, because its restore is running or was interrupted."),
     "volumes": ProblemKind("A partition is approaching the limit on its archived volumes."),
     "transaction": ProblemKind("A transaction is still open long after its timeout, and blocks consumers."),
-    # Results that may be wrong.
+    # Problems that may cause wrong results.
     "skipped": ProblemKind("Records were deleted before a processor or a queue had processed them."),
     "table": ProblemKind("A write to a table may have stored wrong values."),
     "tombstones": ProblemKind("A reader may miss tombstones, and keep deleted rows."),
@@ -61,7 +61,7 @@ PROBLEM_KINDS: Final = {
     "keys": ProblemKind("Equal keys do not meet in a window, a join or a function with state."),
     "unmatched": ProblemKind("A join has never matched, or an optional field has never had a value."),
     "late": ProblemKind("Many of a processor's recent records were late."),
-    # Programs.
+    # Problems with users' programs, such as deployments and processors.
     "deployment": ProblemKind(
         "A deployment is down or stalled, has failed, is held or is not supervised.",
         ("RaftlogDeploymentDown", "RaftlogDeploymentSupervisorDown"),

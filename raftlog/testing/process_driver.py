@@ -85,7 +85,9 @@ class ProcessDriver:
         # With state, the engine checks outputs through its own argument, and never through the converter.
         self._call = StateCall(work, fn, Converter(work, cast("OutputCheck", None)), _checked)
         self._part = PartitionState.empty(0, work, self._call.operator)
-        self._part.has_ended = True  # no record is ever in flight, so idle inputs need no second check
+        # A real worker checks an idle input again before the watermark passes it. Skip that here, because
+        # this test driver never has records in flight.
+        self._part.has_ended = True
         self._part.follow_clock(self._now_ms)
         self._read = Counter[str]()
         self._written = Counter[str]()

@@ -32,6 +32,7 @@ def shield(inner: asyncio.Future[T]) -> asyncio.Future[T]:
             outer.set_exception(error)
 
     inner.add_done_callback(pass_on)
-    # A long-lived future must not collect a callback for every waiter that has timed out.
+    # Remove the callback when the waiter ends, or a long-lived future would accumulate one for every waiter
+    # that has timed out.
     outer.add_done_callback(lambda _: inner.remove_done_callback(pass_on))
     return outer

@@ -34,7 +34,7 @@ def format_time(ms: int) -> str:
 
 
 def parse_time(text: str, now_ms: int) -> int | None:
-    """Return the first millisecond since 1970 at or after a time, or None if the string is not a valid time.
+    """Parse a time into milliseconds since 1970, rounded up. Return None if the string is not a valid time.
 
     Args:
         now_ms: The current time. Relative times such as "30m" count back from it, but not beyond 1970.
@@ -47,7 +47,7 @@ def parse_time(text: str, now_ms: int) -> int | None:
 
 
 def parse_past_time(given: str | datetime, now_ms: int) -> int:
-    """Return the last millisecond since 1970 at or before a time, which selects a restore point.
+    """Parse a time that selects a restore point into milliseconds since 1970, rounded down.
 
     A string without a zone is read as UTC, like everywhere in raftlog, and a warning says so.
 

@@ -1,4 +1,6 @@
-"""Stores, describes and acknowledges losses. ``raftlog/record/losses.py`` defines the term."""
+"""Stores, describes and acknowledges *losses*, which are reports of skipped records or of wrong values in
+tables.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +23,20 @@ _ID: Final = re.compile(r"([0-9]{1,18})-([0-9]{1,19})")
 
 
 class LossDescription(Description, frozen=True):
-    """Describes skipped records, or a finding of a table, that no operator has acknowledged yet."""
+    """A report of skipped records, or of possibly wrong values in a table, that no operator has acknowledged
+    yet.
+    """
 
     id: str
-    """The argument for ``acknowledge``. It changes whenever the loss grows."""
+    """The id to pass to ``log.acknowledge``. It changes whenever further losses are added to this report."""
     cause: str
     """Either "skipped", or the field of ``WriteResult`` that has reported the finding."""
     group: str
-    """The group's name. It is empty for the losses of groups for which the brokers had no more room."""
+    """The group's name. It is empty in the report that combines further groups once the limit on reports is
+    reached.
+    """
     records: int | None
-    """An upper bound on the number of skipped records, or None for a finding of a table."""
+    """An upper bound on the number of skipped records, or None if this report is about a table's values."""
     start_ms: int
     """When the first of these losses happened."""
 
@@ -38,7 +44,7 @@ class LossDescription(Description, frozen=True):
 def describe_losses(
     statuses: Sequence[BrokerStatusResponse], leader: int | None
 ) -> list[LossDescription] | None:
-    """Return the losses that the leader of the metadata has listed, or None if it has not."""
+    """Return the reports of data loss from the metadata leader's status, or None if no status has them."""
     listed = next((each.losses for each in statuses if each.broker.id == leader), None)
     if listed is None:
         return None
@@ -55,7 +61,9 @@ def describe_losses(
 
 
 def parse_loss_ids(ids: Iterable[object]) -> dict[int, int]:
-    """Return the total that each of these ids names, by the number of its loss. Raises ConfigError."""
+    """Parse ids of the form "<number>-<total>" into a dict from number to total. Raise ConfigError for an
+    invalid id.
+    """
     seen: dict[int, int] = {}
     for each in ids:
         if not isinstance(each, str) or (match := _ID.fullmatch(each)) is None:
@@ -66,10 +74,11 @@ def parse_loss_ids(ids: Iterable[object]) -> dict[int, int]:
 
 
 async def store_loss(cluster: ClusterClient, group: str, cause: str, count: int = 1) -> bool:
-    """Store a loss in the metadata, and return whether that has succeeded.
+    """Store a report of lost or skipped data in the cluster's metadata, and return whether that has
+    succeeded.
 
-    Call this before committing the progress that passes the loss, so that a crash cannot hide it. If the
-    result is False, the caller reports the loss in the way of release 1.2, which lasts for a day.
+    Call this before committing offsets beyond the lost data, so that a crash cannot hide the loss. If the
+    result is False, the caller falls back to a temporary report, which expires after a day.
     """
     request = StoreLossRequest(group, cause, count)
     try:

@@ -27,7 +27,7 @@ class ClusterMethods(ABC):
     """Base class for mixins whose methods send requests to a cluster."""
 
     _takes_points: ClassVar[bool] = True
-    """False for raftlog's own housekeeping, which nobody needs to undo."""
+    """Whether destructive methods take a restore point first. It is False for raftlog's internal cleanup."""
 
     @property
     @abstractmethod
@@ -37,7 +37,9 @@ class ClusterMethods(ABC):
     async def _with_point(
         self, change: Callable[[PointWanted], Awaitable[T]], timeout: float, *, is_required: bool
     ) -> T:
-        """Make a destructive change after a restore point, or else with a warning unless one is required."""
+        """Take a restore point, and then make a destructive change. If no point can be taken, raise if one is
+        required, and otherwise warn and continue.
+        """
         if not self._takes_points:
             return await change(NO_POINT)
         wait_ms = max(int(min(POINT_IF_POSSIBLE.wait_ms, timeout * 1000 / 2)), 1)
@@ -46,7 +48,8 @@ class ClusterMethods(ABC):
         except NoRestorePoint as error:
             if is_required:
                 raise
-            # A program may trim a topic every second. The message then stays the same for an hour.
+            # A program may delete old records every second, but gets only one restore point an hour. Log that
+            # warning once instead of on every call.
             warn = _warn_once if error.details.get("is_repeated_trim") else log.warning
             warn("%s. Continuing without one, so an undo may lack the newest data", error.message)
         return await change(NO_POINT)

@@ -1,4 +1,4 @@
-"""Lets the requests of a call that has no deadline outlast an outage of any length.
+"""Lets long-running callers, such as streams and workers, wait out a broker outage instead of timing out.
 
 Each request has a timeout of its own, which suits a program that calls it directly. A stream or a worker has
 no deadline, and must not end because one of its lookups has timed out. Such a caller says so once, with
@@ -25,7 +25,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 ENDLESS_DELIVERY: Final[dict[str, Any]] = {"delivery_timeout_ms": 1 << 40, "max_block_ms": 1 << 40}
-"""The settings for the producer of a call that has no deadline."""
+"""Producer settings with a practically infinite delivery timeout, for callers that wait out any outage."""
 
 _keeps_waiting: ContextVar[Callable[[], bool] | None] = ContextVar("raftlog_keeps_waiting", default=None)
 
@@ -33,7 +33,9 @@ _keeps_waiting: ContextVar[Callable[[], bool] | None] = ContextVar("raftlog_keep
 @contextmanager
 def no_deadline(is_stopped: Callable[[], bool] = lambda: False) -> Iterator[None]:
     """Make the requests within this block wait for the brokers, until ``is_stopped`` returns True."""
-    is_open = True  # A callback that was scheduled within the block keeps a copy of the context.
+    # Callbacks that are scheduled inside the block copy its context, and may run after it. This flag makes
+    # their requests time out normally once the block has ended.
+    is_open = True
     token = _keeps_waiting.set(lambda: is_open and not is_stopped())
     try:
         yield
@@ -43,14 +45,18 @@ def no_deadline(is_stopped: Callable[[], bool] = lambda: False) -> Iterator[None
 
 
 def background_context() -> Context:
-    """Return the context for a task that serves many callers, and so inherits the deadline of none."""
+    """Return a context in which :func:`no_deadline` is not active, for background tasks that many callers
+    share.
+    """
     context = copy_context()
     context.run(_keeps_waiting.set, None)
     return context
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether waiting for the brokers may help. With UnstableOffsets, another client is the cause."""
+    """Return whether an error means that brokers are temporarily unavailable. UnstableOffsets does not count,
+    because another client's open transaction causes it.
+    """
     return is_retriable(error) and not isinstance(error, UnstableOffsets)
 
 

@@ -108,7 +108,8 @@ class ConsumerCore:
         """Called with the start and the end of the offsets that are skipped because records were deleted."""
         self.tombstones: Final = TombstoneWatch()
         self.on_missed_tombstones: Callable[[MissedTombstones], None] | None = None
-        """Called instead of :meth:`continue_without`, after the last record before the missed tombstones.
+        """An optional callback for when the consumer reaches offsets at which compaction has removed unread
+        tombstones. It replaces the default, :meth:`continue_without`.
 
         The function must raise, pause the partition or call that method, or else it is called again.
         """
@@ -338,7 +339,7 @@ class ConsumerCore:
         raise plain
 
     def continue_without(self, missed: MissedTombstones) -> None:
-        """Warn of missed tombstones, and let the partition be read further."""
+        """Log a warning that compaction has removed unread tombstones, and continue reading the partition."""
         log.warning(
             "%s%s", "" if self.config.group is None else f"group {self.config.group}: ", missed.warning
         )

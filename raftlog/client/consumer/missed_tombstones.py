@@ -51,7 +51,9 @@ class MissedTombstones(Exception):
 
 
 def raise_missed(missed: MissedTombstones) -> None:
-    """Raise the error. This is ``on_missed_tombstones`` for a reader that starts over."""
+    """Raise ``missed``. Readers that reload the topic after missing tombstones use this as
+    ``on_missed_tombstones``.
+    """
     raise missed
 
 
@@ -60,7 +62,9 @@ class TombstoneWatch:
 
     def __init__(self) -> None:
         self.is_enabled = True
-        """False for a reader that only looks at records, and keeps nothing that a tombstone would delete."""
+        """Whether to check for missed tombstones. It is False for a reader that only inspects records and
+        keeps no state.
+        """
         self._needed_from: dict[tuple[bytes, int], int] = {}
 
     def needed_from(self, topic_id: bytes, partition: int) -> int:
@@ -74,7 +78,8 @@ class TombstoneWatch:
     def check(
         self, view: PartitionView, offset: int, row: FetchedPartition, *, is_new_read: bool = False
     ) -> MissedTombstones | None:
-        """Return what a reader at ``offset`` has missed according to the response to its fetch, if anything.
+        """Return the tombstones that compaction removed before a reader at ``offset`` got them, according to
+        a fetch response, or None.
 
         Args:
             is_new_read: Whether the reader begins here. That is assumed at the start of the partition.
@@ -94,12 +99,16 @@ class TombstoneWatch:
         self.set_needed_from(missed.view.topic_id, missed.view.index, missed.offsets.stop)
 
     def note_for(self, topic_id: bytes, partition: int, offset: int) -> str:
-        """Return the metadata to commit with an offset, which is empty once the note is no longer needed."""
+        """Return the commit metadata that stores from which offset the reader needs tombstones. It is empty
+        once the reader has passed that offset.
+        """
         needed_from = self.needed_from(topic_id, partition)
         return f"{_NOTE_PREFIX}{needed_from}" if needed_from > offset else ""
 
     def add_notes(self, request: _Commit) -> _Commit:
-        """Return a commit request with the notes of its offsets. The user's own metadata takes precedence."""
+        """Return the commit request with metadata that says from which offsets the reader needs tombstones.
+        Metadata that the user has set takes precedence.
+        """
         if not self._needed_from:
             return request
         offsets = [
@@ -109,7 +118,9 @@ class TombstoneWatch:
         return replace(request, offsets=offsets)
 
     def take_note(self, committed: GroupOffset) -> GroupOffset:
-        """Adopt the note of a committed offset, if it has one, and return the offset without it."""
+        """Load from a committed offset's metadata which tombstones the reader needs, and return the offset
+        without that metadata.
+        """
         note = _NOTE.fullmatch(committed.metadata)
         if note is None:
             return committed

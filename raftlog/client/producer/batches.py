@@ -95,7 +95,9 @@ class ProducerBatch(Completion):
         """The number of the current send attempt. A response to an earlier attempt is stale."""
         self.sent_at = 0.0
         self.wall_ms = 0
-        """The wall-clock time from which the sender measures whether it is still safe to send the batch."""
+        """The wall-clock time from which the batch's age is measured. A batch that is too old is not resent,
+        because the broker could no longer detect a duplicate.
+        """
         self.in_doubt = False
         """True if the batch may have been written: it was sent, and no response has ruled that out."""
         self.in_doubt_before_attempt = False

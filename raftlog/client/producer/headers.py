@@ -31,7 +31,9 @@ def check_headers(headers: GivenHeaders) -> Pairs:
     try:
         checked: Pairs = []
         for pair in pairs:
-            if type(pair) is str:  # otherwise ("id", "42") would be taken for the headers i=d and 4=2
+            # A string of two characters would unpack as a pair, so ("id", "42") would silently become the
+            # headers i=d and 4=2.
+            if type(pair) is str:
                 raise InvalidRecord(_NOT_PAIRS)
             name, value = pair
             checked.append((name, value if type(value) is bytes else _encoded(value)))

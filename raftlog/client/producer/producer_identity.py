@@ -18,7 +18,7 @@ from raftlog.errors import RaftlogError
 from raftlog.net.rpc import CommittedBefore, InitProducerRequest
 
 IDLE_S: Final = 3600.0
-"""After this long without a write to a partition, a producer continues there under its next epoch.
+"""If a producer has not written to a partition for this long, it bumps its epoch before writing there again.
 
 A partition forgets a producer after ``producer_expiry_ms``, and then accepts only sequence number 0. Waiting
 for its rejection is not enough: if the first attempt gets no response, for example because the connection
@@ -95,8 +95,8 @@ class IdempotentIdentity:
         """
         lease = self._lease = self._lease or self._cluster.identities.take()
         if lease is not None and lease.sequences and self._now_s() - lease.began_s > IDLE_S:
-            # The sequences of earlier producers may be as old as the epoch. Dropping them also forgets the
-            # partitions of deleted topics.
+            # This reused producer id is old enough that brokers may have forgotten its sequence numbers.
+            # Start afresh, which also drops the sequence numbers of deleted topics.
             self.broken(lease.identity)
             lease = self._lease
         if lease is None:

@@ -159,11 +159,15 @@ class TransactionManager:
         self._ended_at = -inf
         self._aborting_unused: asyncio.Task[None] | None = None
         self._has_unused_abort_failed = False
-        """True if the state is FAILED although the user has no transaction."""
+        """True if the state is FAILED only because the background abort of an empty transaction has
+        failed.
+        """
         self._renewal: asyncio.TimerHandle | None = None
         self._enlisted_partitions: set[PartitionView] = set()
         self._confirmed_ms = 0
-        """The wall-clock time at which the last request that found the transaction open was sent."""
+        """When the producer sent the latest request whose response confirmed that the transaction is open, by
+        the wall clock.
+        """
         self._groups: set[str] = set()
         self._written: dict[PartitionView, None] = {}
         """The partitions that this transaction writes to."""
@@ -229,7 +233,9 @@ class TransactionManager:
         return failure
 
     def raise_failure(self) -> None:
-        """If the transaction cannot commit, raise the reason. A failed renewal concerns no transaction."""
+        """If the transaction cannot commit, raise the reason. A failed background renewal of the
+        transactional id is not raised.
+        """
         if self.state is State.DEAD or (self.state is State.FAILED and not self._has_unused_abort_failed):
             raise self._refusal()
 
@@ -345,7 +351,8 @@ class TransactionManager:
     # -- enlisting -------------------------------------------------------------------------------------------
 
     def _forget_old_enlistments(self) -> None:
-        """Make partitions and groups enlist again before their first write, if the confirmation is old.
+        """Forget which partitions and groups were added to the transaction, if the coordinator has not
+        confirmed it recently. They are then added again before their first write.
 
         While this process was suspended, the transaction may have timed out, and a partition may have
         forgotten that. A write would then open a transaction there that nobody ends. The wall clock is used
@@ -800,14 +807,17 @@ class TransactionManager:
         self._renewal = asyncio.get_running_loop().call_later(RENEWAL_S, self._renew_if_idle, self._identity)
 
     def _renew_if_idle(self, identity: Identity) -> None:
-        """Abort an empty transaction if none has ended since the producer had this identity."""
+        """Keep the transactional id from expiring by aborting an empty transaction, unless a transaction has
+        ended since the producer had ``identity``.
+        """
         if self.state is State.DEAD:
             return
         if self.state is State.FAILED and self._has_unused_abort_failed:
             self.error, self._has_unused_abort_failed, identity = None, False, self._identity
             self._move(State.READY, State.FAILED)
         if self.state is State.READY and self._aborting_unused is None and self._identity == identity:
-            # If the response is lost, the abort must be repeated to learn the next identity.
+            # The abort gives the producer a new epoch. Mark the transaction as begun, so that the abort is
+            # repeated if the response with that epoch is lost.
             self._begun = True
             self._aborting_unused = self._cluster.spawn(self._abort_unused(ABORT_TIMEOUT_S))
         self._schedule_renewal()
@@ -816,7 +826,7 @@ class TransactionManager:
         try:
             await self._end(False, timeout, is_retriable)
         except RaftlogError as error:
-            # Any other error may be over before the next transaction, which repeats the abort.
+            # Only these two errors are permanent. After any other, the next transaction retries the abort.
             if isinstance(error, (ProducerFenced, UnknownTransactionalId)):
                 self._fail_permanently(error)
             elif self.state is State.READY:

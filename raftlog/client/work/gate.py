@@ -44,7 +44,7 @@ log = logging.getLogger("raftlog.client")
 _WAIT_POLL_S: Final = 0.02
 """How often a waiting loop checks the gate. Polling lets threads, event loops and signals share one gate."""
 _REPORT_GAP_S: Final = 0.05
-"""The shortest time between two reports, for a program whose loops change all the time."""
+"""The minimum interval between a deployed program's status reports, however often its state changes."""
 _EXIT_S: Final = 10.0
 """How long a process may outlive the death of its main thread before it counts as failed."""
 _LAST_REPORT_S: Final = 10.0
@@ -55,7 +55,7 @@ Send: TypeAlias = Callable[[ProgramReport], Instruction | None]
 
 
 class Progress(NamedTuple):
-    """The counters of a loop, as in :class:`~raftlog.client.work.protocol.LoopReport`."""
+    """The counters of a processing loop, as in :class:`~raftlog.client.work.protocol.LoopReport`."""
 
     succeeded: int = 0
     failed_calls: int = 0
@@ -129,7 +129,7 @@ class GatedLoop:
             await asyncio.sleep(_WAIT_POLL_S)
 
     def end(self, error: BaseException | None = None, *, is_finished: bool = True) -> None:
-        """Note that the loop has ended, or with an error that it has failed.
+        """Note that the processing loop has ended, or with an error that it has failed.
 
         Args:
             is_finished: Whether the loop has reached the end of its input, or the program has stopped it.
@@ -139,10 +139,8 @@ class GatedLoop:
                 self._error = None if error is None else describe_error(error)
                 self._is_finished = is_finished and error is None
                 last = self._progress()
-                self._progress, self._stop = (
-                    lambda: last,
-                    lambda: None,
-                )  # the gate must not keep the loop alive
+                # Replace the callbacks, which refer to the ended loop, so that it can be garbage-collected.
+                self._progress, self._stop = lambda: last, lambda: None
                 self._enter("ended" if error is None else "failed")
 
     @contextmanager
@@ -163,18 +161,20 @@ class GatedLoop:
             self.end()
 
     def note_retrieved(self) -> None:
-        """Note that the program has received the loop's error, and may create the loop again."""
+        """Note that the program has received the processing loop's error, and may create the loop again."""
         with self._gate.lock:
             if self.state == "failed" and not self._is_retrieved:
                 self._is_retrieved = True
                 self._enter("failed")
 
     def end_with_this_thread(self) -> None:
-        """Make the loop fail if the calling thread dies, because the loop's body runs on that thread."""
+        """Make the processing loop fail if the calling thread dies, because the loop's body runs on that
+        thread.
+        """
         self._gate.loop_of_thread[threading.current_thread()] = self
 
     def stop_with(self, stop: Callable[[], object]) -> None:
-        """Replace the argument ``stop``. A pipeline does this to stop its stages in order."""
+        """Replace the callback that stops this loop. A pipeline does this to stop its stages in order."""
         with self._gate.lock:
             if self.state not in ("ended", "failed"):
                 self._stop = stop
@@ -225,7 +225,7 @@ class Gate:
         self.error: str | None = None
         """The uncaught exception with which the process is ending."""
         self.has_changed = True
-        """Whether something has happened since the latest report that the supervisor may be waiting for."""
+        """Whether the program's state has changed since its latest report to the deployment supervisor."""
         self.wakeups: Final[queue.SimpleQueue[None]] = queue.SimpleQueue()
         """Wakes the reporting thread. Unlike an Event, this is safe to use from the garbage collector."""
         self.loop_of_thread: Final[weakref.WeakKeyDictionary[threading.Thread, GatedLoop]] = (
@@ -237,7 +237,9 @@ class Gate:
         self._is_closed_for_good = False
         self._loops: list[GatedLoop] = []
         self._ended: dict[LoopId, tuple[Progress, GatedLoop]] = {}
-        """The sums of the loops that have ended, and the last of them. Programs may create loops for ever."""
+        """For each loop id, the summed counters of the processing loops that have ended, and the last such
+        loop. Only sums are kept, because a program may create any number of loops.
+        """
 
     def note_change(self) -> None:
         """Have the next report sent at once."""
@@ -252,7 +254,9 @@ class Gate:
                 self.error, self._error_at = describe_error(error), self.clock()
                 self.note_change()
             elif (loop := self.loop_of_thread.pop(thread, None)) is not None:
-                # The loop may already have left the gate, while the exception was unwinding the stack.
+                # A thread that ran a processing loop has crashed. The loop may already have unregistered
+                # while the exception unwound the stack, in which case it is registered again below to report
+                # the error.
                 loop.end(is_finished=False)
                 if not any(
                     each.id == loop.id and each.state not in ("ended", "failed") for each in self._loops
@@ -269,7 +273,9 @@ class Gate:
         with self.lock:
             for each in self._loops:
                 if each.id == loop_id and each.state == "failed" and each._is_retrieved:
-                    each._enter("ended")  # the new loop takes its place
+                    # The program has handled this loop's failure and is restarting it, so stop reporting the
+                    # failure.
+                    each._enter("ended")
             self._loops.append(loop)
             self.note_change()
         return loop
@@ -423,7 +429,8 @@ def report_exit() -> None:
 
 
 def watch_program() -> None:
-    """Report the uncaught exceptions of this process, which may stay alive, or not show the cause at the end.
+    """Install hooks that report this process's uncaught exceptions to the deployment supervisor. The exit
+    status is not enough, because other threads may keep the process alive.
 
     ``import raftlog`` calls this in a deployment, so that it also covers errors before the first loop.
     """

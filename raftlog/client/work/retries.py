@@ -36,7 +36,9 @@ _listings: WeakKeyDictionary[ClusterClient, tuple[int, set[str]]] = WeakKeyDicti
 
 def retry_topic_for(group: str, source: str) -> str:
     """Return the name of the topic that holds a group's retried dead letters of one source topic."""
-    if (pipeline := pipeline_of_stage(group)) is not None:  # the pipeline's prefix covers its stages too
+    # Name a stage's retry topic after its pipeline, so that one ACL for the pipeline's prefix covers all its
+    # stages.
+    if (pipeline := pipeline_of_stage(group)) is not None:
         group, source = pipeline, f"{group}.{source}"
     # The group's part has no dots, so that an ACL for the prefix of one group covers no other group.
     part = re.sub(r"[^A-Za-z0-9_-]", "_", group)[:_GROUP_CHARS_MAX]
@@ -80,8 +82,8 @@ def retry_of(letter: Record, topic: str, partition: int) -> Output:
     """Return the copy of a dead letter for a retry topic."""
     key, headers = letter.key, letter.headers
     if timer_kind_of(letter) == "window":
-        # A worker of release 1.2 would add this copy to a window as if it were an input record. It rejects a
-        # record without a key instead, so the key travels in a header.
+        # This dead letter holds a failed window, which a worker of release 1.2 would mistake for an input
+        # record. Move the key into a header, because such a worker rejects records without a key.
         key, headers = None, ((WINDOW_KEY_HEADER, key), *headers)
     return Output(letter.value, key, topic, headers, partition, letter.timestamp_ms)
 

@@ -1,4 +1,6 @@
-"""Looks up a loop's topics before the loop waits at the gate of a deployment."""
+"""Checks that a processing loop's topics exist, before a new version of a deployment takes over from the old
+one.
+"""
 
 from __future__ import annotations
 
@@ -27,5 +29,7 @@ async def look_up_topics(
                 if not is_stopped():
                     await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
     except RaftlogError as error:
-        if not is_outage(error):  # Otherwise the loop was stopped during an outage.
+        # The lookup waits out outages, so it raises an outage's error only if the caller was stopped. Ignore
+        # that case.
+        if not is_outage(error):
             raise

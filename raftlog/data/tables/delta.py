@@ -248,7 +248,9 @@ class DeltaLog:
         stored = _positions_in(table, step)
         at, restore = table.version(), None
         own = table.transaction_version(_pipeline_app_id(step))
-        if not stored.offsets or own == at:  # This is the usual case, which must not list the whole log.
+        # Usually this pipeline has made the table's latest commit, so no RESTORE can have followed. Return
+        # early, because reading the Delta table's history is slow.
+        if not stored.offsets or own == at:
             return stored, None
         oldest = at
         for commit in _history(table):
@@ -388,8 +390,11 @@ class DeltaLog:
     def _hooks_for(self, number: int) -> PostCommitHookProperties | None:
         """Return what deltalake does after the commit of a version. None selects its defaults."""
         if self._keep_history_s is not None:
-            return NO_HOOKS  # The upkeep writes the checkpoints, each after its vacuum.
-        # By default, deltalake lists the whole log after every commit, to look for expired entries.
+            # With ``keep_history``, raftlog's own maintenance writes the checkpoints, because each must
+            # follow a vacuum.
+            return NO_HOOKS
+        # By default, deltalake lists its whole transaction log after every commit to find expired entries.
+        # That is slow, so allow it only at intervals.
         is_cleanup_due = (number + 1) % UPKEEP_INTERVAL_VERSIONS == 0
         return None if is_cleanup_due else PostCommitHookProperties(cleanup_expired_logs=False)
 

@@ -20,21 +20,22 @@ NO_HOOKS: Final = PostCommitHookProperties(create_checkpoint=False, cleanup_expi
 
 def maintain(table: DeltaTable, keep_s: float) -> None:
     """Merge small files, and delete the log entries and the replaced files that are older than ``keep_s``."""
-    hours = ceil(keep_s / 3600)  # deltalake's vacuum counts in hours.
+    hours = ceil(keep_s / 3600)  # Round up, because deltalake's vacuum takes the retention in whole hours.
     wanted = {
         "delta.logRetentionDuration": f"interval {ceil(keep_s)} seconds",
-        # A checkpoint forgets the files that were replaced before this time. The extra hour ensures that the
-        # vacuum before it has deleted them.
+        # Delta's checkpoints forget replaced files after this duration, and a vacuum then no longer finds
+        # them. Add an hour, so that the vacuum deletes them first.
         "delta.deletedFileRetentionDuration": f"interval {hours + 1} hours",
     }
     try:
         if not wanted.items() <= table.metadata().configuration.items():
             table.alter.set_table_properties(wanted, post_commithook_properties=NO_HOOKS)
-        # Without ``full=True``, this deletes only files that the log has removed, and never uncommitted ones.
+        # Without ``full=True``, the vacuum deletes only files that Delta's log marks as removed, so other
+        # writers' uncommitted files are safe.
         table.vacuum(
             hours, dry_run=False, enforce_retention_duration=False, post_commithook_properties=NO_HOOKS
         )
         table.optimize.compact(target_size=FILE_BYTES, post_commithook_properties=NO_HOOKS)
-    finally:  # These commits can conflict with another writer, and the log needs its checkpoint all the same.
+    finally:  # Write the checkpoint even if one of the commits above has conflicted with another writer.
         table.create_checkpoint()
         table.cleanup_metadata()

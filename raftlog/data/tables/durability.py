@@ -10,7 +10,8 @@ from raftlog.errors import ConfigError
 
 
 def check_durable(what: str, location: object) -> None:
-    """Raise ConfigError if this path, file URL or SQLite URL would be lost with the deployment's version.
+    """Raise ConfigError if this path, file URL or SQLite URL is inside a deployed program's temporary working
+    directory.
 
     Ray unpacks each version into a new folder. A table there would start empty, although the offsets of its
     earlier rows are committed.
@@ -31,6 +32,7 @@ def _local_path(location: str) -> Path | None:
     url = urlsplit(location)
     if url.scheme == "file":
         return Path(unquote(url.netloc + url.path))
-    if url.scheme.partition("+")[0] == "sqlite":  # three slashes begin a relative path, and four an absolute
+    # Remove one slash, because sqlite:///a.db is a relative path, and sqlite:////a.db is an absolute one.
+    if url.scheme.partition("+")[0] == "sqlite":
         return Path(unquote(url.path).removeprefix("/").removeprefix("file:"))
     return None

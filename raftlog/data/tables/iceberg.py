@@ -165,7 +165,9 @@ class IcebergTable:
         self.branch = branch
         self._catalog = _catalog_of(catalog)
         check_durable("catalog", self._catalog.properties.get("uri"))
-        if "://" in str(warehouse := self._catalog.properties.get("warehouse")):  # or else it may be a name
+        # Check the warehouse only if it is a URL. Some catalogs use this property for a name instead of a
+        # location.
+        if "://" in str(warehouse := self._catalog.properties.get("warehouse")):
             check_durable("warehouse", warehouse)
         self._attempts = attempts
         self._creation = creation
@@ -417,7 +419,8 @@ def _merging_overwrite(update: UpdateSnapshot) -> Any:
     """Return an overwrite that merges manifests as an append does. pyiceberg's own never merges them."""
     overwrite: Any = update.overwrite()
     merger: Any = update.merge_append()
-    # A merged manifest keeps the status only of those entries that belong to the merger's snapshot.
+    # When pyiceberg merges manifests, it keeps the status "added" or "deleted" only for entries of the
+    # merger's own snapshot. Give the merger the overwrite's snapshot id, so that those statuses survive.
     merger._snapshot_id = overwrite.snapshot_id
     overwrite._process_manifests = merger._process_manifests
     return overwrite

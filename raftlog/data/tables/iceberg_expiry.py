@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from pyiceberg.table.snapshots import Snapshot
 
 EXPIRED_AT_ONCE_MIN: Final = 10
-"""Expiry costs a commit of its own, so it waits until this many snapshots are due."""
+"""Snapshots are expired only once this many are due, because each expiry costs an extra commit."""
 EXPIRED_AT_ONCE_MAX: Final = 500
-"""A longer history is shortened over several writes, so that none of them takes very long."""
+"""The maximum number of snapshots to expire in one write, so that no write takes very long."""
 
 
 def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
-    """Expire the snapshots that a branch no longer needs to be read as it was at time ``before_ms`` or later.
+    """Expire a branch's snapshots, except those needed to query it as of ``before_ms`` or later.
 
     Tagged snapshots and the histories of other branches stay.
 
@@ -37,7 +37,8 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
     metadata = table.metadata
     by_id = {each.snapshot_id: each for each in metadata.snapshots}
     history = list(_ancestors(by_id, metadata.refs[branch].snapshot_id))
-    # The newest of the old snapshots stays, because it was still the current one at that time.
+    # The newest snapshot before ``before_ms`` will be kept, because a query for the table as of that time
+    # needs it.
     due = [each for each in history if each.timestamp_ms < before_ms]
     if len(due) <= EXPIRED_AT_ONCE_MIN:
         return
@@ -47,7 +48,8 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
     for name, ref in metadata.refs.items():
         if name != branch and ref.snapshot_ref_type == "branch":
             pinned.update(each.snapshot_id for each in _ancestors(by_id, ref.snapshot_id))
-    # This includes snapshots outside the history, which were rolled back or have lost their tag.
+    # Also expire old snapshots that are not ancestors of the branch, such as those that were rolled back or
+    # whose tag was removed.
     expired = {
         key: each
         for key, each in by_id.items()
@@ -59,7 +61,8 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
     properties: dict[str, str] = {}
     for store in offset_stores_of(metadata, branch, ".".join(table.name())):
         properties |= store.base_property(table, _ancestors(by_id, oldest.snapshot_id), oldest)
-    # The requirements keep a concurrent rollback from losing the snapshot that it has returned to.
+    # Commit only if no branch or tag has moved. Otherwise this could expire a snapshot to which the table has
+    # just been rolled back.
     unmoved = [{"ref": name, "snapshot-id": ref.snapshot_id} for name, ref in metadata.refs.items()]
     removal = RemoveSnapshotsUpdate.model_validate({"snapshot-ids": list(expired)})
     table._do_commit(
@@ -67,10 +70,11 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
         tuple(map(AssertRefSnapshotId.model_validate, unmoved)),
     )
 
-    # A table disables this if it shares its files with other tables.
+    # Delete no files if the table sets gc.enabled=false, which means that other tables may share them.
     if table.properties.get("gc.enabled", "true").lower() == "true":
-        # A file that has left a branch does not return, so the two ends of the remaining history stand for
-        # all of it. The others are taken from the new metadata, which includes concurrent commits.
+        # Find the files that the remaining snapshots still use. On this branch, checking the oldest and the
+        # newest is enough, because a removed file never returns. Take all other snapshots from the refreshed
+        # metadata, which includes concurrent commits.
         others = [each for each in table.metadata.snapshots if each.snapshot_id not in newer]
         for path in _unused_files(table.io, list(expired.values()), [oldest, history[0], *others]):
             with suppress(FileNotFoundError):
@@ -88,8 +92,8 @@ def _unused_files(io: FileIO, expired: Sequence[Snapshot], remaining: Sequence[S
     """Return the data files, manifests and manifest lists that only the expired snapshots use."""
     old, used = _manifests_of(io, expired), _manifests_of(io, remaining)
     ids = {each.snapshot_id for each in expired}
-    # Only files that an expired snapshot has removed are considered, so that a table that is only appended to
-    # needs no scan of its manifests.
+    # A data file can be unused only if an expired snapshot has deleted it. Read only the manifests with such
+    # deletions, so that an append-only table needs no scan.
     data = {
         entry.data_file.file_path
         for manifest in old.values()

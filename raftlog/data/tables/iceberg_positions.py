@@ -159,8 +159,12 @@ class OffsetStore:
         return kept.decoded()
 
     def _first_positions(self, table: Table, history: Iterable[Snapshot]) -> Positions | None:
-        """Return the offsets that hold at the first snapshot of a history, or None if they are unknown."""
-        # A base is a fact about a snapshot, so it also serves the branches that were created from its own.
+        """Return the pipeline's offsets as of the first (newest) snapshot in ``history``, or None if they are
+        unknown.
+        """
+        # When old snapshots expire, a table property stores the offsets at a branch's oldest remaining
+        # snapshot. Read that property for every branch, because this branch may have been created from
+        # another.
         names = [self._base_name(each) for each in table.metadata.refs] + [self._property]
         properties = [self._read_property(table.metadata, name) for name in names]
         known = {each.snapshot: each for each in properties if each is not None}
@@ -218,7 +222,7 @@ class OffsetStore:
 
 
 def offset_stores_of(metadata: TableMetadata, branch: str, name: str) -> list[OffsetStore]:
-    """Return the stores of all pipelines whose offsets a branch may hold.
+    """Return an offset store for each pipeline that may have stored offsets in this Iceberg branch.
 
     That includes the pipelines of other branches, whose snapshots a branch inherits when it is created or
     fast-forwarded.

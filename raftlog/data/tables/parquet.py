@@ -59,8 +59,9 @@ SUMMARY_EVERY: Final = 100
 manifest can skip the earlier manifests.
 """
 FULL_SUMMARIES_UNTIL: Final = 10_000
-"""After this many commits, a summary lists only the files since the previous summary, so that its size stays
-constant. Release 1.2 and older ones fail to decode such a summary, rather than overlook files.
+"""Up to this many commits, a summary manifest lists all files so far. Later ones list only the files since
+the previous summary, which keeps their size constant. Release 1.2 and older ones fail to decode those, rather
+than overlook files.
 """
 _SUMMARIES_AT_ONCE_MAX: Final = 64
 _KNOWN_FOLDERS_MAX: Final = 1024
@@ -70,7 +71,9 @@ _committed: Final[dict[tuple[str, str], int]] = {}
 
 
 class Recent(msgspec.Struct, frozen=True):
-    """The files from the previous summary, inclusive, up to the manifest that holds this object."""
+    """A partial summary in a manifest: the data files committed since the previous summary, including that
+    commit's own.
+    """
 
     files: list[str]
 
@@ -282,7 +285,9 @@ class ParquetFolder:
     def _newest_number(self, folder: str) -> int:
         """Return the number of the newest manifest, or 0 if there is none."""
         number = _committed.get((self.url, folder), 0)
-        if number and self._exists(folder, number):  # The folder may have been emptied since.
+        # Search onwards from the manifest that this process committed last, unless that manifest has been
+        # deleted since.
+        if number and self._exists(folder, number):
             for _ in range(SUMMARY_EVERY):
                 if not self._exists(folder, number + 1):
                     return number
@@ -317,7 +322,9 @@ class ParquetFolder:
 
     def _summaries_before(self, folder: str, number: int) -> Iterator[Manifest]:
         """Yield the manifests with a summary that precede the one with this number, newest first."""
-        count = 1  # It starts small, because a full summary is large and ends the search.
+        # Read one summary at first, and then twice as many each time. The caller stops at the first full
+        # summary, and those are too large to read needlessly.
+        count = 1
         while number > SUMMARY_EVERY:
             last, number = number - SUMMARY_EVERY, max(number - count * SUMMARY_EVERY, SUMMARY_EVERY)
             yield from reversed(self._read(folder, number, last, SUMMARY_EVERY))
