@@ -14,7 +14,8 @@ from ray.exceptions import RayError
 from raftlog.actors.broker_processes import RayBrokerProcesses
 from raftlog.actors.deployment_supervisor import SupervisorActor
 from raftlog.actors.options import NAMESPACE, Actor, supervisor_name, supervisor_options
-from raftlog.client.admin.deployment_problems import deployment_problems
+from raftlog.client.admin.health import Problem
+from raftlog.client.admin.health.deployments import deployment_problem, deployment_problems
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.controller.controller import Controller
 from raftlog.deployment.declaration import needs_upgrade
@@ -76,8 +77,8 @@ class DeploymentKeeper:
             raise needs_upgrade(image.feature_level, SetDeployment.needs_level)
         return await self._ensure()
 
-    async def problems(self) -> list[tuple[str, str]]:
-        """Return what is wrong with the deployments and what to do, for the periodic health check."""
+    async def problems(self) -> list[Problem]:
+        """Return the problems of the deployments, for the periodic health check."""
         actor = self._checked  # the watch creates the supervisor, which takes a moment after a start
         if actor is None:
             return []
@@ -85,7 +86,11 @@ class DeploymentKeeper:
             async with asyncio.timeout(_STATUS_TIMEOUT_S):
                 statuses = await actor.statuses.remote()
         except (RayError, RaftlogError, TimeoutError) as error:
-            return [(f"deployments are not being supervised ({error!r})", "check Ray's head node")]
+            return [
+                deployment_problem(
+                    f"deployments are not being supervised ({error!r})", "check Ray's head node"
+                )
+            ]
         return list(deployment_problems(statuses, self._cluster))
 
     @asynccontextmanager

@@ -131,7 +131,7 @@ def acknowledge(
     The command then lists the losses that remain, including whatever was lost after an id was printed.
     Without ids, it only lists them.
     """
-    from raftlog.client.admin.wrong_results import acknowledge_command, explain_loss
+    from raftlog.client.admin.health.wrong_results import acknowledge_command, explain_loss
     from raftlog.errors import RaftlogError
 
     with connected(ctx, cluster) as log:

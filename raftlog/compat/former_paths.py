@@ -69,6 +69,13 @@ MOVED: Final = {
     ),
     **_moved_between("raftlog.deployment", "raftlog.client.work", "gate protocol"),
     **_moved_between("raftlog.telemetry", "raftlog.util", "visible"),
+    # The paths of release 1.3.
+    "raftlog.client.admin.client_mistakes": "raftlog.client.admin.health.topics",
+    "raftlog.client.admin.deployment_problems": "raftlog.client.admin.health.deployments",
+    "raftlog.client.admin.incomplete_topics": "raftlog.client.admin.health.topics",
+    "raftlog.client.admin.overdue_transactions": "raftlog.client.admin.health.topics",
+    "raftlog.client.admin.volume_lists": "raftlog.client.admin.health.archive",
+    "raftlog.client.admin.wrong_results": "raftlog.client.admin.health.wrong_results",
 }
 """Maps each former path of a released module to its current path. If a module has moved twice, its original
 path comes first.
@@ -93,12 +100,24 @@ def pickled_under_original_path(target: T) -> T:
 
     The module must call :func:`register_original_path` as its last statement.
     """
-    first_line = vars(target).get("__firstlineno__")
-    target.__module__ = _original_path(target.__module__)
-    if first_line is not None:
-        # Python 3.13 and later delete this attribute when the module changes, and ``inspect`` needs it.
-        target.__firstlineno__ = first_line  # type: ignore[attr-defined]
-    return target
+    return pickled_under(_original_path(target.__module__))(target)
+
+
+def pickled_under(path: str) -> Callable[[T], T]:
+    """Return a decorator that makes a class or function pickle under the module ``path``.
+
+    Use it when a released module is split. That module must still import the decorated name.
+    """
+
+    def decorate(target: T) -> T:
+        first_line = vars(target).get("__firstlineno__")
+        target.__module__ = path
+        if first_line is not None:
+            # Python 3.13 and later delete this attribute when the module changes, and ``inspect`` needs it.
+            target.__firstlineno__ = first_line  # type: ignore[attr-defined]
+        return target
+
+    return decorate
 
 
 def pickled_under_top_level(function: T) -> T:

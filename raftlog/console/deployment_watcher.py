@@ -8,8 +8,8 @@ import contextlib
 import threading
 from typing import TYPE_CHECKING, Final
 
-from raftlog.client.admin.deployment_problems import deployment_problems
 from raftlog.client.admin.health import Problem
+from raftlog.client.admin.health.deployments import deployment_problem, deployment_problems
 from raftlog.console.response_cache import ResponseCache
 from raftlog.errors import DeploymentsUnavailable, RaftlogError
 from raftlog.util.visible import visible
@@ -40,7 +40,7 @@ class DeploymentWatcher:
         self._cluster = cluster
         self._cache = ResponseCache()
         self._call: concurrent.futures.Future[list[DeploymentStatus]] | None = None
-        self._problems: list[tuple[str, str]] = []
+        self._problems: list[Problem] = []
 
     async def statuses(self) -> list[DeploymentStatus]:
         """Return the status of every deployment, sorted by name.
@@ -54,7 +54,7 @@ class DeploymentWatcher:
         """Return the problems for the health banner. If the supervisor is slow, return the previous ones."""
         with contextlib.suppress(TimeoutError, DeploymentsUnavailable):
             await asyncio.wait_for(self.statuses(), BANNER_WAIT_S)
-        return [Problem("deployment", "attention", what, do) for what, do in self._problems]
+        return self._problems
 
     async def _fetch(self) -> list[DeploymentStatus]:
         if self._call is None or self._call.done():
@@ -64,7 +64,7 @@ class DeploymentWatcher:
         except Exception as error:  # Ray raises many types of its own
             reason = _reason(error)
             what = f"the state of the deployments is unknown ({visible(reason)})"
-            self._problems = [(what, "check Ray's head node")]
+            self._problems = [deployment_problem(what, "check Ray's head node")]
             raise DeploymentsUnavailable(reason) from error
         self._problems = list(deployment_problems(statuses, self._cluster))
         return statuses

@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from raftlog.api.extension import GROUPS_TOPIC, cluster_of
-from raftlog.client.admin.deployment_problems import CODE_TOPIC
+from raftlog.client.admin.deployment_reader import CODE_TOPIC
 from raftlog.client.admin.descriptions import DeadLetterCount, Reader, readers_by_topic
 from raftlog.client.admin.groups import GroupAdmin, Span
 from raftlog.client.admin.health import Health, Problem, judge, survey_readers, unsaved_s

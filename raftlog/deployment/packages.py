@@ -26,7 +26,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from raftlog.api.extension import ignore_missed_tombstones
-from raftlog.client.admin.deployment_problems import CODE_TOPIC
+from raftlog.client.admin.deployment_reader import CODE_TOPIC
 from raftlog.deployment.declaration import Package, PackageRef
 from raftlog.errors import ConfigError, PackageUnreadable, RequestTimeout, UnknownPartition, UnknownTopic
 from raftlog.record.types import Record, TopicPartition

@@ -13,8 +13,7 @@ from msgspec.structs import replace
 from waiting import until
 
 from raftlog.cli.deployments import app
-from raftlog.client.admin.deployment_problems import CODE_TOPIC
-from raftlog.client.admin.deployment_reader import reader_for
+from raftlog.client.admin.deployment_reader import CODE_TOPIC, reader_for
 from raftlog.client.cluster import process_client
 from raftlog.console import deployment_watcher
 from raftlog.deployment.declaration import Failure

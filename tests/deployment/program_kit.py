@@ -4,7 +4,7 @@ import asyncio
 import itertools
 
 from raftlog import aio
-from raftlog.client.admin.deployment_problems import deployment_problems
+from raftlog.client.admin.health.deployments import deployment_problems
 from raftlog.client.work.gate import describe_error
 from raftlog.deployment.outcomes import outcome_of
 from simulator.environment.loop import current_node
@@ -98,7 +98,7 @@ class Site:
         return int(outcome.has_failed), "\n".join(outcome.sentences)
 
     def problems(self):
-        return [what for what, _ in deployment_problems(self.kit.call("statuses"), "default")]
+        return [each.what for each in deployment_problems(self.kit.call("statuses"), "default")]
 
 
 async def copy(record, *_):

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from raftlog.client.admin.deployment_problems import deployment_problems
+from raftlog.client.admin.health.deployments import deployment_problems
 from raftlog.deployment import packages, supervisor
 from raftlog.errors import (
     ConfigError,
@@ -23,7 +23,7 @@ def running(deployments):
 
 
 def problems(deployments):
-    return [what for what, _ in deployment_problems(deployments.call("statuses"), "default")]
+    return [each.what for each in deployment_problems(deployments.call("statuses"), "default")]
 
 
 @pytest.mark.slow

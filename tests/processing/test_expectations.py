@@ -3,7 +3,8 @@
 import pytest
 
 from raftlog import agg, joins, windows
-from raftlog.client.admin.wrong_results import find_wrong_results
+from raftlog.client.admin.health.wrong_results import unmatched_inputs
+from tests.client.admin.health_kit import found_by
 from tests.processing.test_aggregates import TIME, encoded, rows, world
 from tests.processing.test_regroup import pair
 from tests.processing.test_state import ON_TIME, StateWorld
@@ -17,7 +18,7 @@ JOINED = ["in", "table"], "out", "g"
 
 def reports(world):
     async def find(log):
-        found = find_wrong_results(await log.describe_cluster(), [], [await log.describe_group("g")], [])
+        found = found_by(unmatched_inputs, groups=[await log.describe_group("g")])
         return [each.what for each in found]
 
     return world.ask(find)

@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 
 from raftlog import EventTime, KeyState, Output, Record, State, joins, regroup, serde, windows
-from raftlog.client.admin.stages import backlogs, scattered_keys
+from raftlog.client.admin.health.groups import backlogs, scattered_keys
 from raftlog.errors import ConfigError, GroupNotEmpty, ProcessingFailed, StateMismatch, UnknownTopic
 from raftlog.processing.stages import plan_stages
 from raftlog.testing import ProcessDriver
+from tests.client.admin.health_kit import found_by
 from tests.processing.test_state import COUNT, ON_TIME, StateWorld, count
 
 HOUR = 3_600_000
@@ -252,9 +253,10 @@ def test_health_reports_a_backlog_between_stages(world: World) -> None:
     world.write([(b"a", b"x", 0)] * 20)
     world.start(by_value, names=NAMES, rate_limit=0.02)
     world.loop.run_for(30)
-    assert list(backlogs([world.describe(), world.describe("raftlog.stage.g.in")], "default")) == []
+    assert found_by(backlogs, groups=[world.describe(), world.describe("raftlog.stage.g.in")]) == []
     world.loop.run_for(320)
-    ((problem, _),) = backlogs([world.describe(), world.describe("raftlog.stage.g.in")], "default")
+    stages = [world.describe(), world.describe("raftlog.stage.g.in")]
+    (problem,) = (each.what for each in found_by(backlogs, groups=stages))
     assert "raftlog.stage.g.in.regrouped" in problem
 
 
@@ -356,7 +358,7 @@ def test_a_late_row_applies_and_is_reported_if_a_record_may_have_missed_it() -> 
 
 
 def has_scattered_keys(world: World) -> bool:
-    return any("raftlog.regroup" in remedy for _, remedy in scattered_keys([world.describe()], "default"))
+    return any("raftlog.regroup" in each.do for each in found_by(scattered_keys, groups=[world.describe()]))
 
 
 @pytest.mark.quick_cases("plain")

@@ -16,7 +16,7 @@ from waiting import PATIENCE_S, until
 
 from raftlog import EventTime, Output, Record, aio, regroup, windows
 from raftlog.client.admin import groups
-from raftlog.client.admin.stages import backlogs
+from raftlog.client.admin.health.groups import backlogs
 from raftlog.client.work import gate
 from raftlog.client.work.protocol import VARIABLE, Instruction, JobIdentity
 from raftlog.deployment.verdict import guard_of
@@ -24,6 +24,7 @@ from raftlog.errors import ConfigError, ProcessingFailed, StateMismatch
 from raftlog.processing import pipeline
 from raftlog.processing.gating import loop_id_of
 from raftlog.processing.stages import plan_stages
+from tests.client.admin.health_kit import found_by
 from tests.processing.test_regroup import BY_VALUE, NAMES, World, by_value
 from tests.processing.test_state import COUNT, ON_TIME
 
@@ -148,7 +149,8 @@ def results(world: World) -> list[int]:
 
 
 def problems(world: World) -> list[tuple[str, str]]:
-    return list(backlogs([world.describe(each) for each in world.ask(lambda log: log.groups())], "default"))
+    groups = [world.describe(each) for each in world.ask(lambda log: log.groups())]
+    return [(each.what, each.do) for each in found_by(backlogs, groups=groups)]
 
 
 SPOILT = regroup("in", spoil)

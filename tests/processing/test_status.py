@@ -233,7 +233,7 @@ def test_a_job_that_has_finished_is_not_reported(world, order):
 @pytest.mark.slow
 def test_a_nightly_group_is_reported_only_after_it_has_missed_a_night(world, monkeypatch):
     # Shorten the allowed pause between runs, so that the simulation is faster.
-    monkeypatch.setitem(health._STALL_MAX_S, "stopped", 1000)
+    monkeypatch.setitem(health.groups._STALL_MAX_S, "stopped", 1000)
     world.run(world.admin.commit_offsets(GROUP, {(TOPIC, 0): 0}))
     world.produce(0, 4)
     world.loop.run_for(900)

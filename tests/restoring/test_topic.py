@@ -11,7 +11,7 @@ import raftlog
 from raftlog.archive.points import last_point_with
 from raftlog.archive.topics import ArchivedTopics
 from raftlog.broker.coordinators.transaction_markers import TransactionMarkers
-from raftlog.client.admin.incomplete_topics import incomplete_topics
+from raftlog.client.admin.health.topics import incomplete_topics
 from raftlog.errors import (
     ConfigError,
     DamagedData,
@@ -23,6 +23,7 @@ from raftlog.errors import (
 )
 from raftlog.restoring import copies
 from tests.broker.archiving.archive_kit import Site
+from tests.client.admin.health_kit import found_by
 from tests.restoring.restore_kit import (
     create_topics,
     is_killed_before,
@@ -176,7 +177,7 @@ def test_clients_wait_for_an_incomplete_topic():
         assert await is_killed_before(4, log.restore_topic("in"))
         image = site.cluster.brokers[0].image
         assert image.restore(image.snapshot()).is_restoring(site.topic_id("in"))
-        ((_, remedy),) = incomplete_topics([await log.describe_topic("in")])
+        (remedy,) = (each.do for each in found_by(incomplete_topics, topics=[await log.describe_topic("in")]))
         assert "raftlog topics restore in --from" in remedy
         await log.mark_point("meanwhile")
         with pytest.raises(DataNotFound, match="incomplete"):

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftlog import aio
 from raftlog.broker.queues import deliveries, task_queues
 from raftlog.broker.requests import fetch, queue_permissions, queue_requests
-from raftlog.client.admin.client_mistakes import unprotected_queues
+from raftlog.client.admin.health.topics import unprotected_queues
 from raftlog.config import BrokerConfig, QueueConfig
 from raftlog.errors import ConfigError, InvalidTransaction, PermissionDenied, ProducerFenced, UnknownReplica
 from raftlog.net import rpc
@@ -36,6 +36,7 @@ from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.queues.queue_kit import put
 from tests.broker.users_kit import acl, dial_as, outcome, set_acls
+from tests.client.admin.health_kit import found_by
 
 GROUP = "ann-1"
 READER = (
@@ -368,8 +369,8 @@ def test_health_reports_a_queue_that_retention_can_empty(world):
         async def look():
             async with aio.Log(world.cluster.bootstrap, lambda _: world.cluster.client("admin")) as log:
                 await log.alter_topic(TOPIC, {"retention_ms": "7d"})
-                found = unprotected_queues(await log.describe_queues(), [await log.describe_topic(TOPIC)])
-                return [what for what, _ in found]
+                queues, topic = await log.describe_queues(), await log.describe_topic(TOPIC)
+                return [each.what for each in found_by(unprotected_queues, queues=queues, topics=[topic])]
 
         return world.cluster.run(look(), node="admin")
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 import raftlog
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.cli.queues import app as queues
-from raftlog.client.admin.health import _queues
+from raftlog.client.admin.health.queues import blocked_queues
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.config import BrokerConfig, Environment
 from raftlog.errors import RaftlogError
@@ -26,6 +26,7 @@ from raftlog.security.settings import SecurityConfig
 from raftlog.serve.settings import TaskQueueConfig
 from raftlog.util.names import parse_servers
 from raftlog.util.visible import redact_address, redact_error, shell_command
+from tests.client.admin.health_kit import found_by
 
 PASSWORDS = ["se/cret", "12/cret", "se#cret", "se?cret", "se,cret", "se[cret", "s@e/cret", "cret/se"]
 
@@ -41,7 +42,7 @@ def split_by_bash(words: str) -> list[str]:
 )
 def test_the_advice_for_a_queue_names_this_queue(topic, group) -> None:
     idle = QueueDescription(topic, group, 30, 0, 0, 0, 9e5, {}, 9e5, False, [])
-    (problem,) = _queues([idle], "payments")
+    (problem,) = found_by(blocked_queues, queues=[idle], cluster="payments")
     words = split_by_bash(str(problem).split("`")[1])
     assert words[:3] == ["raftlog", "queues", "delete"]
     given_ = typer.main.get_command(queues).commands["delete"].make_context("delete", words[3:]).params
@@ -50,13 +51,20 @@ def test_the_advice_for_a_queue_names_this_queue(topic, group) -> None:
 
 @pytest.mark.parametrize("keeps", [True, False])
 def test_health_mentions_retention_only_if_it_keeps_unfinished_tasks(keeps) -> None:
-    (problem,) = _queues([QueueDescription("orders", "ann", 30, 0, 0, 0, 9e5, {}, 9e5, False, [], keeps)])
+    (problem,) = found_by(
+        blocked_queues,
+        queues=[QueueDescription("orders", "ann", 30, 0, 0, 0, 9e5, {}, 9e5, False, [], keeps)],
+    )
     assert ("retention does not delete unfinished tasks" in str(problem)) == keeps
 
 
 @pytest.mark.parametrize("servers", ["127.0.0.1:9", "[::1]:9,[::1]:10"])
 def test_advice_names_the_brokers_of_a_cluster_that_was_reached_by_address(servers) -> None:
-    (problem,) = _queues([QueueDescription("orders", "ann", 30, 0, 0, 0, 9e5, {}, 9e5, False, [])], servers)
+    (problem,) = found_by(
+        blocked_queues,
+        queues=[QueueDescription("orders", "ann", 30, 0, 0, 0, 9e5, {}, 9e5, False, [])],
+        cluster=servers,
+    )
     words = split_by_bash(str(problem).split("`")[1])
     assert words == ["raftlog", "--servers", servers, "queues", "delete", "orders", "--group", "ann"]
 

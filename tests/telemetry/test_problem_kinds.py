@@ -14,11 +14,11 @@ ROOT = Path(__file__).parents[2]
 
 
 def kinds_in(source):
-    """Return the literal kinds in the calls of ``Problem`` and ``Finding``."""
+    """Return the literal kinds in the calls of ``Problem``."""
     return {
         kind.value
         for node in ast.walk(ast.parse(source))
-        if isinstance(node, ast.Call) and ast.unparse(node.func).rpartition(".")[2] in ("Problem", "Finding")
+        if isinstance(node, ast.Call) and ast.unparse(node.func).rpartition(".")[2] == "Problem"
         for kind in (*node.args[:1], *(each.value for each in node.keywords if each.arg == "kind"))
         if isinstance(kind, ast.Constant)
     }
@@ -30,7 +30,7 @@ def test_the_list_has_exactly_the_kinds_that_the_source_reports():
         for name in ("api", "cli", "client", "console", "processing", "queues", "restoring")
     ]
     sources = [path.read_text() for folder in folders for path in folder.rglob("*.py")]
-    reported = set().union(*(kinds_in(each) for each in sources if "Problem(" in each or "Finding(" in each))
+    reported = set().union(*(kinds_in(each) for each in sources if "Problem(" in each))
     assert reported == PROBLEM_KINDS.keys(), "add the kind to raftlog/telemetry/problem_kinds.py"
 
 
@@ -45,4 +45,4 @@ def test_each_kind_has_either_its_own_rules_or_the_general_one():
 
 
 def test_a_new_kind_is_noticed():
-    assert kinds_in('health.Problem("one", "attention", what, do), Finding(kind="two")') == {"one", "two"}
+    assert kinds_in('health.Problem("one", "attention", what, do), Problem(kind="two")') == {"one", "two"}

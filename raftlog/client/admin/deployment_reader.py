@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftlog.client.cluster import process_client
 from raftlog.client.cluster.cluster_client import Bootstrap
@@ -11,6 +11,9 @@ from raftlog.errors import NotRunning
 
 if TYPE_CHECKING:
     from raftlog.deployment.status import DeploymentStatus
+
+CODE_TOPIC: Final = "raftlog.code"
+"""The topic that stores deployed code. A cluster without this topic has never had a deployment."""
 
 
 class DeploymentReader:

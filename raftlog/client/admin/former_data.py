@@ -1,16 +1,11 @@
-"""Describes what earlier clusters and removed brokers have left on the nodes, and reports it as a problem."""
+"""Describes what earlier clusters and removed brokers have left on the nodes."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from collections.abc import Sequence
 
 from raftlog.client.admin.display import Description
 from raftlog.net.rpc import BrokerStatusResponse
-from raftlog.util.units import format_rounded_size
-from raftlog.util.visible import visible
-
-_LISTED_MAX: Final = 3
 
 
 class FormerDataDescription(Description, frozen=True):
@@ -60,41 +55,3 @@ def describe_former_data(statuses: Sequence[BrokerStatusResponse]) -> list[Forme
         FormerDataDescription(row.cluster_id, row.folders, row.partitions, row.ranges, row.doubt)
         for row in (() if newest is None else newest.former_data)
     ]
-
-
-def former_data_problems(found: Iterable[FormerDataDescription]) -> Iterator[tuple[str, str]]:
-    """Yield what is wrong and what to do, for each earlier cluster."""
-    for each in found:
-        ranges = [f"{topic}[{index}] from offset {start}" for topic, index, start, _ in each.ranges]
-        which = each.doubt or _listed(ranges, each.partitions)
-        yield (
-            visible(
-                f"the disks of an earlier cluster {'may have' if each.doubt else 'have'} records that this "
-                f"cluster lacks ({which}), in {_listed(each.folders, len(each.folders))}"
-            ),
-            'follow "Get records back from old disks" in docs/runbooks/restore-from-archive.md, and then '
-            "move these folders out of the data directory",
-        )
-
-
-def removed_folder_problem(found: Sequence[RemovedFolderDescription], is_whole: bool) -> tuple[str, str]:
-    """Return what is wrong and what to do. ``is_whole`` says that no replica lags or lacks records."""
-    folders = _listed(
-        [f"{each.folder} ({format_rounded_size(each.size_bytes)})" for each in found], len(found)
-    )
-    who, them = (
-        ("a removed broker has", "this folder")
-        if len(found) == 1
-        else ("removed brokers have", "these folders")
-    )
-    what = visible(f"{who} left {folders}, where neither retention nor erasure applies")
-    if is_whole:
-        return what, f"all replicas have been rebuilt and are in sync, so it is safe to delete {them}"
-    return what, f"keep {them} until all replicas are in sync and lack no records"
-
-
-def _listed(names: Sequence[str], total: int) -> str:
-    shown = names[:_LISTED_MAX]
-    if not shown:  # The user may not see any of the topics.
-        return f"{total} partition{'s' * (total != 1)}"
-    return ", ".join(shown) + (f" and {total - len(shown)} more" if total > len(shown) else "")

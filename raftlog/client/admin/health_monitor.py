@@ -44,11 +44,11 @@ class HealthMonitor:
 
     Args:
         client: A client of the monitor's own, because a timeout closes the connection on which it occurs.
-        deployment_problems: Returns what is wrong with the deployments and what to do, for each problem.
+        deployment_problems: Returns the problems of the deployments.
     """
 
     def __init__(
-        self, client: ClusterClient, deployment_problems: Callable[[], Awaitable[list[tuple[str, str]]]]
+        self, client: ClusterClient, deployment_problems: Callable[[], Awaitable[list[Problem]]]
     ) -> None:
         self._client = client
         self._deployment_problems = deployment_problems
@@ -96,9 +96,7 @@ class HealthMonitor:
                 groups = await GroupAdmin(self._client).describe_all(topics, self._empty_span_cache)
         async with asyncio.timeout(_STEP_TIMEOUT_S):
             groups, queues, letters = await survey_readers(self._client, cluster, groups, _REQUEST_TIMEOUT_S)
-        deployments = [
-            Problem("deployment", "attention", *each) for each in await self._deployment_problems()
-        ]
+        deployments = await self._deployment_problems()
         health = judge(cluster, topics, groups, queues=queues, dead_letters=letters, deployments=deployments)
         self._counts, self._completed_at = Counter(each.kind for each in health.problems), self._clock()
         self._is_failing = health.state == "failing"

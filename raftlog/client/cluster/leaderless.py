@@ -20,7 +20,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import AMNESIAC, BrokerStatusRequest, BrokerStatusResponse
-from raftlog.util.visible import shell_command
+from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")
 
@@ -56,7 +56,7 @@ def find_unreachable(statuses: Collection[BrokerStatusResponse]) -> set[int]:
     return set.intersection(*reports) - {each.broker.id for each in statuses} if reports else set()
 
 
-def _explain_lost_quorum(statuses: Sequence[BrokerStatusResponse]) -> str:
+def _explain_lost_quorum(statuses: Sequence[BrokerStatusResponse], cluster: str) -> str:
     """Return a message that explains that the metadata group has lost its majority of voters.
 
     Return an empty string if enough voters have responded.
@@ -68,11 +68,11 @@ def _explain_lost_quorum(statuses: Sequence[BrokerStatusResponse]) -> str:
         return ""
     return (
         f"of the {len(voters)} brokers that vote on it, these do not answer: {', '.join(map(str, missing))}; "
-        f"start their nodes, then `raftlog start`, {RECOVER_ADVICE}"
+        f"start their nodes, then {shell_command('raftlog start', cluster=cluster)}, {RECOVER_ADVICE}"
     )
 
 
-def unclean_election_command(topic: str, cluster: str | None = None) -> str:
+def unclean_election_command(topic: str, cluster: str) -> str:
     """Return the shell command that enables unclean leader election for a topic, accepting possible data
     loss.
     """
@@ -89,7 +89,7 @@ class LeaderlessDiagnosis:
     """
 
     def __init__(self, cluster: str) -> None:
-        self._cluster = None if cluster in ("", "default") else cluster
+        self._cluster = cluster
         self._leaderless_since: dict[PartitionView, float] = {}
         self._asked_at = 0.0
         self._reasons: dict[PartitionView, str] = {}
@@ -132,7 +132,7 @@ class LeaderlessDiagnosis:
         for view in old:
             why = ""
             if not view.topic_id:
-                why = _explain_lost_quorum(statuses)
+                why = _explain_lost_quorum(statuses, self._cluster)
             elif lost_power(view.replicas, faults.get((view.topic, view.index), {})):
                 why = (
                     f"{POWER_LOSS_CAUSE}; {unclean_election_command(view.topic, self._cluster)} lets it "

@@ -10,8 +10,8 @@ from functools import partial
 from typing import Any, Final
 
 from raftlog import Output, aio
-from raftlog.client.admin.deployment_problems import deployment_problems
 from raftlog.client.admin.health import Problem
+from raftlog.client.admin.health.deployments import deployment_problems
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.work.protocol import Instruction, ProgramReport
 from raftlog.deployment.declaration import Package, Program
@@ -209,5 +209,4 @@ class Deployments(Workload):
         yield
 
     def problems(self) -> Iterable[Problem]:
-        found = deployment_problems(self._statuses(), self.site.cluster.plan.cluster_name)
-        return [Problem("deployment", "attention", what, do) for what, do in found]
+        return list(deployment_problems(self._statuses(), self.site.cluster.plan.cluster_name))

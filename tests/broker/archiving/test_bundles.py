@@ -17,7 +17,7 @@ from raftlog.broker.archiving.restore import cut_check
 from raftlog.broker.archiving.volumes import archiver
 from raftlog.broker.archiving.volumes.archive_upkeep import SCAN_INTERVAL_S
 from raftlog.broker.archiving.volumes.bundling import choose_bundles
-from raftlog.client.admin import volume_lists
+from raftlog.client.admin.health import archive as archive_rules
 from raftlog.client.admin.health import judge
 from raftlog.errors import CorruptBatch, DamagedData
 from raftlog.record.volume import Volume
@@ -208,8 +208,8 @@ def test_a_topic_with_bundles_can_become_compacted():
 
 def test_a_long_list_is_reported_stops_growing_and_is_bundled_after_the_upgrade(monkeypatch):
     monkeypatch.setattr(archiver, "LISTED_VOLUMES_MAX", 14)
-    monkeypatch.setattr(volume_lists, "LISTED_VOLUMES_MAX", 14)
-    monkeypatch.setattr(volume_lists, "LISTED_VOLUMES_WARNING", 12)
+    monkeypatch.setattr(archive_rules, "LISTED_VOLUMES_MAX", 14)
+    monkeypatch.setattr(archive_rules, "LISTED_VOLUMES_WARNING", 12)
 
     def problems():
         cluster, topic = (

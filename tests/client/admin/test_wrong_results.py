@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftlog.broker.requests import permissions
-from raftlog.client.admin import wrong_results
+from raftlog.client.admin.health import wrong_results
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.errors import ConfigError
 from raftlog.net.rpc import BrokerRow, BrokerStatusResponse

@@ -1,0 +1,146 @@
+"""Health rules for the archive."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+from raftlog.client.admin.descriptions import ClusterDescription
+from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_names
+from raftlog.client.admin.health.report import Problem, Severity
+from raftlog.client.admin.health.survey import Survey
+from raftlog.record.volume import LISTED_VOLUMES_MAX, LISTED_VOLUMES_WARNING
+from raftlog.util.units import format_rounded_duration
+from raftlog.util.visible import visible
+
+UNSAVED_MAX_S: Final = 60
+"""The archive is reported as a problem if it lags behind the acknowledged writes by more than this time."""
+UNSAVED_FAILING_S: Final = 600
+
+
+def archive_faults(survey: Survey) -> Iterator[Problem]:
+    """Report problems with the archive: a takeover by another cluster, lag, lost objects and write errors."""
+    cluster = survey.cluster
+    taken_by = next((each.archive_taken_by for each in cluster.brokers if each.archive_taken_by), "")
+    if taken_by:
+        what = f"cluster {taken_by} has taken over the archive, so this cluster no longer accepts records"
+        yield Problem(
+            "archive",
+            "failing",
+            what,
+            f"{survey.command('raftlog archive status')} lists the records that only this cluster has, and "
+            f"{survey.command('raftlog shutdown', force=True)} stops it",
+        )
+        return
+    lacking_s = unsaved_s(cluster)
+    if lacking_s is not None and lacking_s > UNSAVED_MAX_S:
+        what = (
+            f"the archive lacks the records acknowledged in the last {format_rounded_duration(lacking_s)}"
+            f"{_takeover_warning(cluster)}"
+        )
+        severity: Severity = "failing" if lacking_s > UNSAVED_FAILING_S else "attention"
+        yield Problem(
+            "archive",
+            severity,
+            what,
+            "these records would be lost if all disks failed; see the brokers' logs for the cause",
+        )
+    left_out = max((each.left_out for each in cluster.brokers), default=0)
+    if left_out:
+        what = f"the archive lacks the newest records of {counted(left_out, 'partition')} with no leader or"
+        what += " with a damaged log"
+        yield Problem("archive", "attention", what, "bring back their brokers")
+    yield from _archive_losses(cluster)
+    faulty = {each.id: each.archive_fault for each in cluster.brokers if each.archive_fault}
+    if faulty:
+        what = f"{brokers_phrase(list(faulty))} cannot write to the archive ({next(iter(faulty.values()))})"
+        do = (
+            "older records stay on disk in the meantime; run `raftlog archive check URL` on that node "
+            "for details"
+        )
+        yield Problem("archive", "attention", what, do)
+
+
+def long_volume_lists(survey: Survey) -> Iterator[Problem]:
+    """Report topics in which a partition's list of archived volumes is approaching its limit."""
+    for topic in survey.topics:
+        longest = max((each.listed_volumes for each in topic.partitions), default=0)
+        if longest < LISTED_VOLUMES_WARNING:
+            continue
+        consequence = (
+            "so its new records stay on the brokers' disks"
+            if longest >= LISTED_VOLUMES_MAX
+            else f"and archiving pauses at {LISTED_VOLUMES_MAX:,}"
+        )
+        yield Problem(
+            "volumes",
+            "attention",
+            f"a partition of topic {visible(topic.name)} lists {longest:,} archived files, {consequence}",
+            f"run {survey.command('raftlog upgrade')}, after which brokers shorten the list; if the cluster "
+            "is already at feature level 10, shorten the topic's retention, or continue in a new topic",
+        )
+
+
+def archive_problems(cluster: ClusterDescription) -> Iterator[Problem]:
+    """Return only the problems of the archive, for the command and the page that show its status."""
+    return archive_faults(Survey(cluster))
+
+
+def unsaved_s(cluster: ClusterDescription) -> int | None:
+    """Return how many seconds the archive lags behind the acknowledged writes, or None if there is no
+    archive.
+
+    Writes acknowledged in that period would be lost if all disks failed now. If no broker knows when the last
+    cluster snapshot was archived (see :func:`knows_cut`), the real lag may be larger than the result.
+    """
+    ages = [(each.unsaved_s, each.knows_no_cut) for each in cluster.brokers if each.unsaved_s is not None]
+    if knows_cut(cluster):
+        return min(age_s for age_s, is_since_start in ages if not is_since_start)
+    return max((age_s for age_s, _ in ages), default=None)
+
+
+def knows_cut(cluster: ClusterDescription) -> bool:
+    """Return whether any broker knows when the last cut (a snapshot of the cluster) was saved to the archive.
+
+    After all brokers have restarted, this is False until the next cut completes.
+    """
+    return any(each.unsaved_s is not None and not each.knows_no_cut for each in cluster.brokers)
+
+
+def _takeover_warning(cluster: ClusterDescription) -> str:
+    """Return a clause for a message, which warns that another cluster may have taken over the archive.
+
+    If nothing new appears in the archive, a cluster that starts elsewhere assumes that this cluster has
+    stopped, and becomes the archive's owner. This cluster finds out only when it can reach the object store
+    again.
+    """
+    known = [each.archive_claimed_s for each in cluster.brokers if each.archive_claimed_s is not None]
+    if not known:
+        return ", and another cluster may have taken over the archive, possibly before this cluster started"
+    since = datetime.fromtimestamp(time.time() - min(known), UTC)
+    return f", and another cluster may have taken over the archive since {since:%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _archive_losses(cluster: ClusterDescription) -> Iterator[Problem]:
+    """Report objects that have disappeared from the archive, and obsolete objects that brokers cannot
+    delete.
+    """
+    missing = sorted({what for each in cluster.brokers for what in each.archive_missing})
+    if missing:
+        do = (
+            "brokers re-upload the data that is still on disk; find out what deletes or changes objects "
+            "in the archive"
+        )
+        yield Problem("archive", "attention", f"the archive has lost {format_names(missing)}", do)
+    rewritten = sorted({what for each in cluster.brokers for what in each.archive_rewritten})
+    if rewritten:
+        what = f"the archive had lost {format_names(rewritten)}, which brokers have uploaded again"
+        do = "find out what deletes or changes objects in the archive, such as a lifecycle rule"
+        yield Problem("archive", "attention", what, do)
+    why = next((each.archive_unremoved for each in cluster.brokers if each.archive_unremoved), "")
+    if why:
+        what = f"obsolete objects cannot be deleted from the archive ({why})"
+        do = "allow the brokers to delete objects in the archive; run `raftlog archive check URL` for details"
+        yield Problem("archive", "attention", what, do)

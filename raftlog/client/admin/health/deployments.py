@@ -1,0 +1,89 @@
+"""Finds the deployments that are down or have failed.
+
+Their statuses come from a Ray actor and not from the brokers. The command line, the console and the metadata
+actor each call that actor in their own way, and pass the resulting problems to ``judge``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from raftlog.client.admin.deployment_reader import CODE_TOPIC, reader_for
+from raftlog.client.admin.descriptions import TopicDescription
+from raftlog.client.admin.health.phrases import in_brackets
+from raftlog.client.admin.health.report import Problem
+from raftlog.client.admin.health.survey import Survey
+from raftlog.client.cluster.cluster_client import Bootstrap
+from raftlog.errors import NoRay, NotRunning, RaftlogError
+from raftlog.util.commands import shell_command
+from raftlog.util.visible import visible
+
+if TYPE_CHECKING:
+    from raftlog.deployment.status import DeploymentStatus
+
+
+def troubled_deployments(survey: Survey) -> Iterator[Problem]:
+    """Report the problems that the caller of ``judge`` has obtained from the deployment supervisor."""
+    yield from survey.deployments
+
+
+def find_deployment_problems(
+    bootstrap: Bootstrap, topics: Iterable[TopicDescription], timeout: float
+) -> list[Problem]:
+    """Ask the deployment supervisor, and return the problems of the deployments.
+
+    Deployments can be inspected only through Ray, so a client that has logged in as a user or has connected
+    to given servers learns nothing about them.
+    """
+    # Attaching to Ray takes a second, which clusters that have never had a deployment should not pay.
+    has_code = any(topic.name == CODE_TOPIC for topic in topics)
+    if not has_code or (reader := reader_for(bootstrap)) is None:
+        return []
+    try:
+        statuses = reader.statuses(timeout)
+    except RaftlogError as error:
+        advice = "check Ray's head node" if isinstance(error, NoRay | NotRunning) else error.hint
+        what = f"deployments are not being supervised ({visible(error.message)})"
+        return [
+            deployment_problem(what, advice or "check Ray's head node; running programs continue meanwhile")
+        ]
+    return list(deployment_problems(statuses, bootstrap.name))
+
+
+def deployment_problems(statuses: Iterable[DeploymentStatus], cluster: str) -> Iterator[Problem]:
+    """Report each deployment that is down, is stalled or has failed."""
+    held = []
+    for each in statuses:
+        failure = each.last_failure
+        cause = in_brackets(None if failure is None else failure.error)
+        logs = shell_command("raftlog deployments logs", each.name, cluster=cluster)
+        describe = shell_command("raftlog deployments describe", each.name, cluster=cluster)
+        replicas = f"deployment {each.name} is down, with {each.running} of {each.replicas} replicas running"
+        if each.state == "held":
+            held.append(each.name)
+        elif each.state == "failed":
+            yield deployment_problem(
+                f"deployment {each.name} has failed{cause}", f"see {logs}, fix the cause, and deploy again"
+            )
+        elif each.state == "stalled":
+            yield deployment_problem(
+                f"deployment {each.name} is stalled ({visible(each.detail)})", f"see {describe} and {logs}"
+            )
+        elif each.state == "restarting":
+            yield deployment_problem(f"{replicas}{cause}", f"it is being restarted; see {describe}")
+        elif each.state == "starting":
+            yield deployment_problem(
+                replicas + (f" ({visible(each.detail)})" if each.detail else ""), f"see {describe}"
+            )
+    if held:
+        subject = f"deployment {held[0]} is" if len(held) == 1 else f"{len(held)} deployments are"
+        resume = shell_command("raftlog deployments resume --held", cluster=cluster)
+        yield deployment_problem(
+            f"{subject} held, because the cluster was restored", f"run {resume} if this is the real cluster"
+        )
+
+
+def deployment_problem(what: str, do: str) -> Problem:
+    """Return a problem of the kind "deployment"."""
+    return Problem("deployment", "attention", what, do)

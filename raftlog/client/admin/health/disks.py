@@ -1,0 +1,130 @@
+"""Health rules for the brokers' disks, and for what earlier clusters and removed brokers have left there."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftlog.client.admin.health.partitions import missing_records
+from raftlog.client.admin.health.phrases import counted, format_names
+from raftlog.client.admin.health.report import Problem, Severity
+from raftlog.client.admin.health.survey import Survey
+from raftlog.util.units import format_rounded_duration, format_rounded_size
+from raftlog.util.visible import visible
+
+ROOM_MIN_BYTES: Final = 256 * 1024 * 1024
+"""A broker is reported as a problem if its disk has less free space than this."""
+DISK_FULL_MIN_S: Final = 4 * 3_600
+"""A broker is reported as a problem if its disk will be full within this time."""
+SCRUB_AGE_MAX_S: Final = 7 * 86_400
+"""A broker is reported if it has not finished scrubbing its disk for this time."""
+FREE_SPACE_ADVICE: Final = "free some space, add a node, or delete unused topics"
+
+
+def full_or_failed_disks(survey: Survey) -> Iterator[Problem]:
+    """Report disks that have failed, are full, or will soon be full."""
+    led: dict[int | None, list[str]] = {}
+    for topic in survey.all_topics:
+        for each in topic.partitions:
+            led.setdefault(each.leader, []).append(f"{topic.name}[{each.index}]")
+    for broker in survey.cluster.brokers:
+        room = "" if broker.free_bytes is None else f", {format_rounded_size(broker.free_bytes)} free"
+        if not broker.storage_fault:
+            if is_nearly_full(broker.free_bytes):
+                what = f"the disk of broker {broker.id} is nearly full{room}"
+                yield Problem("room", "attention", what, FREE_SPACE_ADVICE)
+            elif broker.disk_full_in_s is not None and broker.disk_full_in_s < DISK_FULL_MIN_S:
+                left = format_rounded_duration(broker.disk_full_in_s)
+                what = f"the disk of broker {broker.id} will be full in {left} at the current rate{room}"
+                yield Problem("filling", "attention", what, f"shorten a retention, {FREE_SPACE_ADVICE}")
+            continue
+        stuck = led.get(broker.id, [])
+        severity: Severity = "failing" if stuck else "attention"
+        cannot = f", and {format_names(stuck)} cannot be written" if stuck else ""
+        if broker.storage_fault.startswith("StorageFull"):
+            # The broker periodically retries a failed write, so space may have been freed since the fault was
+            # recorded.
+            has_space_again = (broker.free_bytes or 0) >= ROOM_MIN_BYTES
+            do = (
+                "space is available again, and the broker will resume writing within seconds"
+                if has_space_again
+                else FREE_SPACE_ADVICE
+            )
+            yield Problem("disk", severity, f"the disk of broker {broker.id} is full{room}{cannot}", do)
+        else:
+            what = f"the disk of broker {broker.id} cannot be written ({broker.storage_fault}){cannot}"
+            yield Problem(
+                "disk", severity, what, f"check the disk, and restart the node {broker.node_id[:12]}"
+            )
+
+
+def is_nearly_full(free_bytes: int | None) -> bool:
+    """Return whether a disk with this much free space is nearly full."""
+    return free_bytes is not None and free_bytes < ROOM_MIN_BYTES
+
+
+def failing_reads(survey: Survey) -> Iterator[Problem]:
+    """Report brokers whose reads hang or keep failing."""
+    for broker in survey.cluster.brokers:
+        if broker.read_fault:
+            yield Problem(
+                "reads",
+                "attention",
+                f"broker {broker.id} cannot serve older records, because {visible(broker.read_fault)}",
+                "other replicas lead where they can; check the disk, the memory and the limit on open files "
+                f"on node {broker.node_id[:12]}",
+            )
+
+
+def overdue_scrubs(survey: Survey) -> Iterator[Problem]:
+    """Report brokers that have not checked their data for damage in a week."""
+    for broker in survey.cluster.brokers:
+        if broker.scrub_age_s is not None and broker.scrub_age_s > SCRUB_AGE_MAX_S:
+            yield Problem(
+                "scrub",
+                "attention",
+                f"broker {broker.id} has not finished checking its disk for damage in "
+                f"{format_rounded_duration(broker.scrub_age_s)}",
+                "if the broker was stopped, wait for it to catch up; otherwise its disk is too slow for its "
+                "data, so add brokers or shorten a retention",
+            )
+
+
+def former_data(survey: Survey) -> Iterator[Problem]:
+    """Report disks of an earlier cluster that have records which this cluster lacks."""
+    for each in survey.cluster.former_data:
+        ranges = [f"{topic}[{index}] from offset {start}" for topic, index, start, _ in each.ranges]
+        # A user who may not see any of the topics receives no ranges, but only the number of partitions.
+        listed = format_names(ranges, each.partitions) if ranges else counted(each.partitions, "partition")
+        which = each.doubt or listed
+        yield Problem(
+            "former_data",
+            "attention",
+            visible(
+                f"the disks of an earlier cluster {'may have' if each.doubt else 'have'} records that this "
+                f"cluster lacks ({which}), in {format_names(each.folders)}"
+            ),
+            'follow "Get records back from old disks" in docs/runbooks/restore-from-archive.md, and then '
+            "move these folders out of the data directory",
+        )
+
+
+def removed_folders(survey: Survey) -> Iterator[Problem]:
+    """Report the folders that removed brokers have left, and say whether they are safe to delete."""
+    found = survey.cluster.removed_folders
+    if not found:
+        return
+    folders = format_names(f"{each.folder} ({format_rounded_size(each.size_bytes)})" for each in found)
+    who = "a removed broker has" if len(found) == 1 else "removed brokers have"
+    them = "this folder" if len(found) == 1 else "these folders"
+    what = visible(f"{who} left {folders}, where neither retention nor erasure applies")
+    partitions = [
+        survey.cluster.metadata,
+        *(each for topic in survey.all_topics for each in topic.partitions),
+    ]
+    is_in_sync = all(each is not None and each.leader is not None and not each.lagging for each in partitions)
+    if is_in_sync and not any(missing_records(survey)):
+        do = f"all replicas have been rebuilt and are in sync, so it is safe to delete {them}"
+    else:
+        do = f"keep {them} until all replicas are in sync and lack no records"
+    yield Problem("removed_folder", "attention", what, do)

@@ -1,0 +1,182 @@
+"""Health rules for consumer groups and processors."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Final
+
+from raftlog.client.admin.descriptions import QUEUE_PROTOCOL, GroupDescription
+from raftlog.client.admin.event_time import has_many_late_records
+from raftlog.client.admin.health.phrases import format_names, in_brackets
+from raftlog.client.admin.health.report import Problem
+from raftlog.client.admin.health.survey import Survey
+from raftlog.client.admin.stages import by_pipeline, describe_kept
+from raftlog.record.state_records import REPLAY_EFFECTS, pipeline_of, stage_of
+from raftlog.record.worker_status import FAILED, LOST, PASS_BAD_RECORDS, RUNNING, STOPPED, STUCK, WAITING
+from raftlog.util.units import format_rounded_duration
+from raftlog.util.visible import visible
+
+TROUBLE_MAX_S: Final = 60
+"""A processor is reported as a problem if it has been waiting out failures or stuck for this time."""
+LOST_STALL_MAX_S: Final = 60
+"""A group whose readers were killed or have failed is reported if records have waited for this time."""
+RUNNING_STALL_MAX_S: Final = 600
+"""A group that has readers is reported if it has made no progress in a partition for this time."""
+STOPPED_STALL_MAX_S: Final = 25 * 3_600
+"""A group whose readers have left is reported if records have waited for this time. A daily job stays below
+it.
+"""
+BACKLOG_MAX_S: Final = 300.0
+"""A running stage has a backlog if its oldest unread record has been in an internal topic for this long."""
+_STALL_MAX_S: Final[dict[str | None, int]] = {
+    LOST: LOST_STALL_MAX_S,
+    RUNNING: RUNNING_STALL_MAX_S,
+    STOPPED: STOPPED_STALL_MAX_S,
+}
+"""The limit for each value of ``GroupDescription.presence``. A processor that has finished has none."""
+
+
+def stalled_groups(survey: Survey) -> Iterator[Problem]:
+    """Report processors that are waiting or stuck, and groups that make no progress for another reason."""
+    for group in survey.groups:
+        name, processor = visible(group.name), group.processor
+        inspect = survey.command("raftlog groups describe", group.name)
+        if processor is not None and processor.state in (WAITING, STUCK) and processor.for_s >= TROUBLE_MAX_S:
+            since = format_rounded_duration(processor.for_s)
+            if processor.state == WAITING:
+                what = f"has been waiting out failures for {since}{in_brackets(processor.error)}"
+                do = f"fix the cause, and the processor resumes by itself; see {inspect}"
+                if processor.has_tried_all:
+                    what += (
+                        ", and has tried every record that it can reach, so the records themselves may be bad"
+                    )
+                    do = (
+                        "if a service is down or the function is broken, fix that; if the records are bad, "
+                        f"{PASS_BAD_RECORDS}; see {inspect}"
+                    )
+            else:
+                what = f"has been stuck in a call for {since}{in_brackets(processor.record)}"
+                do = f"find out what the call is waiting for, or set time_limit; see {inspect}"
+            yield Problem("processor", "attention", f"the processor of group {name} {what}", do)
+        elif group.stalled_s >= _STALL_MAX_S.get(group.presence, math.inf):
+            cause, do = _cause_of_stall(group, survey)
+            what = f"group {name} has left records unread for {format_rounded_duration(group.stalled_s)}"
+            yield Problem("stalled", "attention", f"{what}, {cause}", f"{do}; see {inspect}")
+
+
+def _cause_of_stall(group: GroupDescription, survey: Survey) -> tuple[str, str]:
+    """Return a clause that says why a group is stalled, and the remedy."""
+    processor = group.processor
+    if group.presence == RUNNING:
+        return "although it is running", "check whether its consumers hang, or do not commit their offsets"
+    if group.protocol == QUEUE_PROTOCOL and group.offsets:
+        delete = survey.command("raftlog queues delete", group.offsets[0].topic, group=group.name)
+    else:
+        delete = survey.command("raftlog groups delete", group.name)
+    do = f"start it again, or run {delete} if it is no longer needed"
+    if processor is not None and processor.state == FAILED:
+        return f"because its processor has failed{in_brackets(processor.error)}", do
+    if group.presence == LOST:
+        return f"because its {'consumers' if processor is None else 'workers'} were killed or cut off", do
+    return "and is not running", do
+
+
+def stalled_watermarks(survey: Survey) -> Iterator[Problem]:
+    """Report running processors whose watermark is held back by one of their inputs."""
+    for group in survey.groups:
+        time = None if group.processor is None else group.processor.event_time
+        if time is None or group.presence != RUNNING:
+            continue
+        holders = sorted(
+            {each.waiting_for for each in time.watermarks if each.is_held_back and each.waiting_for}
+        )
+        if holders:
+            names = format_names(map(visible, holders))
+            inspect = survey.command("raftlog groups describe", group.name)
+            yield Problem(
+                "watermark",
+                "attention",
+                f"group {visible(group.name)} receives records, but its watermark has been waiting for "
+                f"{names} for over a minute, so its windows and timers produce no results",
+                "if a partition is quiet, set EventTime(idle=...); if an earlier stage reads it, check that "
+                "the stage is working, and has EventTime(forward=True) if you have built it by hand; "
+                f"{inspect} shows the watermarks",
+            )
+
+
+def late_records(survey: Survey) -> Iterator[Problem]:
+    """Report processors for which many of the recent records were late."""
+    for group in survey.groups:
+        time = None if group.processor is None else group.processor.event_time
+        if time is not None and has_many_late_records(time):
+            inspect = survey.command("raftlog groups describe", group.name)
+            yield Problem(
+                "late",
+                "attention",
+                f"{time.recent_late:,} of the last {time.recent_records:,} records of group "
+                f"{visible(group.name)} were late",
+                "raise the pipeline's lateness, or look for a producer whose clock is wrong; "
+                f"{inspect} shows the watermarks",
+            )
+
+
+def scattered_keys(survey: Survey) -> Iterator[Problem]:
+    """Report processors in which records with equal keys arrive in different partitions."""
+    for stages in by_pipeline(survey.groups):
+        if any(each.processor is not None and each.processor.has_scattered_keys for each in stages):
+            yield Problem(
+                "keys",
+                "attention",
+                f"equal keys do not meet in group {visible(stages[0].name)}, so its results are incomplete: "
+                "its sources are partitioned differently, or one of them has gained partitions",
+                "pass raftlog.regroup(topic) in place of each source topic, and run "
+                + survey.command("raftlog groups rewind", stages[0].name, to="earliest")
+                + f"; {REPLAY_EFFECTS}",
+            )
+
+
+def backlogs(survey: Survey) -> Iterator[Problem]:
+    """Report stages of a pipeline that do not keep up, or were removed with records still unprocessed."""
+    names = {group.name for group in survey.groups}
+    for group in survey.groups:
+        internal = [each for each in group.offsets if pipeline_of(each.topic) is not None]
+        kept = {each.topic for each in internal if each.lag and stage_of(each.topic) not in names}
+        for topic in sorted(kept):
+            yield Problem("backlog", "attention", *describe_kept(topic, survey.cluster.name))
+        internal = [each for each in internal if each.topic not in kept]
+        oldest = max(internal, key=lambda each: each.oldest_s or 0.0, default=None)
+        if group.presence == RUNNING and oldest is not None and (oldest.oldest_s or 0.0) >= BACKLOG_MAX_S:
+            yield Problem(
+                "backlog",
+                "attention",
+                f"group {visible(group.name)} has a backlog of up to {sum(each.lag for each in internal):,} "
+                f"regrouped records, of which the oldest has been in {oldest.topic} for "
+                f"{format_rounded_duration(oldest.oldest_s or 0.0)}",
+                "the topic grows until the stage catches up, so add workers or make its function faster; "
+                f"see {survey.command('raftlog groups describe', group.name)}",
+            )
+
+
+def lagging_groups(survey: Survey) -> Iterator[Problem]:
+    """Report the consumer groups that are too far behind, as one problem that names the worst of them."""
+    lag_max = survey.lag_max
+    far = [group for group in survey.groups if group.lag > lag_max and group.protocol != QUEUE_PROTOCOL]
+    if not far:
+        return
+    worst = max(far, key=lambda group: group.lag)
+    name = visible(worst.name)
+    inspect_command = survey.command("raftlog groups describe", worst.name)
+    what = f"group {name} is {worst.lag:,} records behind"
+    if len(far) > 1:
+        what = f"{len(far)} groups are more than {lag_max:,} records behind, {name} by {worst.lag:,}"
+    elif not worst.members:
+        what += " and has no members"
+    do = f"start more consumers, or see {inspect_command}"
+    if worst.uncommitted:
+        what += f" ({worst.doubt})"
+        do = (
+            "make its consumers commit their offsets, or the next consumers will start at the first "
+            f"record; see {inspect_command}"
+        )
+    yield Problem("lag", "attention", what, do)

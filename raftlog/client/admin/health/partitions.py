@@ -1,0 +1,210 @@
+"""Health rules for partitions that lack a leader, replicas or records."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+
+from raftlog.client.admin.descriptions import ClusterDescription, PartitionDescription
+from raftlog.client.admin.health.archive import unsaved_s
+from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_names, is_or_are, nodes_phrase
+from raftlog.client.admin.health.report import Problem
+from raftlog.client.admin.health.survey import Survey
+from raftlog.client.cluster.leaderless import (
+    POWER_LOSS_CAUSE,
+    RECOVER_ADVICE,
+    lost_power,
+    unclean_election_command,
+)
+from raftlog.net.rpc_repair import WAITS_FOR_BROKERS
+from raftlog.util.commands import shell_command
+from raftlog.util.visible import visible
+
+
+def leaderless_metadata(survey: Survey) -> Iterator[Problem]:
+    """Report that the metadata group has no leader."""
+    group = survey.cluster.metadata
+    if group is not None and group.leader is None:
+        yield Problem(
+            "metadata",
+            "failing",
+            "the metadata has no leader, so topics and brokers cannot be changed",
+            _restore_brokers_advice(survey.cluster, group.replicas),
+        )
+
+
+def power_losses(survey: Survey) -> Iterator[Problem]:
+    """Report partitions that stay leaderless after a power failure until an operator accepts possible data
+    loss.
+    """
+    cluster = survey.cluster.name
+    stuck = {
+        f"{topic.name}[{each.index}]": topic
+        for topic in survey.topics
+        for each in topic.partitions
+        if _needs_unclean_election(each)
+    }
+    if not stuck:
+        return
+    asked = sorted(
+        {topic.name for topic in stuck.values() if not topic.config.get("unclean_leader_election")}
+    )
+    yield Problem(
+        "power",
+        "failing",
+        f"{format_names(stuck)} cannot be written or read: {POWER_LOSS_CAUSE}",
+        f"{unclean_election_command(asked[0], cluster)} lets "
+        f"{'it' if len(stuck) == 1 else 'them'} continue with the remaining records"
+        + (f"; do the same for {format_names(asked[1:])}" if asked[1:] else "")
+        if asked
+        else "wait half a minute; the topic settings let these partitions continue with the remaining "
+        "records",
+    )
+
+
+def damaged_partitions(survey: Survey) -> Iterator[Problem]:
+    """Report partitions in which no replica can run. Their data is kept on disk."""
+    for topic in survey.all_topics:
+        for each in topic.partitions:
+            if _is_damaged(each, survey.cluster) and not _needs_unclean_election(each):
+                broker, fault = next(iter(each.faults.items()))
+                yield Problem(
+                    "damaged",
+                    "failing",
+                    f"{topic.name}[{each.index}] cannot be written or read, because its replica on broker "
+                    f"{broker} is not running ({fault})",
+                    "keep its data, and see docs/runbooks/damaged-data.md for how to recover",
+                )
+
+
+def leaderless_partitions(survey: Survey) -> Iterator[Problem]:
+    """Report partitions that are leaderless for a reason other than a power failure or damage.
+
+    Partitions whose leader has a full disk are reported by ``disks.full_or_failed_disks`` instead.
+    """
+    cluster = survey.cluster
+    unreachable = {broker.id for broker in cluster.brokers if broker.is_unreachable}
+    leaderless = {
+        f"{topic.name}[{each.index}]": each
+        for topic in survey.all_topics
+        for each in topic.partitions
+        if each.leader is None
+        and not _needs_unclean_election(each)
+        and not _is_damaged(each, cluster)
+        and not unreachable.issuperset(each.replicas)
+    }
+    if leaderless:
+        holders = sorted({broker for each in leaderless.values() for broker in each.replicas})
+        yield Problem(
+            "unwritable",
+            "failing",
+            f"{_listed_partitions(leaderless, cluster)} cannot be written or read, because there is no "
+            "leader",
+            _restore_brokers_advice(cluster, holders),
+        )
+
+
+def blocked_repairs(survey: Survey) -> Iterator[Problem]:
+    """Report damaged replicas whose repair is waiting for a broker that is down."""
+    for topic in survey.all_topics:
+        for each in topic.partitions:
+            if fault := next((fault for fault in each.faults.values() if WAITS_FOR_BROKERS in fault), ""):
+                yield Problem(
+                    "repair",
+                    "attention",
+                    f"a replica of {visible(topic.name)}[{each.index}] {visible(fault)}",
+                    "bring those brokers back; if their disks are lost for good, see "
+                    "docs/runbooks/damaged-data.md for how to accept the loss",
+                )
+
+
+def missing_records(survey: Survey) -> Iterator[Problem]:
+    """Report records that all replicas have lost. Topics whose settings accept data loss are skipped."""
+    cluster = survey.cluster.name
+    for topic in survey.all_topics:
+        for each in topic.partitions:
+            if each.missing and not topic.config.get("unclean_leader_election"):
+                ranges = [
+                    f"{first} to {end - 1}" if end - first > 1 else f"{first}" for first, end in each.missing
+                ]
+                skip = survey.command("raftlog consume", topic.name, skip_unreadable=True)
+                yield Problem(
+                    "missing",
+                    "attention",
+                    f"{topic.name}[{each.index}] has lost the records at offset {format_names(ranges)}, and "
+                    "no other replica has them",
+                    f"{skip} reads the remaining records, and "
+                    f"{unclean_election_command(topic.name, cluster)} lets "
+                    "all consumers skip the lost ones",
+                )
+
+
+def lagging_replicas(survey: Survey) -> Iterator[Problem]:
+    """Report partitions that have a leader but are under-replicated."""
+    cluster = survey.cluster
+    behind = {
+        f"{topic.name}[{each.index}]": each
+        for topic in survey.all_topics
+        for each in topic.partitions
+        if each.leader is not None and each.lagging
+    }
+    if behind:
+        brokers = sorted({broker for each in behind.values() for broker in each.lagging})
+        status = survey.command("raftlog status")
+        yield Problem(
+            "behind",
+            "attention",
+            f"{_listed_partitions(behind, cluster)} {is_or_are(len(behind))} under-replicated",
+            f"the replicas on {brokers_phrase(brokers)} will catch up automatically as soon as they can; "
+            f"{status} shows why they lag",
+        )
+
+
+def recovery_advice(cluster: ClusterDescription) -> str:
+    """Return the clause that says what to do if the missing brokers cannot be brought back."""
+    if unsaved_s(cluster) is None or (cluster.metadata is not None and cluster.metadata.leader is not None):
+        return RECOVER_ADVICE
+    restore = shell_command("raftlog archive restore", cluster=cluster.name)
+    return f"{RECOVER_ADVICE}; {restore} shows what the archive contains"
+
+
+def _restore_brokers_advice(cluster: ClusterDescription, holders: Sequence[int]) -> str:
+    known = {broker.id: broker for broker in cluster.brokers}
+    away = [
+        each
+        for each in holders
+        if each not in known or (known[each].state == "lost" and not known[each].is_unreachable)
+    ]
+    if not away:
+        return "wait a few seconds for an election; if no leader is elected, check the brokers' logs"
+    start = shell_command("raftlog start", cluster=cluster.name)
+    return (
+        f"bring back {brokers_phrase(away)} (start {nodes_phrase(away)}, then {start}), "
+        f"{recovery_advice(cluster)}"
+    )
+
+
+def _needs_unclean_election(partition: PartitionDescription) -> bool:
+    return partition.leader is None and lost_power(partition.replicas, partition.faults)
+
+
+def _is_damaged(partition: PartitionDescription, cluster: ClusterDescription) -> bool:
+    """Return whether the partition is leaderless because all of its replicas report a fault.
+
+    If one of the replicas is on a failed disk, the partition does not count as damaged, because that disk may
+    recover.
+    """
+    failed = {broker.id for broker in cluster.brokers if broker.storage_fault}
+    faults, replicas = partition.faults, set(partition.replicas)
+    return partition.leader is None and bool(faults) and faults.keys() >= replicas and not failed & replicas
+
+
+def _listed_partitions(names: Collection[str], cluster: ClusterDescription) -> str:
+    """Format a list of partition names for a message.
+
+    As in the summary, internal partitions are only counted, unless all of the partitions are internal.
+    """
+    internal = {f"{topic.name}[{each.index}]" for topic in cluster.internal for each in topic.partitions}
+    others = [name for name in names if name not in internal]
+    if 0 < len(others) < len(names):
+        return f"{format_names(others)} (and {counted(len(names) - len(others), 'internal partition')})"
+    return format_names(names)

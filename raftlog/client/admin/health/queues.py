@@ -1,0 +1,93 @@
+"""Health rules for task queues and dead letters."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from raftlog.client.admin.descriptions import QUEUE_PROTOCOL
+from raftlog.client.admin.health.phrases import counted, format_names
+from raftlog.client.admin.health.report import Problem
+from raftlog.client.admin.health.survey import Survey
+from raftlog.client.admin.queues import WORKERS
+from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX
+from raftlog.record.worker_status import FINISHED, LOST
+from raftlog.util.commands import shell_command
+from raftlog.util.names import name_with_suffix
+from raftlog.util.visible import visible
+
+IDLE_S_MAX: Final = 600
+"""The health check reports a task queue that has waiting tasks but has had no worker for this many
+seconds.
+"""
+
+
+def blocked_queues(survey: Survey) -> Iterator[Problem]:
+    """Report queues that have waiting tasks but no workers, and queues that hold back new tasks.
+
+    A queue holds back new tasks when too many old, unfinished tasks are scattered among the finished ones.
+    """
+    # If a processor is known to have finished or died, the rules for groups say whether that is a problem.
+    explained = {
+        (group.offsets[0].topic, group.name)
+        for group in survey.groups
+        if group.protocol == QUEUE_PROTOCOL and group.offsets and group.presence in (FINISHED, LOST)
+    }
+    for each in survey.queues:
+        if each.group.endswith(DEAD_LETTER_GROUP_SUFFIX):
+            # This group only tracks which dead letters an operator has retried or removed, so it needs no
+            # workers.
+            continue
+        name = f"{visible(each.topic)} of group {visible(each.group)}"
+        inspect_command = survey.command("raftlog queues describe", each.topic, group=each.group)
+        if each.is_full:
+            yield Problem(
+                "queue",
+                "attention",
+                f"queue {name} has too many gaps between finished tasks, so new tasks have to wait",
+                f"check why the oldest tasks do not finish: {inspect_command}",
+            )
+        elif (
+            each.waiting
+            and not each.workers
+            and each.idle_s >= IDLE_S_MAX
+            and (each.topic, each.group) not in explained
+        ):
+            delete = survey.command("raftlog queues delete", each.topic, group=each.group)
+            yield Problem(
+                "queue",
+                "attention",
+                f"queue {name} has {counted(each.waiting, 'task')} and no workers"
+                + (", and retention does not delete unfinished tasks" if each.keeps else ""),
+                f"start workers, or run {delete} if the tasks are not needed",
+            )
+
+
+def dead_letters(survey: Survey) -> Iterator[Problem]:
+    """Report dead letters, once for each pair of a source topic and a dead-letter topic."""
+    found: dict[tuple[str, str], Counter[str]] = {}
+    for each in survey.dead_letters:
+        found.setdefault((each.topic, each.dead_letter_topic), Counter())[each.group] += each.count
+    of_queues = {each.topic: each.dead for each in survey.queues}
+    counted = {topic for topic, _ in found}
+    # Brokers of release 1.1 count only the dead letters of queues, and not by group.
+    for topic, count in of_queues.items():
+        if count and topic not in counted:
+            found[topic, name_with_suffix(topic, DEAD_LETTER_SUFFIX)] = Counter({"": count})
+    for (topic, letters), by_group in found.items():
+        inspect = list_dead_letters_command(topic, letters, survey.cluster.name)
+        what = f"{'queue' if topic in of_queues else 'topic'} {visible(topic)} has "
+        what += counted(by_group.total(), "dead letter")
+        named = [visible(group) for group in by_group if group]
+        if named and "" not in by_group and named != [WORKERS]:
+            what += f" from group{'s' if len(named) > 1 else ''} {format_names(named)}"
+        yield Problem(
+            "dead", "attention", what, f"{inspect} shows why they failed; fix the cause, and retry them"
+        )
+
+
+def list_dead_letters_command(topic: str, dead_letter_topic: str, cluster: str) -> str:
+    """Return the command that lists a topic's dead letters, for a user to copy."""
+    source = None if dead_letter_topic == name_with_suffix(topic, DEAD_LETTER_SUFFIX) else dead_letter_topic
+    return shell_command("raftlog dead-letters list", topic, from_=source, cluster=cluster)

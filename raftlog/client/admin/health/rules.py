@@ -1,0 +1,104 @@
+"""Lists all health rules, and applies them to the descriptions of a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from raftlog.client.admin.descriptions import (
+    ClusterDescription,
+    DeadLetterCount,
+    GroupDescription,
+    TopicDescription,
+)
+from raftlog.client.admin.health import (
+    archive,
+    brokers,
+    deployments,
+    disks,
+    groups,
+    partitions,
+    queues,
+    tls,
+    topics,
+    wrong_results,
+)
+from raftlog.client.admin.health.report import Health, Problem
+from raftlog.client.admin.health.summary import summarize
+from raftlog.client.admin.health.survey import LAG_MAX, Rule, Survey
+from raftlog.client.admin.queues import QueueDescription
+
+RULES: Final[tuple[Rule, ...]] = (
+    partitions.leaderless_metadata,
+    partitions.power_losses,
+    partitions.damaged_partitions,
+    partitions.leaderless_partitions,
+    disks.full_or_failed_disks,
+    brokers.unreachable_brokers,
+    disks.failing_reads,
+    disks.overdue_scrubs,
+    partitions.blocked_repairs,
+    partitions.missing_records,
+    disks.former_data,
+    brokers.silent_controller,
+    brokers.unresponsive_brokers,
+    brokers.stuck_drains,
+    partitions.lagging_replicas,
+    tls.broker_certificates,
+    tls.client_certificates,
+    archive.archive_faults,
+    topics.incomplete_topics,
+    archive.long_volume_lists,
+    topics.overdue_transactions,
+    wrong_results.stored_losses,
+    wrong_results.unstored_skipped_records,
+    wrong_results.unstored_table_findings,
+    wrong_results.long_table_histories,
+    wrong_results.unmatched_inputs,
+    wrong_results.expiring_tombstones,
+    wrong_results.forgotten_task_ids,
+    deployments.troubled_deployments,
+    groups.stalled_groups,
+    groups.stalled_watermarks,
+    groups.late_records,
+    groups.scattered_keys,
+    groups.backlogs,
+    groups.lagging_groups,
+    queues.blocked_queues,
+    topics.unprotected_queues,
+    topics.mixed_partitioners,
+    queues.dead_letters,
+    disks.removed_folders,
+    # A cluster of two nodes always has this problem. It comes last, so that the summary names any other.
+    brokers.single_node_risks,
+)
+"""All rules. Problems of equal severity are reported in this order, and the summary describes the first."""
+
+
+def judge(
+    cluster: ClusterDescription,
+    topics: Sequence[TopicDescription],
+    groups: Iterable[GroupDescription] = (),
+    lag_max: int = LAG_MAX,
+    queues: Iterable[QueueDescription] = (),
+    dead_letters: Iterable[DeadLetterCount] | None = None,
+    deployments: Iterable[Problem] = (),
+) -> Health:
+    """Evaluate the health of a cluster from its descriptions.
+
+    Args:
+        cluster: The result of ``log.describe_cluster()``.
+        topics: The result of ``log.describe_topic(name)`` for each topic.
+        groups: The result of ``log.describe_group(name)`` for each group.
+        lag_max: The largest lag of a group, in records, that is not reported as a problem.
+        queues: The result of ``log.describe_queues()``.
+        dead_letters: The dead letters of all groups. The default is those that ``groups`` list.
+        deployments: The result of :func:`check_deployments`.
+    """
+    groups = list(groups)
+    if dead_letters is None:
+        dead_letters = [each for group in groups for each in group.dead_letters or ()]
+    survey = Survey(cluster, topics, groups, list(queues), list(dead_letters), list(deployments), lag_max)
+    found = [problem for rule in RULES for problem in rule(survey)]
+    found.sort(key=lambda problem: problem.severity != "failing")
+    return Health(found, summarize(found, cluster, survey.all_topics)) if found else Health(found)

@@ -1,0 +1,101 @@
+"""Summarises the problems of a cluster in one sentence."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from raftlog.client.admin.descriptions import ClusterDescription, PartitionDescription, TopicDescription
+from raftlog.client.admin.health.brokers import lost_brokers
+from raftlog.client.admin.health.disks import FREE_SPACE_ADVICE, is_nearly_full
+from raftlog.client.admin.health.partitions import recovery_advice
+from raftlog.client.admin.health.phrases import (
+    brokers_phrase,
+    counted,
+    is_or_are,
+    nodes_phrase,
+    unresponsive_phrase,
+)
+from raftlog.client.admin.health.report import Problem
+from raftlog.util.commands import shell_command
+
+_UNRESPONSIVE_BROKER_KINDS: Final = ("metadata", "unwritable", "lost", "behind")
+"""The values of ``Problem.kind`` that can be caused by brokers that do not respond."""
+
+
+def summarize(
+    problems: Sequence[Problem], cluster: ClusterDescription, topics: Sequence[TopicDescription]
+) -> str:
+    """Summarise the problems in one sentence.
+
+    The sentence names the cause of the most severe problem and how much it affects. Problems with other
+    causes are only counted.
+    """
+    kind = problems[0].kind
+    if kind in _UNRESPONSIVE_BROKER_KINDS:
+        same = [each for each in problems if each.kind in _UNRESPONSIVE_BROKER_KINDS]
+        text = str(same[0]) if len(same) == 1 else _missing_brokers(same, cluster, topics)
+    elif kind in ("disk", "room"):
+        same = [each for each in problems if each.kind == kind]
+        text = str(same[0]) if len(same) == 1 else _several_disks(same, cluster, topics)
+    else:
+        same = [problems[0]]
+        text = str(same[0])
+    others = len(problems) - len(same)
+    return f"{text}; {counted(others, 'more problem')}" if others else text
+
+
+def _missing_brokers(
+    problems: Sequence[Problem], cluster: ClusterDescription, topics: Sequence[TopicDescription]
+) -> str:
+    lost = lost_brokers(cluster)
+    cause = f"{unresponsive_phrase(lost)}, so " if lost else ""
+    if problems[0].severity == "failing":
+        leaderless, count = _count_partitions(cluster, topics, lambda each: each.leader is None)
+        stuck = [leaderless] if count else []
+        stuck += ["the metadata"] if problems[0].kind == "metadata" else []
+        start = shell_command("raftlog start", cluster=cluster.name)
+        do = (
+            f"start {nodes_phrase(lost)}, then {start}, {recovery_advice(cluster)}"
+            if lost
+            else problems[0].do
+        )
+        return f"{cause}{' and '.join(stuck)} cannot be written: {do}"
+    behind, count = _count_partitions(cluster, topics, lambda each: bool(each.lagging))
+    return f"{cause}{behind} {is_or_are(count)} under-replicated: {problems[0].do}"
+
+
+def _count_partitions(
+    cluster: ClusterDescription,
+    topics: Sequence[TopicDescription],
+    matches: Callable[[PartitionDescription], bool],
+) -> tuple[str, int]:
+    """Count the partitions for which ``matches`` returns True, and return (a phrase for a message, the
+    count).
+
+    The phrase counts the partitions of internal topics separately, because they do not appear in topic
+    listings.
+    """
+    total = sum(matches(each) for topic in topics for each in topic.partitions)
+    internal = sum(matches(each) for topic in cluster.internal for each in topic.partitions)
+    if 0 < internal == total:
+        return counted(internal, "internal partition"), total
+    more = f" (and {counted(internal, 'internal partition')})" if internal else ""
+    return counted(total - internal, "partition") + more, total - internal
+
+
+def _several_disks(
+    problems: Sequence[Problem], cluster: ClusterDescription, topics: Sequence[TopicDescription]
+) -> str:
+    if problems[0].kind == "room":
+        low = [
+            each.id for each in cluster.brokers if not each.storage_fault and is_nearly_full(each.free_bytes)
+        ]
+        return f"the disks of {brokers_phrase(low)} are nearly full: {FREE_SPACE_ADVICE}"
+    faulty = {each.id: each.storage_fault for each in cluster.brokers if each.storage_fault}
+    are_full = all(fault.startswith("StorageFull") for fault in faulty.values())
+    stuck = sum(each.leader in faulty for topic in topics for each in topic.partitions)
+    what = f"the disks of {brokers_phrase(list(faulty))} {'are full' if are_full else 'cannot be written'}"
+    if stuck:
+        what += f", and {counted(stuck, 'partition')} cannot be written"
+    return f"{what}: {problems[0].do if are_full else 'check these disks'}"

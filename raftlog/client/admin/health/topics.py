@@ -1,0 +1,76 @@
+"""Health rules for topics that are blocked, or whose clients are set up wrongly."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftlog.client.admin.health.report import Problem
+from raftlog.client.admin.health.survey import Survey
+from raftlog.util.visible import visible
+
+
+def incomplete_topics(survey: Survey) -> Iterator[Problem]:
+    """Report topics whose restore has not finished."""
+    for topic in survey.topics:
+        if topic.restoring is not None:
+            yield Problem(
+                "restore",
+                "attention",
+                f"topic {topic.name} is incomplete, and cannot be used until its restore has finished",
+                f"if the restore was interrupted, run {visible(topic.restoring)}",
+            )
+
+
+def overdue_transactions(survey: Survey) -> Iterator[Problem]:
+    """Report topics in which a transaction is still open long after its timeout.
+
+    A batch that arrives after its partition has forgotten the producer opens a *hanging* transaction, which
+    no coordinator will end. No other rule notices that, because readers have no lag behind an open
+    transaction.
+    """
+    for topic in survey.topics:
+        if any(each.has_overdue_transaction for each in topic.partitions):
+            listing = survey.command("raftlog transactions list", topic=topic.name)
+            yield Problem(
+                "transaction",
+                "attention",
+                f"a transaction in topic {visible(topic.name)} is still open long after its timeout, and "
+                "consumers cannot read past it",
+                f"find it with {listing}, and pass its --topic, --partition, --producer-id and --epoch to "
+                f"{survey.command('raftlog transactions abort')}",
+            )
+
+
+def mixed_partitioners(survey: Survey) -> Iterator[Problem]:
+    """Report topics whose producers send the same key to different partitions."""
+    for topic in sorted({name for broker in survey.cluster.brokers for name in broker.mixed_partitioners}):
+        yield Problem(
+            "partitioner",
+            "attention",
+            f"some producers of topic {visible(topic)} hash keys with CRC-32 and others with murmur2, so the "
+            "records of a key go to two partitions",
+            "set partitioner=murmur2_random in librdkafka's producers, or partitioner=consistent_random in "
+            "raftlog's",
+        )
+
+
+def unprotected_queues(survey: Survey) -> Iterator[Problem]:
+    """Report queues whose unfinished tasks retention can delete, because their users may only read the topic.
+
+    Queues without stored settings are left out, because Kafka's share groups are meant to work that way.
+    """
+    expiring = {
+        topic.name
+        for topic in survey.topics
+        if "delete" in topic.config.get("cleanup_policy", "delete")
+        and any(topic.config.get(name) is not None for name in ("retention_ms", "retention_bytes"))
+    }
+    for queue in survey.queues:
+        if not queue.keeps and queue.settings is not None and queue.topic in expiring:
+            yield Problem(
+                "queue",
+                "attention",
+                f"retention can delete unfinished tasks of queue {visible(queue.topic)} of group "
+                f"{visible(queue.group)}, because its workers may only read the topic",
+                "call queue.create() as a user who may write to the topic",
+            )

@@ -1,0 +1,170 @@
+"""Health rules for results that may be wrong although nothing has failed."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Final
+
+from raftlog.client.admin.descriptions import QUEUE_PROTOCOL, GroupDescription, TopicDescription
+from raftlog.client.admin.health.report import Problem
+from raftlog.client.admin.health.survey import Survey
+from raftlog.client.admin.losses import LossDescription
+from raftlog.errors import ConfigError
+from raftlog.record.table_findings import TABLES_PREFIX, parse_findings, parse_long_history
+from raftlog.record.worker_status import REMEMBERED_S
+from raftlog.util.commands import shell_command
+from raftlog.util.units import format_rounded_duration
+from raftlog.util.visible import visible
+
+_TABLE_FINDINGS: Final = {
+    "possibly_erased": (
+        "has stored nulls from Debezium that may have erased unchanged values",
+        "set REPLICA IDENTITY FULL on the source table, and send the affected rows again",
+    ),
+    "sibling_values": (
+        "has put values into sibling columns such as price__double, because their type has changed",
+        "include the sibling columns in your queries, or give the pipeline a schema",
+    ),
+    "dropped_siblings": (
+        "has a transformation that drops sibling columns such as price__double, so their values are lost",
+        "return those columns too, or give the pipeline a schema",
+    ),
+    "unmatched_keys": (
+        "has written rows whose record key differs from their key column, so no tombstone can delete them",
+        "give each record the value of the key column as its key",
+    ),
+    "missed_tombstones": (
+        "has missed tombstones that compaction removed unread, so deleted rows may stay in its tables",
+        "drop the tables, run the pipeline again, and raise the topic's delete_retention_ms",
+    ),
+}
+_SKIPPED_ADVICE: Final = (
+    "its results lack those records; keep the group from falling behind, or raise the topic's retention (for "
+    "the tombstones of a compacted topic, delete_retention_ms)"
+)
+
+
+def stored_losses(survey: Survey) -> Iterator[Problem]:
+    """Report the losses that the cluster has stored, and that no user has acknowledged yet."""
+    for loss in survey.cluster.losses or ():
+        found, acknowledge = explain_loss(loss), acknowledge_command([loss], survey.cluster.name)
+        yield Problem(found.kind, found.severity, found.what, f"{found.do}; then run {acknowledge}")
+
+
+def explain_loss(loss: LossDescription) -> Problem:
+    """Return what has happened and what to do, apart from acknowledging the loss."""
+    group = f"group {visible(loss.group)}" if loss.group else "another group"
+    since = f"since {datetime.fromtimestamp(loss.start_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
+    if loss.records is not None:
+        what = f"{group} has skipped up to {loss.records:,} records that were deleted unread ({since})"
+        return Problem("skipped", "attention", what, _SKIPPED_ADVICE)
+    # A newer release may know further causes.
+    what, do = _TABLE_FINDINGS.get(loss.cause, (f"has reported {visible(loss.cause)}", "see its log"))
+    return Problem("table", "attention", f"the table pipeline of {group} {what} ({since})", do)
+
+
+def acknowledge_command(losses: Sequence[LossDescription], cluster: str) -> str:
+    """Return the command that acknowledges these losses, for a user to copy."""
+    return shell_command("raftlog acknowledge", *(each.id for each in losses), cluster=cluster)
+
+
+def unstored_skipped_records(survey: Survey) -> Iterator[Problem]:
+    """Report skipped records that the cluster has not stored as a loss, for example before an upgrade."""
+    counts = [
+        (each.name, each.processor.skipped - each.processor.skipped_stored)
+        for each in survey.groups
+        if each.processor is not None
+    ]
+    # If the cluster can store losses, it has stored all those of queues, and `stored_losses` reports them.
+    queues = survey.queues if survey.cluster.losses is None else ()
+    processors = {each.name for each in survey.groups if each.protocol == QUEUE_PROTOCOL}
+    # A plain queue that is protected from retention loses tasks only if a user deletes them on purpose.
+    counts += [(each.group, each.skipped) for each in queues if each.group in processors or not each.keeps]
+    for group, count in counts:
+        if count > 0:
+            what = f"group {visible(group)} has skipped up to {count:,} records that were deleted unread"
+            yield Problem("skipped", "attention", what, _SKIPPED_ADVICE)
+
+
+def unstored_table_findings(survey: Survey) -> Iterator[Problem]:
+    """Report possibly wrong values in tables that are noted only in a group's offsets, and not as a loss."""
+    for group in survey.groups:
+        for kind, at in parse_findings((each.metadata for each in group.offsets), only_unstored=True).items():
+            if time.time() - at < REMEMBERED_S:
+                what, do = _TABLE_FINDINGS[kind]
+                yield Problem(
+                    "table", "attention", f"the table pipeline of group {visible(group.name)} {what}", do
+                )
+
+
+def long_table_histories(survey: Survey) -> Iterator[Problem]:
+    """Report pipelines whose writes are slow because their table has too many versions."""
+    for group in survey.groups:
+        # An old report is ignored, because the pipeline has stopped or has moved on to another table.
+        reports = filter(None, (parse_long_history(each.metadata) for each in group.offsets))
+        if any(time.time() - each.seen_s < REMEMBERED_S for each in reports):
+            yield Problem(
+                "table_history",
+                "attention",
+                f"group {visible(group.name)} writes to a table with so many versions that its writes are "
+                "slow",
+                'pass keep_history="1h" to write_iceberg or write_delta, which deletes older versions; if '
+                "you already do, shorten that duration or raise the stream's max_seconds",
+            )
+
+
+def unmatched_inputs(survey: Survey) -> Iterator[Problem]:
+    """Report joins that have never matched, and optional fields that have never had a value."""
+    for group in survey.groups:
+        if group.processor is not None and group.processor.doubt:
+            yield Problem(
+                "unmatched",
+                "attention",
+                f"in group {visible(group.name)}, {visible(group.processor.doubt)}",
+                "correct the program or its input; this report ends at the first match or value",
+            )
+
+
+def expiring_tombstones(survey: Survey) -> Iterator[Problem]:
+    """Report table pipelines that are so far behind that compaction may remove tombstones unread."""
+    by_name = {topic.name: topic for topic in survey.topics}
+    for group in survey.groups:
+        yield from _expiring_tombstones(group, by_name)
+
+
+def _expiring_tombstones(group: GroupDescription, topics: dict[str, TopicDescription]) -> Iterator[Problem]:
+    waited_s: dict[str, float] = {}
+    for each in group.offsets:
+        if each.oldest_s and each.metadata.startswith(TABLES_PREFIX) and each.topic in topics:
+            waited_s[each.topic] = max(waited_s.get(each.topic, 0.0), min(each.oldest_s, group.stalled_s))
+    for name, seconds in waited_s.items():
+        from raftlog.config import TopicConfig  # imported lazily, because it imports pydantic
+
+        with suppress(ConfigError):  # the topic may have settings from a newer release
+            config = TopicConfig.model_validate(topics[name].config)
+            retention_s = config.delete_retention_ms / 1000
+            if config.is_compacted and seconds > retention_s / 2:
+                yield Problem(
+                    "tombstones",
+                    "attention",
+                    f"group {visible(group.name)} has left records of {visible(name)} unread for "
+                    f"{format_rounded_duration(seconds)}, and tombstones are removed after "
+                    f"{format_rounded_duration(retention_s)}, so deleted rows may stay in its tables",
+                    "run the pipeline, or raise the topic's delete_retention_ms",
+                )
+
+
+def forgotten_task_ids(survey: Survey) -> Iterator[Problem]:
+    """Report queues that have too many task ids to remember all of them."""
+    for topic in survey.topics:
+        if count := sum(each.forgets_task_ids for each in topic.partitions):
+            yield Problem(
+                "ids",
+                "attention",
+                f"queue {visible(topic.name)} has no room for more task ids in {count} of its partitions, so "
+                "it forgets those of finished tasks early, and a repeated put can run a task twice",
+                "add partitions to the queue's topic",
+            )

@@ -1,0 +1,99 @@
+"""Builds every ``raftlog`` command that a message suggests, so that the command is safe to paste.
+
+A command without ``--cluster`` acts on the default cluster, which may not be the one that the message is
+about. :func:`shell_command` therefore requires the cluster's name.
+
+Some code, such as a state machine, does not know that name, and passes :data:`UNKNOWN_CLUSTER`. Its commands
+end in the placeholder ``--cluster NAME``, which the client or the command line fills in before it shows the
+error. Where nothing fills it in, as in a response to a Kafka client, the user sees that a name is needed.
+
+``tests/style/test_suggested_commands.py`` rejects commands that are written out elsewhere.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final, TypeAlias, TypeVar
+
+from raftlog.errors import RaftlogError
+from raftlog.util.visible import shell_word
+
+UNKNOWN_CLUSTER: Final = "NAME"
+"""The placeholder that a command has in place of its cluster's name, until :func:`fill_in_cluster` runs."""
+_NEEDS_RAY: Final = re.compile(
+    r"raftlog (start|autostart|restart|shutdown|rebalance|deploy|deployments|archive restore|ca)( |$)"
+)
+"""Matches the commands that work only inside the Ray cluster, and reject ``--servers``."""
+_WITH_PLACEHOLDER: Final = re.compile(rf"`(raftlog [\w -]+) --cluster {UNKNOWN_CLUSTER}`")
+
+Option: TypeAlias = tuple[str, object]
+"""A command-line option as (name, value). True gives a bare flag, and None or False omits the option."""
+E = TypeVar("E", bound=RaftlogError)
+
+
+def shell_command(command: str, /, *arguments: object, cluster: str, **options: object) -> str:
+    """Format a command for a cluster, in backticks, for a user to copy.
+
+    Args:
+        command: The fixed words, such as "raftlog queues delete".
+        arguments: The positional values.
+        cluster: The cluster's name as ``log.name`` has it, or :data:`UNKNOWN_CLUSTER`.
+        options: ``group="a"`` becomes ``--group a``, and ``from_=1`` becomes ``--from 1``. True becomes a
+            flag, and None and False are omitted.
+    """
+    named = [("--" + name.rstrip("_").replace("_", "-"), value) for name, value in options.items()]
+    # A client outside Ray has the brokers' addresses in place of the cluster's name. A name has no colon.
+    if ":" not in cluster:
+        named.append(("--cluster", None if is_implied(cluster) else cluster))
+    elif _NEEDS_RAY.match(command):
+        named.append(("--cluster", UNKNOWN_CLUSTER))
+    else:
+        command = command.replace(" ", f" --servers {shell_word(cluster)} ", 1)
+    return f"`{command_line(command, arguments, named)}`"
+
+
+def is_implied(cluster: str) -> bool:
+    """Return whether a command may omit this cluster's name.
+
+    Only "default" may be omitted, and only if RAFTLOG_CLUSTER does not select another cluster.
+    """
+    return cluster == "default" == (os.environ.get("RAFTLOG_CLUSTER") or "default")
+
+
+def command_line(command: str, arguments: Iterable[object], options: Iterable[Option]) -> str:
+    """Append values to a command. Each is quoted as one word, and cannot be mistaken for an option."""
+    values, named = [str(each) for each in arguments], []
+    for name, value in options:
+        if value is not None and value is not False:
+            named += [name] if value is True else [name, str(value)]
+    words = [*named, "--", *values] if any(each.startswith("-") for each in values) else [*values, *named]
+    return " ".join([command, *map(shell_word, words)])
+
+
+def fill_in_cluster(text: str, cluster: str) -> str:
+    """Return a message in which the commands that were built for an unknown cluster name this cluster."""
+    return _WITH_PLACEHOLDER.sub(lambda found: shell_command(found[1], cluster=cluster), text)
+
+
+def for_cluster(error: E, cluster: str) -> E:
+    """Fill in the cluster's name in the commands that an error suggests, and return the same error."""
+    if (message := fill_in_cluster(error.message, cluster)) != error.message:
+        error.message, error.args = message, (message,)
+    if (hint := fill_in_cluster(error.hint, cluster)) != error.hint:
+        error.hint = hint
+        if "hint" in error.details:
+            error.details["hint"] = hint
+    return error
+
+
+@contextmanager
+def errors_for_cluster(cluster: str) -> Iterator[None]:
+    """Apply :func:`for_cluster` to any raftlog error that the block raises."""
+    try:
+        yield
+    except RaftlogError as error:
+        for_cluster(error, cluster)
+        raise
