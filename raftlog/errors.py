@@ -20,7 +20,8 @@ more attributes:
 ``indeterminate``
     True if the operation may or may not have taken effect, and False if it certainly has not.
 ``hint``
-    One sentence that says what to do.
+    One sentence that says what to do. In a suggested command, raftlog replaces ``--cluster NAME`` with the
+    right option wherever it knows the cluster.
 
 Errors keep these attributes when they are pickled (for example by Ray) and when a broker sends them to a
 client. A broker sends (class name, message, details), from which :func:`from_wire` rebuilds the error.
@@ -65,7 +66,11 @@ class RaftlogError(Exception):
         return f"{self.message} ({self.hint})" if self.hint else self.message
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _rebuild, (type(self), self.message, self.details)
+        rebuild = _rebuild, (type(self), self.message, self.details)
+        # A hint that was changed after the error was created, for example to name the cluster, is not among
+        # the details, and has to be pickled as an attribute.
+        is_changed = self.hint != self.details.get("hint", type(self).hint)
+        return (*rebuild, {"hint": self.hint}) if is_changed else rebuild
 
 
 def _rebuild(cls: type[RaftlogError], message: str, details: dict[str, Any]) -> RaftlogError:
@@ -224,7 +229,7 @@ class CorruptBatch(RaftlogError, ValueError):
 class NotRunning(RaftlogError):
     """No cluster with this name is running or responding."""
 
-    hint = "start one with raftlog.start() or `raftlog start`"
+    hint = "start one with raftlog.start() or `raftlog start --cluster NAME`"
 
 
 class NoRay(NotRunning):
@@ -254,7 +259,7 @@ class IncompatibleVersion(RaftlogError):
 class NeedsUpgrade(RaftlogError):
     """The cluster's feature level is too low for this request. Details: level, needed."""
 
-    hint = "when every broker runs the new release, run `raftlog upgrade`"
+    hint = "when every broker runs the new release, run `raftlog upgrade --cluster NAME`"
 
 
 class AuthenticationFailed(RaftlogError):
@@ -286,7 +291,7 @@ class TlsRequired(RaftlogError):
 class PermissionDenied(RaftlogError, PermissionError):
     """The user is not permitted to perform this operation. Details: principal, operation, resource, name."""
 
-    hint = "`raftlog acls` lists and changes permissions"
+    hint = "`raftlog acls list --cluster NAME` shows the permissions"
 
 
 class UnknownUser(RaftlogError):
@@ -658,7 +663,10 @@ class UnknownTransactionalId(RaftlogError):
     """The transactional id does not exist: it was never used, or has expired."""
 
     fatal = True
-    hint = "`raftlog transactions list --all` shows the existing ids; a new producer recreates the id"
+    hint = (
+        "`raftlog transactions list --all --cluster NAME` shows the existing ids; a new producer recreates "
+        "the id"
+    )
 
 
 class StaleCoordinator(RaftlogError):
@@ -746,7 +754,7 @@ class TaskLost(RaftlogError):
 class TaskFailed(RaftlogError):
     """The task has failed permanently, and is in the dead-letter topic. Details: reason."""
 
-    hint = "`raftlog dead-letters` lists and retries dead letters"
+    hint = "`raftlog dead-letters list TOPIC --cluster NAME` shows the dead letters, which you can retry"
 
 
 class TaskCancelled(RaftlogError):
@@ -762,7 +770,7 @@ class TaskCancelled(RaftlogError):
 class UnknownDeployment(RaftlogError, LookupError):
     """There is no deployment with this name."""
 
-    hint = "`raftlog deployments list` shows the existing deployments"
+    hint = "`raftlog deployments list --cluster NAME` shows the existing deployments"
 
 
 class DeployInProgress(RaftlogError):

@@ -17,13 +17,18 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
 from raftlog.errors import ConfigError
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 _NO_SETTING: Final = "raftlog has no such setting"
 _LOGIN_HINT: Final = (
     "pass user= and password=, or token=, to raftlog.connect; inside the Ray cluster no login is needed"
 )
 _NO_TIERED_STORAGE: Final = (
-    "tiered storage cannot be set per topic; one archive serves all topics (raftlog start --archive)"
+    "tiered storage cannot be set per topic; one archive serves all topics "
+    f"({shell_command('raftlog start --archive URL', cluster=UNKNOWN_CLUSTER)})"
 )
 _PER_TOPIC: Final = "this is set for each topic, with log.create_topic"
 
@@ -242,9 +247,10 @@ BROKER: Final = {
     "log.roll.ms": _PER_TOPIC,
     "log.segment.bytes": _PER_TOPIC,
     "offsets.topic.num.partitions": "see internal_partitions",
-    "ssl.client.auth": "this is one of the cluster's security settings, see `raftlog security`",
+    "ssl.client.auth": "this is one of the cluster's security settings, see `raftlog security --help`",
     "ssl.keystore.location": "tls_cert_file and tls_key_file name the certificate and its key, in PEM",
-    "ssl.principal.mapping.rules": "this is one of the cluster's security settings, see `raftlog security`",
+    "ssl.principal.mapping.rules": "this is one of the cluster's security settings, see `raftlog security "
+    "--help`",
     "ssl.truststore.location": "tls_ca_file names the CA certificates for verifying clients, in PEM",
     "transaction.state.log.num.partitions": "see internal_partitions",
 }

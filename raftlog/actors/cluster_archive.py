@@ -23,6 +23,9 @@ from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError, Data
 from raftlog.net.rpc import MetadataCommandRequest
 from raftlog.state.metadata import MetadataState
 from raftlog.storage.identity import Identity
+from raftlog.util.commands import (
+    shell_command,
+)
 
 
 def now_ms() -> int:
@@ -174,7 +177,8 @@ class ClusterArchive:
             raise ConfigError(
                 f"cannot restore cut={spec.cut} from the archive: {spec.data_dir} already holds the "
                 "cluster's data, and a restore does not overwrite it",
-                hint="specify an empty data directory, or use `raftlog archive restore --to POINT`",
+                hint="specify an empty data directory, or use "
+                f"{shell_command('raftlog archive restore --to POINT', cluster=spec.name)}",
             )
         claim = ArchiveClaim(self._open_folder, cluster_id, log, take_over=spec.take_over)
         self._claim = await (claim.move if spec.moves_archive else claim.keep)(self._url, now_ms())

@@ -91,6 +91,9 @@ from raftlog.errors import (
 )
 from raftlog.net.network import real_runtime
 from raftlog.telemetry.logs import log_event
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.shielding import shield
 
 logger = logging.getLogger("raftlog.actors")
@@ -353,8 +356,8 @@ class ClusterHost:
         raise ArchiveUnavailable(
             f"cannot save the cluster to {wanted}: the cluster was started with this archive, but has not "
             "begun to use it yet",
-            hint="after an upgrade, run `raftlog upgrade` to enable the archive; force=True (--force) "
-            "stops without saving",
+            hint=f"after an upgrade, run {shell_command('raftlog upgrade', cluster=self.spec.name)} to "
+            "enable the archive; force=True (--force) stops without saving",
         )
 
     # -- starting the cluster --------------------------------------------------------------------------------
@@ -523,11 +526,11 @@ class ClusterHost:
             return []
         if last.is_shut_down and not self._is_user_requested_start:
             raise NotRunning(
-                f"cluster {spec.name!r} was stopped with `raftlog shutdown`, so it does not start by itself",
-                hint="start it with `raftlog start`",
+                f"cluster {spec.name!r} was shut down on purpose, so it does not start by itself",
+                hint=f"start it with {shell_command('raftlog start', cluster=spec.name)}",
                 is_shut_down=True,
             )
-        warning = dropped_options_warning(last.options, spec.given_options())
+        warning = dropped_options_warning(last.options, spec.given_options(), spec.name)
         return [warning] if warning else []
 
     async def _check_no_data_on_excluded_nodes(self) -> None:

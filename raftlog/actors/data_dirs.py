@@ -25,7 +25,10 @@ import msgspec
 from raftlog.environment import Environment, default_state_dir
 from raftlog.errors import DamagedData, DataNotFound
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
-from raftlog.util.visible import redact_address, shell_command
+from raftlog.util.commands import (
+    shell_command,
+)
+from raftlog.util.visible import redact_address
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -264,8 +267,7 @@ def last_archive_url(cluster_id: str, known: Collection[Known]) -> str:
 
 def restore_command(cluster: str, archive: str | None = None) -> str:
     """Return the shell command with which the user can preview and confirm a restore from the archive."""
-    name = None if cluster == "default" else cluster
-    return shell_command("raftlog archive restore", archive=archive, cluster=name)
+    return shell_command("raftlog archive restore", archive=archive, cluster=cluster)
 
 
 def _data_not_found_error(cluster: str, known: Known, others: list[str]) -> DataNotFound:

@@ -15,6 +15,10 @@ from raftlog.actors.options import Actor
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program, check_copies
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
 from raftlog.errors import IncompatibleVersion, NotRunning, RaftlogError, UnknownDeployment
+from raftlog.util.commands import (
+    for_cluster,
+    shell_command,
+)
 
 _TIMEOUT_S: Final = 120.0
 _UPLOAD_TIMEOUT_S: Final = 600.0
@@ -137,14 +141,14 @@ class SupervisorClient:
             try:
                 self._actor = self._actor or self._find(creates, remaining_s)
                 if self._actor is None and about is not None:
-                    raise UnknownDeployment(f"there is no deployment {about!r}")
+                    raise for_cluster(UnknownDeployment(f"there is no deployment {about!r}"), self.cluster)
                 if self._actor is None:
                     return None
                 return ray.get(getattr(self._actor, method).remote(*arguments), timeout=remaining_s)
             except (RayTaskError, RayActorError, GetTimeoutError) as error:
                 cause = error.cause if isinstance(error, RayTaskError) else error
                 if isinstance(cause, RaftlogError):
-                    raise cause from None
+                    raise for_cluster(cause, self.cluster) from None
                 # The metadata actor passes these errors on if a new supervisor dies or is slow to start.
                 if not isinstance(cause, RayActorError | TimeoutError):
                     raise
@@ -169,5 +173,6 @@ class SupervisorClient:
                 return None
             raise IncompatibleVersion(
                 f"cluster {self.cluster!r} was started by a release that does not support deployments",
-                hint="upgrade raftlog on all nodes, restart the cluster, and run `raftlog upgrade`",
+                hint="upgrade raftlog on all nodes, restart the cluster, and run "
+                f"{shell_command('raftlog upgrade', cluster=self.cluster)}",
             ) from None

@@ -18,6 +18,9 @@ from raftlog.actors.start_status import FailedAttempt
 from raftlog.actors.waiting import waiting_for
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.errors import NotRunning, RaftlogError
+from raftlog.util.commands import (
+    for_cluster,
+)
 
 _CALL_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.1
@@ -80,7 +83,7 @@ def broker_actor(name: str, broker_id: int) -> Actor:
 
     actor = find_broker(name, broker_id)
     if actor is None:
-        raise NotRunning(f"broker {broker_id} of cluster {name!r} is not running")
+        raise for_cluster(NotRunning(f"broker {broker_id} of cluster {name!r} is not running"), name)
     return actor
 
 
@@ -93,7 +96,9 @@ def metadata_actor(name: str) -> Actor:
     try:
         return ray.get_actor(metadata_name(name), namespace=NAMESPACE)
     except ValueError:
-        raise NotRunning(f"no raftlog cluster {name!r} on this Ray cluster", is_absent=True) from None
+        raise for_cluster(
+            NotRunning(f"no raftlog cluster {name!r} on this Ray cluster", is_absent=True), name
+        ) from None
 
 
 def _check_attached_to_ray() -> None:

@@ -50,6 +50,9 @@ from raftlog.errors import (
     RequestTimeout,
 )
 from raftlog.kafka import check_installed
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.units import number_in
 
 if TYPE_CHECKING:
@@ -119,9 +122,10 @@ def start(options: StartOptions) -> Bootstrap:
     )
     if kept_settings:
         logger.warning(
-            "cluster %r is already running with %s: use `raftlog restart` to change its settings",
+            "cluster %r is already running with %s: use %s to change its settings",
             name,
             kept_settings,
+            shell_command("raftlog restart", cluster=name),
         )
     return bootstrap
 

@@ -34,7 +34,10 @@ from raftlog.client.admin.health import look_at
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import Busy, ConfigError, NotRunning, RaftlogError, RequestTimeout
-from raftlog.util.visible import redact_address, shell_command
+from raftlog.util.commands import (
+    shell_command,
+)
+from raftlog.util.visible import redact_address
 
 _POLL_S: Final = 0.5
 _DESCRIBE_TIMEOUT_S: Final = 10.0
@@ -80,7 +83,8 @@ def restarted_spec(running: ClusterSpec, requested: ClusterSpec, archive_in_use:
     if wanted not in (None, had) and archive_in_use != f"{str(wanted).rstrip('/')}/{running.name}":
         raise ConfigError(
             "a restart cannot add or change the archive",
-            hint="run `raftlog shutdown`, and then `raftlog start` with --archive or --move-archive",
+            hint=f"run {shell_command('raftlog shutdown', cluster=running.name)}, and then "
+            f"{shell_command('raftlog start', cluster=running.name)} with --archive or --move-archive",
         )
     if wanted or had:
         config["archive"] = wanted or had
@@ -151,7 +155,9 @@ class RollingRestart:
                 return []
             if brokers:
                 self._wait_until_in_sync()
-            if warning := dropped_options_warning(previous.lasting_options(), spec.given_options()):
+            if warning := dropped_options_warning(
+                previous.lasting_options(), spec.given_options(), spec.name
+            ):
                 self._report(f"warning: {warning}")
             self._replace_metadata_actor(spec)
             # The leader of the metadata goes last, so that the leadership changes only once.
@@ -188,7 +194,8 @@ class RollingRestart:
             if broker.node_id in excluded and broker.replicas:
                 raise ConfigError(
                     f"broker {broker.id} holds replicas on a node that does not match the label selector",
-                    hint=f"move them away first with {shell_command('raftlog drain', str(broker.id))}",
+                    hint="move them away first with "
+                    f"{shell_command('raftlog drain', str(broker.id), cluster=self._name)}",
                 )
 
     def _missing_settings(self, broker_id: int, spec: ClusterSpec) -> list[str] | None:
@@ -255,7 +262,8 @@ class RollingRestart:
                     raise RequestTimeout(
                         f"broker {broker_id} has not started within {self._timeout_s:g} s, so no further "
                         "broker was restarted",
-                        hint="check `raftlog status`, and then run the restart again",
+                        hint=f"check {shell_command('raftlog status', cluster=self._name)}, and then run "
+                        "the restart again",
                     )
                 time.sleep(_POLL_S)
         return ""
@@ -288,7 +296,8 @@ class RollingRestart:
                 if time.monotonic() >= deadline:
                     raise RequestTimeout(
                         f"no further broker was restarted, because {reason} after {self._timeout_s:g} s",
-                        hint="check `raftlog health`, and then run the restart again",
+                        hint=f"check {shell_command('raftlog health', cluster=self._name)}, and then run "
+                        "the restart again",
                     )
                 time.sleep(_POLL_S)
 

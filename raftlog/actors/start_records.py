@@ -23,6 +23,9 @@ import ray
 from raftlog.actors.data_dirs import resolve_data_dir
 from raftlog.actors.options import probe_options
 from raftlog.errors import RequestTimeout
+from raftlog.util.commands import (
+    shell_command,
+)
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -120,12 +123,13 @@ async def write(
     return set(failed)
 
 
-def dropped_options_warning(previous: Mapping[str, Any], given: Collection[str]) -> str:
+def dropped_options_warning(previous: Mapping[str, Any], given: Collection[str], cluster: str) -> str:
     """Return a warning that names the options of the previous start that are no longer given, or ""."""
     dropped = [f"{name}={value}" for name, value in previous.items() if name not in given]
     if not dropped:
         return ""
     return (
         f"the previous start had options that this one lacks: {', '.join(dropped)}. If you still need them, "
-        "apply them with `raftlog restart`, and keep them in an options file"
+        f"apply them with {shell_command('raftlog restart', cluster=cluster)}, and keep them in an options "
+        "file"
     )

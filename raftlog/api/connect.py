@@ -34,6 +34,10 @@ from raftlog.errors import ConfigError, ConnectionLost, NotRunning, RequestTimeo
 from raftlog.net.network import real_runtime
 from raftlog.net.tls import CLUSTER_NAME, trust
 from raftlog.security.credentials import Credentials, check_credentials
+from raftlog.util.commands import (
+    errors_for_cluster,
+    shell_command,
+)
 from raftlog.util.names import parse_servers
 from raftlog.util.visible import redact_address
 
@@ -68,7 +72,8 @@ def start(options: StartOptions) -> Log:
     _check_environment("start", options.name)
     from raftlog.actors import launch
 
-    bootstrap = launch.start(options)
+    with errors_for_cluster(options.name):
+        bootstrap = launch.start(options)
     log = _cache_and_open(msgspec.structs.replace(bootstrap, transport=Environment.read().transport))
     if options.tls is not None:
         log.alter_security({"tls": "required"})
@@ -332,7 +337,8 @@ def shutdown(name: str = "default", force: bool = False) -> None:
     """Stop a cluster and close this process's Logs for it. See :func:`raftlog.shutdown`."""
     if is_deployed():
         raise ConfigError(
-            "a deployed program cannot shut down a cluster", hint="use `raftlog shutdown` instead"
+            "a deployed program cannot shut down a cluster",
+            hint=f"use {shell_command('raftlog shutdown', cluster=name)} instead",
         )
     _check_environment("shutdown", name)
     from raftlog.actors import launch

@@ -17,6 +17,10 @@ from raftlog.state.groups import GroupsState, Key, Offset
 from raftlog.state.metadata import MetadataState
 from raftlog.state.restored import restored_state
 from raftlog.state.transactions import TransactionsState
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 _GROUPS: Final = "__groups"
 _TRANSACTIONS: Final = "__transactions"
@@ -85,7 +89,8 @@ class ArchivedCoordinators:
                 raise DataNotFound(
                     f"restore point {self._cut.number} does not say what was committed, because "
                     f"{name}[{index}] had no leader at that time",
-                    hint="choose another point from `raftlog archive points`",
+                    hint="choose another point from "
+                    f"{shell_command('raftlog archive points', cluster=UNKNOWN_CLUSTER)}",
                 )
             if self._pieces.has(topic.topic_id, index):
                 yield topic.topic_id, index

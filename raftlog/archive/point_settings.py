@@ -21,6 +21,10 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.cut_times import clocks_agree
 from raftlog.errors import ConfigError, DamagedData
 from raftlog.storage.checked_file import decode_checked_as, encode_checked
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 POINTS: Final = "points"
 POLICY: Final = f"{POINTS}/policy"
@@ -83,7 +87,9 @@ def check_name(name: object) -> None:
             f"a-z A-Z 0-9 . _ - and not be a time such as 'today', got {str(name)[:200]!r}"
         )
     if re.fullmatch(f"{BEFORE_RESTORE}(-[0-9]+)?", name):
-        raise ConfigError(f"the name {name!r} is reserved for `raftlog archive restore`: choose another one")
+        raise ConfigError(
+            f"the name {name!r} is reserved for restores of the whole cluster: choose another one"
+        )
 
 
 async def read_policy(bucket: Bucket) -> Policy:
@@ -99,7 +105,7 @@ async def read_policy(bucket: Bucket) -> Policy:
     except DamagedData as error:
         raise DamagedData(
             f"{bucket.url}/{POLICY} is damaged, so all points are kept until you run "
-            "`raftlog archive keep DURATION` again",
+            f"{shell_command('raftlog archive keep DURATION', cluster=UNKNOWN_CLUSTER)} again",
             path=POLICY,
             position=0,
         ) from error

@@ -33,6 +33,10 @@ from raftlog.archive.point_settings import (
     write_mark_for,
 )
 from raftlog.errors import ConfigError, DamagedData, DataNotFound
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 from raftlog.util.times import format_time, parse_past_time
 
 __all__ = [
@@ -232,7 +236,7 @@ class _Catalogue:
         return DataNotFound(
             f"the archive {bucket.url} has {what}",
             path=bucket.url,
-            hint="`raftlog archive points` lists the points",
+            hint=f"{shell_command('raftlog archive points', cluster=UNKNOWN_CLUSTER)} lists the points",
         )
 
     async def last_saved(self) -> Cut | None:

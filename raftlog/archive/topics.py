@@ -27,10 +27,17 @@ from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID, Metadat
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_state
 from raftlog.storage.snapshot_file import parse_snapshot
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 PART_BYTES: Final = 2 << 20
 """How much of a partition is read from the archive at once."""
-DAMAGE_HINT: Final = "choose another point; `raftlog archive verify POINT` says whether one is intact"
+DAMAGE_HINT: Final = (
+    f"choose another point; {shell_command('raftlog archive verify POINT', cluster=UNKNOWN_CLUSTER)} says "
+    "whether one is intact"
+)
 _SORTED_PAGE_MIN: Final = 20
 _LISTED_NAMES_MAX: Final = 20
 
@@ -165,7 +172,8 @@ class ArchivedTopics:
                 raise DataNotFound(
                     f"topic {name!r} is incomplete in restore point {self.cut.number}, because it was "
                     "being restored",
-                    hint="choose another point from `raftlog archive points`",
+                    hint="choose another point from "
+                    f"{shell_command('raftlog archive points', cluster=UNKNOWN_CLUSTER)}",
                 )
             return found
         names = sorted(topic.name for topic in self._metadata.topics.values() if not topic.internal)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_acl_name, complete_operation, complete_resource, complete_user
 from raftlog.cli.flags import flag_option
 from raftlog.cli.security import YesOption, confirm, warn_if_unknown_name, warn_if_unknown_user
@@ -167,7 +168,8 @@ def remove(
 
     if every == bool(words):
         raise ConfigError(
-            "specify either the ACLs to remove (as `raftlog acls list` shows them) or --all, but not both"
+            f"specify either the ACLs to remove (as {suggest('raftlog acls list')} shows them) or --all, "
+            "but not both"
         )
     is_chosen = parse_selection(words, prefix=prefix, host=host) if words else lambda _: True
     with connected(ctx, cluster) as log:
@@ -175,7 +177,7 @@ def remove(
         chosen = _sorted([acl for acl in found.acls if is_chosen(acl)])
         if not chosen:
             sought = f"is no ACL that matches {' '.join(words)!r}" if words else "are no ACLs"
-            raise ConfigError(f"there {sought}: `raftlog acls list` shows the existing ACLs")
+            raise ConfigError(f"there {sought}: {suggest('raftlog acls list')} shows the existing ACLs")
         lines = "".join(f"{describe_acl(acl)}\n" for acl in chosen)
         kept = [acl for acl in found.acls if acl not in chosen]
         if not yes:

@@ -2,35 +2,49 @@
 
 from __future__ import annotations
 
+import os
 import re
+from functools import partial
 from typing import Final
 
 from raftlog import errors
 from raftlog.errors import RaftlogError
-from raftlog.util.visible import shell_command
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    fill_in_cluster,
+    shell_command,
+)
+from raftlog.util.visible import redact_address
+
+_cluster = UNKNOWN_CLUSTER
+"""The value of ``--cluster`` in the running command. Some commands, such as ``verify``, have none."""
+_unnamed_command: Final = partial(shell_command, cluster=UNKNOWN_CLUSTER)
 
 _SHELL_HINTS: Final[dict[type[RaftlogError], str]] = {
-    errors.UnknownTopic: "create it with `raftlog topics create`; `raftlog topics list` shows all topics",
+    errors.UnknownTopic: f"create it with {_unnamed_command('raftlog topics create')}; "
+    f"{_unnamed_command('raftlog topics list')} shows all topics",
     errors.TopicExists: "pass --exist-ok to accept an existing topic",
-    errors.UnknownGroup: "`raftlog groups list` shows the existing groups",
-    errors.UnknownQueue: "`raftlog queues list` shows the existing queues",
-    errors.UnknownUser: "`raftlog users list` shows the existing users",
-    errors.UserExists: "use `raftlog users passwd` to change the password",
+    errors.UnknownGroup: f"{_unnamed_command('raftlog groups list')} shows the existing groups",
+    errors.UnknownQueue: f"{_unnamed_command('raftlog queues list')} shows the existing queues",
+    errors.UnknownUser: f"{_unnamed_command('raftlog users list')} shows the existing users",
+    errors.UserExists: f"use {_unnamed_command('raftlog users passwd')} to change the password",
     errors.DeserializationError: "use --from to continue after this record",
     errors.LogTruncated: "use --from to continue from the new end of the log",
-    errors.NotRunning: "start one with `raftlog start`",
+    errors.NotRunning: f"start one with {_unnamed_command('raftlog start')}",
     errors.ClusterInUse: "close the clients, or use --force",
-    errors.AlreadyRunning: "stop it with `raftlog shutdown`, or choose another name with --cluster",
+    errors.AlreadyRunning: f"stop it with {_unnamed_command('raftlog shutdown')}, or choose another name "
+    "with --cluster",
     errors.DataNotFound: "pass the data's current location with --data-dir, restore from an archive with "
     "--archive, or start an empty cluster with --new",
     errors.ArchiveInUse: "pass --take-over to start from these disks anyway",
     errors.ArchiveTaken: "pass --take-over to start from these disks anyway",
     errors.DataNotNew: "choose another directory with --data-dir, or move the existing data away",
     errors.DeployInProgress: "wait until that has ended; --replace abandons a deploy that is in progress",
-    errors.InvalidTransaction: "abort it with `raftlog transactions abort`",
+    errors.InvalidTransaction: f"abort it with {_unnamed_command('raftlog transactions abort')}",
     errors.TransactionTimedOut: "repeat the work in a new transaction",
-    errors.CommitInDoubt: "`raftlog transactions list` shows whether it was committed",
-    errors.UnknownTransactionalId: "`raftlog transactions list --all` shows the existing transactional ids",
+    errors.CommitInDoubt: f"{_unnamed_command('raftlog transactions list')} shows whether it was committed",
+    errors.UnknownTransactionalId: f"{_unnamed_command('raftlog transactions list --all')} shows the "
+    "existing transactional ids",
 }
 """Maps an error class to the hint that the command line prints instead of the class's default hint. The other
 classes keep their default hints, which do not mention Python.
@@ -44,9 +58,29 @@ _SHELL_REWRITES: Final = (
     # The \b stops the pattern from being retried at every letter of a long word.
     (re.compile(r"\b\w+=True \((--[\w-]+)\)"), r"\1"),
     (re.compile(r"\bmove_archive=\S+ \((--move-archive \S+)\)"), r"\1"),
-    (re.compile(r"log\.create_topic takes (\w+)="), r"`raftlog topics create` takes --\1"),
-    (re.compile(r"(--\w+)_(\w+)"), r"\1-\2"),
+    (
+        re.compile(r"log\.create_topic takes (\w+)="),
+        _unnamed_command("raftlog topics create") + r" takes --\1",
+    ),
+    (re.compile(r"( takes --\w+)_(\w+)"), r"\1-\2"),
 )
+
+
+def remember_cluster(name: str) -> str:
+    """Record the value of ``--cluster`` for later advice. This is the option's callback, so it returns it."""
+    global _cluster
+    _cluster = name
+    return name
+
+
+def suggest(command: str, /, *arguments: object, **options: object) -> str:
+    """Format a command that acts on the same cluster as the running one. See ``shell_command``."""
+    return shell_command(command, *arguments, cluster=_addressed_cluster(), **options)
+
+
+def _addressed_cluster() -> str:
+    # The root command exports --servers as this variable, and the addresses take precedence over a name.
+    return redact_address(os.environ.get("RAFTLOG_SERVERS", "")) or _cluster
 
 
 def format_error_for_shell(error: BaseException) -> str:
@@ -56,7 +90,7 @@ def format_error_for_shell(error: BaseException) -> str:
     text = _rewrite_for_shell(error.message)
     hint = error.hint
     if isinstance(error, errors.CorruptBatch) and "next_offset" in error.details:
-        resume_command = shell_command(
+        resume_command = suggest(
             "raftlog consume", error.topic, partition=error.partition, from_=error.next_offset
         )
         hint = (
@@ -68,7 +102,9 @@ def format_error_for_shell(error: BaseException) -> str:
         hint = _SHELL_HINTS.get(type(error), hint)
     elif "(--" in hint:  # The hint names a Python argument and its command-line option. Keep only the option.
         hint = _rewrite_for_shell(hint)
-    return " ".join((f"{text} ({hint})" if hint else text).split())
+    # Only line breaks are removed. Collapsing all spaces would change a quoted name in a suggested command.
+    lines = (f"{text} ({hint})" if hint else text).splitlines()
+    return fill_in_cluster(" ".join(filter(None, map(str.strip, lines))), _addressed_cluster())
 
 
 def _rewrite_for_shell(text: str) -> str:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftlog.cli import points
+from raftlog.cli.advice import suggest
 from raftlog.cli.flags import flag_option
 from raftlog.cli.session import (
     ClusterOption,
@@ -31,7 +32,7 @@ from raftlog.errors import (
     NotRunning,
     RequestTimeout,
 )
-from raftlog.util.visible import redact_address, shell_command
+from raftlog.util.visible import redact_address
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -112,7 +113,7 @@ def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: Json
     problems, line = list(archive_problems(described)), archive_line(described)
     if not as_json:
         if not url:
-            say(line or "this cluster has no archive: add one with `raftlog start --archive URL`")
+            say(line or f"this cluster has no archive: add one with {suggest('raftlog start --archive URL')}")
             if line:
                 say(kept_line)
         for problem in problems:
@@ -122,11 +123,8 @@ def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: Json
         print_json({"unsaved_s": unsaved_s(described), "problems": problems, "only_here": only_here, **kept})
     elif url:
         say("only this cluster has:" if only_here else "the other cluster began with all records of this one")
-        named = None if cluster == "default" else cluster
         for each in only_here:
-            read = shell_command(
-                "raftlog consume", each.topic, partition=each.partition, from_=each.start, cluster=named
-            )
+            read = suggest("raftlog consume", each.topic, partition=each.partition, from_=each.start)
             say(f"{each.topic}[{each.partition}], offsets {each.start} to {each.end - 1}: {read}")
     if problems:
         raise typer.Exit(1)
@@ -198,7 +196,7 @@ def restore(
         if point is None:
             raise
         _show_plan(points.find_archive(ctx, cluster, archive), point)
-        shutdown = shell_command("raftlog shutdown", cluster=None if cluster == "default" else cluster)
+        shutdown = suggest("raftlog shutdown")
         if yes:
             raise AlreadyRunning(
                 f"cannot restore cluster {cluster!r} while it is running", hint=f"run {shutdown} first"
@@ -231,8 +229,7 @@ def restore(
     session(ctx).start(replace(options, archive=url, take_over=take_over, cut=cut, restores=True)).close()
     say(f"cluster {cluster} is running: {session(ctx).origin(cluster)}")
     if point is not None:
-        named = None if cluster == "default" else cluster
-        undo = shell_command("raftlog archive restore", to=plan.undo, cluster=named)
+        undo = suggest("raftlog archive restore", to=plan.undo)
         say(f"to undo the restore, shut the cluster down and run {undo}")
 
 
@@ -308,7 +305,8 @@ def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str | None:
         raise AlreadyRunning(
             f"cannot restore cluster {cluster!r}: it is running with a majority of its brokers, whose "
             "disks are still in use",
-            hint="run `raftlog health` to see what is wrong with it, or pass --to POINT to undo a mistake",
+            hint=f"run {suggest('raftlog health')} to see what is wrong with it, or pass --to POINT to undo "
+            "a mistake",
         )
     return described.cluster_id
 

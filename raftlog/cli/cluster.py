@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftlog.cli import session, start_flags
+from raftlog.cli.advice import suggest
 from raftlog.cli.durations import duration_option
 from raftlog.cli.flags import flag_option
 from raftlog.cli.health import DESCRIBE_TIMEOUT_S
@@ -168,7 +169,8 @@ def warn_if_kafka_port_is_open(log: Log, described: ClusterDescription) -> None:
     if is_kafka_port_exposed(described) and log.describe_security().settings.login != "required":
         say(
             "warning: any client that can reach the Kafka port may read, write and delete everything: "
-            "restrict access with `raftlog users add` and `raftlog security --login required`"
+            f"restrict access with {suggest('raftlog users add')} and "
+            f"{suggest('raftlog security --login required')}"
         )
 
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_group
 from raftlog.cli.flags import flag_option
 from raftlog.cli.format import FIELDS_HELP, Formatter, as_json, template
@@ -141,9 +142,9 @@ def consume(
         source = ctx.get_parameter_source("start")
         if partition or (source is not None and source.name != "DEFAULT"):
             raise typer.BadParameter(
-                "--group cannot be used with --from or --partition: a member reads its assigned "
-                "partitions from the group's committed offsets, which you can change with `raftlog groups "
-                "reset`"
+                "--group cannot be used with --from or --partition: a member reads its assigned partitions "
+                "from the group's committed offsets, which you can change with "
+                f"{suggest('raftlog groups reset')}"
             )
         if key is not None or search is not None:
             raise typer.BadParameter(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.deployment_views import describe_lines, list_table
 from raftlog.cli.durations import duration_option
 from raftlog.cli.flags import flag_option
@@ -36,7 +37,6 @@ app = typer.Typer(help="Inspect and manage deployed programs.", no_args_is_help=
 _RESOURCES_PANEL: Final = "What Ray reserves for each replica"
 _PROGRESS_AFTER_S: Final = 5.0
 """A step of a deploy is printed once it has taken this long."""
-_STILL_DEPLOYING: Final = "the deploy may continue; check with `raftlog deployments list`"
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the deployment.")]
 TimeoutOption = Annotated[
@@ -59,6 +59,10 @@ ReplaceOption = Annotated[bool, flag_option("--replace", help="Abandon a deploy 
 
 def _reserved(metavar: str, text: str, *names: str) -> Any:
     return typer.Option(*names, metavar=metavar, help=text, rich_help_panel=_RESOURCES_PANEL)
+
+
+def _still_deploying() -> str:
+    return f"the deploy may continue; check with {suggest('raftlog deployments list')}"
 
 
 def _deployment(ctx: typer.Context, cluster: str, name: str) -> Deployment:
@@ -132,7 +136,7 @@ def deploy(
     environment = None if runtime_env is None else _read_runtime_env(runtime_env)
     folder = None if no_working_dir else working_dir or Path()
     deployment = _deployment(ctx, cluster, name)
-    with warn_if_interrupted(lambda: _STILL_DEPLOYING):
+    with warn_if_interrupted(_still_deploying):
         ticket = deployment._submit(
             program, folder, environment, timeout, stop_first, replace, replace_groups
         )
@@ -277,7 +281,7 @@ def rollback(
 ) -> None:
     """Deploy a stored version again. Outputs, offsets and state are not rolled back."""
     deployment = _deployment(ctx, cluster, name)
-    with warn_if_interrupted(lambda: _STILL_DEPLOYING):
+    with warn_if_interrupted(_still_deploying):
         ticket = deployment._submit_rollback(to, timeout, stop_first, replace)
         _print_outcome(deployment, ticket, stop_first, as_json)
 

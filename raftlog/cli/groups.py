@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_group, complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.names import QuietOption, print_names
@@ -233,7 +234,7 @@ def delete(
         if not stages and log.describe_group(group).protocol == "queue" and group not in log.groups():
             raise UnknownGroup(
                 f"group {group!r} is a task queue, not a consumer group",
-                hint="delete it with `raftlog queues delete TOPIC --group GROUP`",
+                hint=f"delete it with {suggest('raftlog queues delete', 'TOPIC', group=group)}",
             )
         if not yes:
             more = f", with the stages {', '.join(stages)}, their topics and all state" if stages else ""

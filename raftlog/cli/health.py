@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.flags import flag_option
 from raftlog.cli.session import (
     ClusterOption,
@@ -141,7 +142,8 @@ def acknowledge(
         raise RaftlogError(
             "cannot list the losses, because the cluster is below feature level 10 or its metadata has no "
             "leader",
-            hint="`raftlog health` reports a missing leader, and `raftlog upgrade` raises the level",
+            hint=f"{suggest('raftlog health')} reports a missing leader, and {suggest('raftlog upgrade')} "
+            "raises the level",
         )
     lines = [f"{each.id}: {explain_loss(each).what}" for each in losses]
     if losses:

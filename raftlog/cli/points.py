@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.flags import flag_option
 from raftlog.cli.security import confirm
 from raftlog.cli.session import (
@@ -269,7 +270,7 @@ def find_archive(ctx: typer.Context, cluster: str, url: str | None) -> Bucket:
     if not folder:
         raise ConfigError(
             "restore points need an archive, and this cluster has none",
-            hint="shut it down, and start it with `raftlog start --archive URL`",
+            hint=f"shut it down, and start it with {suggest('raftlog start --archive URL')}",
         )
     return open_bucket(folder)
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 import msgspec
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.csv_layout import SEPARATORS
 from raftlog.cli.csv_rows import Rows
 from raftlog.cli.csv_types import ColumnTypes
@@ -46,7 +47,6 @@ from raftlog.errors import (
     UnknownPartition,
 )
 from raftlog.record.partitioner import murmur2
-from raftlog.util.visible import shell_command
 
 if TYPE_CHECKING:
     from raftlog.api.log import Log
@@ -403,7 +403,7 @@ def _warn_of_other_partition_count(log: Log, topic: str, placed_keys: list[tuple
 
 
 def _too_few_partitions_hint(topic: str, count: str) -> str:
-    alter = shell_command("raftlog topics alter", topic, partitions=count)
+    alter = suggest("raftlog topics alter", topic, partitions=count)
     return f"pass --by-key to partition by key instead, or add partitions with {alter}"
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_user
 from raftlog.cli.flags import flag_option
 from raftlog.cli.security import warn_if_unknown_user
@@ -175,7 +176,7 @@ def _limits_of(quotas: list[QuotaDescription], key: _Key) -> list[str]:
     for quota in quotas:
         if (quota.user, quota.client_id) == key:
             return list(quota.limits)
-    raise ConfigError("there is no such quota: `raftlog quotas list` shows the existing quotas")
+    raise ConfigError(f"there is no such quota: {suggest('raftlog quotas list')} shows the existing quotas")
 
 
 def _format_limit(name: str, limit: float) -> str:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import typer
 
 from raftlog.api.log import Log
-from raftlog.cli.advice import format_error_for_shell
+from raftlog.cli.advice import format_error_for_shell, suggest
 from raftlog.cli.session import responds, session
 from raftlog.client.admin.readiness import is_of_this_machine
 from raftlog.client.cluster.connections import Bootstrap
@@ -66,7 +66,7 @@ def check_readiness(
         )
     except NotRunning as error:
         if allow_shutdown and _was_shut_down(cluster, error):
-            return Readiness(True, f"ready: cluster {cluster!r} was stopped with `raftlog shutdown`")
+            return Readiness(True, f"ready: cluster {cluster!r} was shut down on purpose")
         if error.details.get("is_waiting"):
             # The error's default hint recommends `raftlog start`, which would bootstrap on empty disks.
             reason = format_error_for_shell(error) if "hint" in error.details else error.message
@@ -104,7 +104,7 @@ def _without_cluster(error: NotRunning, stored: Sequence[int]) -> Readiness:
         return Readiness(
             True, f"ready for another {left_s:.0f} s, so that a job can start the cluster: {what}"
         )
-    return Readiness(False, f"not ready: {what}; `raftlog start` starts it")
+    return Readiness(False, f"not ready: {what}; {suggest('raftlog start')} starts it")
 
 
 def _stored_brokers(cluster: str) -> dict[int, Identity | None]:

@@ -17,6 +17,9 @@ from raftlog.cli.session import console
 from raftlog.cli.tables import Table
 from raftlog.cli.verify import broker_folders
 from raftlog.errors import RecoveryRefused
+from raftlog.util.commands import (
+    shell_command,
+)
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -106,7 +109,7 @@ async def _recover(folders: list[Path], yes: bool) -> None:
         stores, by_broker, loss = await examine(disks)
         await check_stopped(real_runtime(), {each: store.identity for each, store in stores.items()})
         begun = any(store.identity.recovering for store in stores.values())
-        _check_recovery_needed(loss, begun)
+        _check_recovery_needed(loss, begun, next(iter(stores.values())).identity.cluster_name)
         _print(out, loss, stores)
         if begun:
             out.print(
@@ -123,13 +126,14 @@ async def _recover(folders: list[Path], yes: bool) -> None:
             await disk.close()
 
 
-def _check_recovery_needed(loss: LossAssessment, begun: bool) -> None:
+def _check_recovery_needed(loss: LossAssessment, begun: bool, cluster: str) -> None:
     if loss.needs_recovery or begun:
         return
     survivors = ", ".join(map(str, loss.survivors))
     raise RecoveryRefused(
         f"no recovery is needed, because brokers {survivors} form a majority of every Raft group and have "
-        "all the data; run `raftlog start`, which replaces the other brokers"
+        f"all the data; run {shell_command('raftlog start', cluster=cluster)}, which replaces the other "
+        "brokers"
     )
 
 

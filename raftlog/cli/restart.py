@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from raftlog.cli import session, start_flags
+from raftlog.cli.advice import suggest
 from raftlog.cli.cluster import warn_if_kafka_port_is_open
 from raftlog.cli.durations import duration_option
 from raftlog.cli.flags import flag_option
@@ -16,11 +17,6 @@ from raftlog.cli.topics import parse_settings
 
 if TYPE_CHECKING:
     from raftlog.client.cluster.start_options import StartOptions
-
-_FINISHING_STEP: Final = (
-    "stopping as soon as the metadata actor has been replaced; if you interrupt again, run "
-    "`raftlog start --recover-only` with the cluster's options afterwards"
-)
 
 
 def restart(
@@ -81,7 +77,7 @@ def restart(
         say(f"warning: add these options to {options.options_file}, or the next start will not have them")
     with connected(ctx, cluster, explain=False) as log:
         with warn_if_interrupted(lambda: "the restart is incomplete; run it again to finish it"):
-            rolling = RollingRestart(log, timeout, say, lambda: postpone_interrupts(_FINISHING_STEP))
+            rolling = RollingRestart(log, timeout, say, lambda: postpone_interrupts(_finishing_step()))
             restarted = rolling.run(options, if_changed=if_changed)
         count = len(restarted)
         done = f"{count} broker{'' if count == 1 else 's'} restarted" if count else "no broker had to restart"
@@ -98,3 +94,11 @@ def changed_options(running: StartOptions, changes: StartOptions) -> StartOption
     settings = BrokerConfig.given_in(changes.config)
     given = {name: getattr(changes, name) for name in changes.explicit}
     return msgspec.structs.replace(running, config=dict(running.config or {}) | settings, **given)
+
+
+def _finishing_step() -> str:
+    """Return the notice for a user who interrupts the restart while the metadata actor is being replaced."""
+    return (
+        "stopping as soon as the metadata actor has been replaced; if you interrupt again, run "
+        f"{suggest('raftlog start --recover-only')} with the cluster's options afterwards"
+    )

@@ -12,8 +12,11 @@ import typer
 from raftlog.cli.session import say, waiting_for
 from raftlog.cli.times import say_time
 from raftlog.errors import NoRestorePoint, RaftlogError
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.units import format_setting
-from raftlog.util.visible import shell_command, visible
+from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
     from raftlog.api.log import Log
@@ -36,10 +39,6 @@ class CopyProgress:
         if total and time.monotonic() - self._printed_s >= _PROGRESS_S:
             self._printed_s = time.monotonic()
             say(f"copied {copied:,} of {total:,} records ({100 * copied // total} %)")
-
-
-def _command(log: Log, words: str, *arguments: object, **options: object) -> str:
-    return shell_command(words, *arguments, **options, cluster=None if log.name == "default" else log.name)
 
 
 def _show(lines: Iterable[str], warnings: Iterable[str] = ()) -> None:
@@ -99,7 +98,7 @@ def rewind_group(log: Log, group: str, point: str, *, yes: bool) -> None:
     done = plan.describe()
     if done.outputs != shown.outputs:
         _show(_outputs(done))
-    undo = _command(log, "raftlog groups rewind", group, to_point=done.undo)
+    undo = shell_command("raftlog groups rewind", group, to_point=done.undo, cluster=log.name)
     _show(
         [f"group {group} is rewound; to undo that, run {undo}"],
         (each for each in done.warnings if each not in shown.warnings),
@@ -162,10 +161,11 @@ def restorable_until(log: Log, topic: str, *, is_whole: bool) -> str:
     until = f"until {say_time(time.time_ns() // 10**9 * 1000 + points.keep_ms)}"
     longer = " Named points may keep the records longer." if points.marks else ""
     if not is_whole:
-        command = _command(log, "raftlog topics restore", topic, from_="POINT", as_="NAME")
+        command = shell_command("raftlog topics restore", topic, from_="POINT", as_="NAME", cluster=log.name)
         return f"Restore points keep the records at most {until}, and {command} copies them.{longer}"
     if is_queue:
         return f"The records can be restored {until}, but a task queue only with the whole cluster.{longer}"
     return (
-        f"The topic can be restored {until}, with {_command(log, 'raftlog topics restore', topic)}.{longer}"
+        f"The topic can be restored {until}, with "
+        f"{shell_command('raftlog topics restore', topic, cluster=log.name)}.{longer}"
     )

@@ -18,8 +18,10 @@ from raftlog.processing.state.layout import PROGRESS_KEY, STATE_SUFFIX, Progress
 from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of
 from raftlog.record.types import TopicPartition
 from raftlog.stateful import FOREVER
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.names import name_with_suffix
-from raftlog.util.visible import shell_command
 
 if TYPE_CHECKING:
     from raftlog.api.log import Log
@@ -42,13 +44,14 @@ class Rewind:
         if group + REGROUPED_SUFFIX in existing and (pipeline := pipeline_of(group + REGROUPED_SUFFIX)):
             raise ConfigError(
                 f"group {group!r} is a stage of the pipeline {pipeline!r}, which is only rewound as a whole",
-                hint=f"use {shell_command('raftlog groups rewind', pipeline)}",
+                hint=f"use {shell_command('raftlog groups rewind', pipeline, cluster=log.name)}",
             )
         self._stages = stages_in(existing, group)
         if not self._stages and (name := name_with_suffix(group, STATE_SUFFIX)) not in existing:
             raise ConfigError(
                 f"group {group!r} has no state to rewind, because the topic {name!r} does not exist",
-                hint=f"to move only its offsets, use {shell_command('raftlog groups reset')}",
+                hint="to move only its offsets, use "
+                f"{shell_command('raftlog groups reset', cluster=log.name)}",
             )
         own = {name_with_suffix(each, STATE_SUFFIX) for each in (group, *self._stages)}
         own.update(each + REGROUPED_SUFFIX for each in self._stages)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_topic
 from raftlog.cli.format import json_of
 from raftlog.cli.produce import parse_header
@@ -159,7 +160,7 @@ def delete(
         if not log.delete_schedule(topic, name):
             raise ConfigError(
                 f"topic {topic!r} has no schedule {name!r}",
-                hint="`raftlog schedules list` shows the existing schedules",
+                hint=f"{suggest('raftlog schedules list')} shows the existing schedules",
             )
     console().print(f"schedule {name} of {topic} is deleted", markup=False)
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import warn_if_interrupted
 from raftlog.cli.session import (
@@ -119,7 +120,8 @@ def ca(
     with connected(ctx, cluster) as log:
         if log.bootstrap.credentials is not None:
             raise ConfigError(
-                "the certificate authority is available only inside the Ray cluster: run `raftlog ca` there"
+                "the certificate authority is available only inside the Ray cluster: run "
+                f"{suggest('raftlog ca')} there"
             )
         authority = Authority(log.bootstrap.secret)
     pem = authority.certificate if user is None else authority.issue_for_user(user, datetime.now(UTC))

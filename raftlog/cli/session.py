@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 
 import typer
 
+from raftlog.cli.advice import format_error_for_shell, remember_cluster, suggest
 from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import terminate, warn_if_interrupted
 from raftlog.errors import ConfigError, NotRunning, RaftlogError
@@ -53,7 +54,14 @@ INTERRUPTED_CHANGE_WARNING: Final = "the cluster may still carry out the request
 
 ClusterOption = Annotated[
     str,
-    typer.Option("--cluster", "-c", envvar="RAFTLOG_CLUSTER", help="Name of the cluster.", metavar="NAME"),
+    typer.Option(
+        "--cluster",
+        "-c",
+        envvar="RAFTLOG_CLUSTER",
+        help="Name of the cluster.",
+        metavar="NAME",
+        callback=remember_cluster,
+    ),
 ]
 JsonOption = Annotated[bool, flag_option("--json", help="Print JSON instead of tables.")]
 
@@ -257,7 +265,9 @@ def _start(options: StartOptions) -> Log:
     from raftlog.cli import connection_cache
 
     _attach()
-    with warn_if_interrupted(lambda: "the cluster may be partly started; check with `raftlog status`"):
+    with warn_if_interrupted(
+        lambda: f"the cluster may be partly started; check with {suggest('raftlog status')}"
+    ):
         log = clusters.start(options)
     connection_cache.remember(log.bootstrap)
     return log
@@ -311,7 +321,9 @@ def _shutdown(name: str, force: bool) -> str | None:
     from raftlog.actors.launch import data_dir_of
 
     data_dir = data_dir_of(name)
-    with warn_if_interrupted(lambda: "the cluster may still shut down; check with `raftlog status`"):
+    with warn_if_interrupted(
+        lambda: f"the cluster may still shut down; check with {suggest('raftlog status')}"
+    ):
         raftlog.shutdown(name, force=force)
     connection_cache.forget(name)
     return data_dir
@@ -476,8 +488,6 @@ def write_out(data: bytes) -> None:
 
 def print_error(error: BaseException) -> None:
     """Print one red line on stderr: what happened, and what to do."""
-    from raftlog.cli.advice import format_error_for_shell
-
     coloured(f"error: {visible(format_error_for_shell(error), lines=True)}", typer.colors.RED, _real_stderr)
 
 

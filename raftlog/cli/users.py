@@ -9,6 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
+from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_user
 from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.security import YesOption
@@ -22,7 +23,6 @@ from raftlog.cli.session import (
 )
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError, PermissionDenied
-from raftlog.util.visible import shell_command
 
 app = typer.Typer(
     help="List, add and remove users who log in with a password, and change their passwords.",
@@ -81,8 +81,7 @@ def add(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "defaul
         # A user who may add users is not necessarily allowed to read the settings.
         with contextlib.suppress(PermissionDenied):
             if log.describe_security().settings.login != "required":
-                named = None if cluster == "default" else cluster
-                require = shell_command("raftlog security", login="required", cluster=named)
+                require = suggest("raftlog security", login="required")
                 say(f"clients can still connect without logging in until you run {require}")
 
 
@@ -109,7 +108,7 @@ def remove(
     console().print(f"user {user} is removed", markup=False)
     left = sum(acl.principal == f"User:{user}" for acl in found.acls)
     if left:
-        remove = shell_command("raftlog acls remove", user, cluster=None if cluster == "default" else cluster)
+        remove = suggest("raftlog acls remove", user)
         say(f"{left} ACLs still refer to this user: remove them with {remove}")
 
 

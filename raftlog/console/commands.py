@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
+from raftlog.util.commands import Option, command_line, is_implied
 from raftlog.util.visible import shell_word
 
 if TYPE_CHECKING:
     from raftlog.api.extension import Bootstrap
-
-Option: TypeAlias = tuple[str, object]
-"""A command-line option as (name, value). True gives a bare flag, and None or False omits the option."""
 
 
 class CommandBuilder:
@@ -37,12 +34,7 @@ class CommandBuilder:
             values: The positional arguments.
             options: The options as (name, value) pairs. A name may be repeated.
         """
-        given, named = [str(each) for each in values], []
-        for name, value in options:
-            if value is not None and value is not False:
-                named += [name] if value is True else [name, str(value)]
-        words = [*named, "--", *given] if any(each.startswith("-") for each in given) else [*given, *named]
-        return self.variables + " ".join([prefix, *map(shell_word, words)])
+        return self.variables + command_line(prefix, values, options)
 
 
 def piped(line: str, command: str) -> str:
@@ -55,7 +47,6 @@ def _variables(bootstrap: Bootstrap) -> list[tuple[str, str]]:
     user = [("RAFTLOG_USER", credentials.user)] if credentials is not None and credentials.user else []
     # The brokers were discovered through Ray, so commands need no broker addresses.
     if credentials is None or credentials.server_name:
-        is_usual = bootstrap.name == "default" == (os.environ.get("RAFTLOG_CLUSTER") or "default")
-        return user if is_usual else [("RAFTLOG_CLUSTER", bootstrap.name), *user]
+        return user if is_implied(bootstrap.name) else [("RAFTLOG_CLUSTER", bootstrap.name), *user]
     servers = (f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in bootstrap.addresses)
     return [("RAFTLOG_SERVERS", ",".join(servers)), *user]

@@ -12,12 +12,13 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from raftlog.console.commands import CommandBuilder, Option
+from raftlog.console.commands import CommandBuilder
 from raftlog.console.listing import paginate
 from raftlog.console.site import SITE, json_response
 from raftlog.deployment import wording
 from raftlog.deployment.status import DeploymentStatus, VersionStatus
 from raftlog.errors import UnknownDeployment
+from raftlog.util.commands import Option
 
 routes = web.RouteTableDef()
 

@@ -19,6 +19,10 @@ from aiohttp import web
 
 from raftlog.console.site import PLAN_PATH_PREFIX, SITE, json_response
 from raftlog.errors import RaftlogError
+from raftlog.util.commands import (
+    fill_in_cluster,
+    shell_command,
+)
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Handler, Middleware
@@ -64,9 +68,9 @@ def guard(token: str) -> Middleware:
         try:
             return await handler(request)
         except RaftlogError as error:
-            name = type(error).__name__
+            name, message = type(error).__name__, fill_in_cluster(error.message, request.app[SITE].log.name)
             status = _STATUS_BY_ERROR.get(name, _STATUS_UNAVAILABLE if error.retriable else _STATUS_CONFLICT)
-            return json_response({"error": name, "message": error.message}, status)
+            return json_response({"error": name, "message": message}, status)
 
     return check
 
@@ -88,7 +92,8 @@ def _rejection(request: web.Request, token: str) -> tuple[int, str] | None:
         )
     only_reads = request.method in ("GET", "HEAD") or request.path.startswith(PLAN_PATH_PREFIX)
     if not only_reads and not request.app[SITE].may_write:
-        return 403, "this console is read-only: start it with `raftlog console --write` to make changes"
+        console = shell_command("raftlog console --write", cluster=request.app[SITE].log.name)
+        return 403, f"this console is read-only: start it with {console} to make changes"
     return None
 
 

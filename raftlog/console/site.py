@@ -12,6 +12,9 @@ from aiohttp import web
 from raftlog.console.commands import CommandBuilder
 from raftlog.console.response_cache import ResponseCache
 from raftlog.errors import ConfigError, ConnectionLost
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.units import format_size
 
 if TYPE_CHECKING:
@@ -92,7 +95,8 @@ async def decode_body(request: web.Request, kind: type[BodyT]) -> BodyT:
     except web.HTTPRequestEntityTooLarge:
         limit = format_size(request.client_max_size)
         raise ConfigError(
-            f"the console accepts requests of up to {limit}: use `raftlog produce` for larger records"
+            f"the console accepts requests of up to {limit}: use "
+            f"{shell_command('raftlog produce', cluster=request.app[SITE].log.name)} for larger records"
         ) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"invalid request body: {error}") from error

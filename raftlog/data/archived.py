@@ -34,6 +34,10 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.record.frame import Buffer
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 T = TypeVar("T")
 
@@ -170,7 +174,8 @@ async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
     if (cut := getattr(span, "cut", None)) is not None:  # Drivers of older releases do not send ``cut``.
         raise OffsetOutOfRange(
             f"the archive no longer has {span.topic}[{span.partition}] as of restore point {cut}",
-            hint="that point has expired or is damaged; see `raftlog archive points`",
+            hint="that point has expired or is damaged; see "
+            f"{shell_command('raftlog archive points', cluster=UNKNOWN_CLUSTER)}",
         )
     topics = await ArchivedTopics.read(bucket_at(span.archive))
     topic = topics.topic(span.topic)

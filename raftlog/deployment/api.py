@@ -17,6 +17,9 @@ from raftlog.deployment.packages import check_package
 from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket, JobStatus
 from raftlog.environment import Environment
 from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.extras import importing
 from raftlog.util.units import Size, Span, number_in, seconds_of
 from raftlog.util.visible import redact_address
@@ -232,7 +235,8 @@ class Deployment:
                 if time.monotonic() - responded_at > OUTAGE_S:
                     raise DeploymentsUnavailable(
                         f"the outcome of the deploy is unknown: {error.message}",
-                        hint="the deploy continues when the outage ends; check `raftlog deployments list`",
+                        hint="the deploy continues when the outage ends; check "
+                        f"{shell_command('raftlog deployments list', cluster=self._client.cluster)}",
                         indeterminate=True,
                     ) from error
                 show_progress(error.message)

@@ -8,7 +8,9 @@ from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicke
 from raftlog.deployment.wording import version_note
 from raftlog.errors import DeployFailed
 from raftlog.record.state_records import REPLAY_EFFECTS
-from raftlog.util.visible import shell_command
+from raftlog.util.commands import (
+    shell_command,
+)
 
 
 class DeployOutcome(NamedTuple):
@@ -61,20 +63,19 @@ def _way_back(status: DeploymentStatus, point: DeployPoint, stop_first: bool, cl
     stays = f"version {status.version} stays current, because it may have changed state"
     if (earlier := status.rollback_version) is None:
         return [stays]
-    option = None if cluster == "default" else cluster
     command = shell_command(
-        "raftlog deployments rollback", status.name, to=earlier, stop_first=stop_first or None, cluster=option
+        "raftlog deployments rollback", status.name, to=earlier, stop_first=stop_first, cluster=cluster
     )
     sentences = [stays, f"to go back to version {earlier}, run {command}"]
     if point.groups:
         steps = [
-            shell_command("raftlog deployments pause", status.name, cluster=option),
+            shell_command("raftlog deployments pause", status.name, cluster=cluster),
             *(
-                shell_command("raftlog groups rewind", each, to_point=point.name, cluster=option)
+                shell_command("raftlog groups rewind", each, to_point=point.name, cluster=cluster)
                 for each in point.groups
             ),
             command,
-            shell_command("raftlog deployments resume", status.name, cluster=option),
+            shell_command("raftlog deployments resume", status.name, cluster=cluster),
         ]
         sentences.append(f"to take its state and offsets back as well, instead run {', then '.join(steps)}")
         sentences.append(REPLAY_EFFECTS)

@@ -30,7 +30,9 @@ from raftlog.client.admin.deployment_reader import CODE_TOPIC
 from raftlog.deployment.declaration import Package, PackageRef
 from raftlog.errors import ConfigError, PackageUnreadable, RequestTimeout, UnknownPartition, UnknownTopic
 from raftlog.record.types import Record, TopicPartition
-from raftlog.util.visible import shell_command
+from raftlog.util.commands import (
+    shell_command,
+)
 
 if TYPE_CHECKING:
     from raftlog.aio import Log
@@ -140,12 +142,13 @@ async def _create_topic(log: Log) -> None:
     if len(topic.partitions) < 2:
         raise ConfigError(
             f"the topic {TOPIC} must have two partitions, but it was created with one",
-            hint=f"run {shell_command('raftlog topics delete', TOPIC)}, and deploy again",
+            hint=f"run {shell_command('raftlog topics delete', TOPIC, cluster=log.name)}, and deploy again",
         )
     if topic.config.get("cleanup_policy") != "compact":
         raise ConfigError(
             f"the topic {TOPIC} must have cleanup_policy=compact, or retention would delete deployed code",
-            hint="run " + shell_command("raftlog topics alter", TOPIC, config="cleanup_policy=compact"),
+            hint="run "
+            + shell_command("raftlog topics alter", TOPIC, config="cleanup_policy=compact", cluster=log.name),
         )
 
 

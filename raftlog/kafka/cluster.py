@@ -26,12 +26,17 @@ from raftlog.kafka.settings import BROKER, GROUP, TOPIC
 from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.image import Topic
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 KAFKA_METADATA_TOPIC: Final = "__cluster_metadata"
 PARTITIONS_MAX: Final = 2000
 """The maximum number of partitions in one DescribeTopicPartitions response, as in Kafka."""
 _REASSIGNMENT_UNSUPPORTED: Final = (
-    "replicas cannot be reassigned, because the controller places them; use raftlog drain to empty a broker"
+    "replicas cannot be reassigned, because the controller places them; use "
+    f"{shell_command('raftlog drain', cluster=UNKNOWN_CLUSTER)} to empty a broker"
 )
 
 

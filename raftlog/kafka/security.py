@@ -37,6 +37,10 @@ from raftlog.security.acls import (
 from raftlog.security.quotas import changed_limits
 from raftlog.security.scram import check_verifier, verifier_of
 from raftlog.security.users import Verifier
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 E = TypeVar("E", bound=IntEnum)
 T = TypeVar("T")
@@ -61,7 +65,8 @@ _UNSUPPORTED_LIMIT: Final = "controller_mutation_rate"
 _LOCKED_OUT: Final = {
     "error_code": ErrorCode.security_disabled,
     "error_message": "there are no ACLs yet, and these first ones would lock you out of changing ACLs: "
-    "begin with `raftlog acls`, or name super users with `raftlog security`",
+    f"begin with {shell_command('raftlog acls allow', cluster=UNKNOWN_CLUSTER)}, or name super users with "
+    f"{shell_command('raftlog security', cluster=UNKNOWN_CLUSTER)}",
 }
 _EXACT, _DEFAULT, _SPECIFIED = range(3)
 """The match types with which a quota filter compares an entity's name."""

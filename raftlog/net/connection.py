@@ -34,6 +34,10 @@ from raftlog.net.rpc import OneWay, Request
 from raftlog.net.stream import FrameStream, Limits, logger
 from raftlog.net.tls import ClientTls, is_encrypted
 from raftlog.security.credentials import ClientLogin, Credentials
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    for_cluster,
+)
 from raftlog.util.ensure import ensure
 
 R = TypeVar("R", bound=msgspec.Struct)
@@ -56,6 +60,7 @@ class RpcConnection(FrameStream):
         peer: The server's identity, as authenticated by the handshake.
         rpc_version: The RPC version that was negotiated in the handshake.
         has_sent_work: Becomes True whenever a request that produces or consumes is sent. The owner resets it.
+        cluster_name: The name to fill in where the server's errors suggest a command. A client sets it.
     """
 
     __slots__ = (
@@ -70,6 +75,7 @@ class RpcConnection(FrameStream):
         "_pending",
         "_proof_task",
         "_ready",
+        "cluster_name",
         "has_sent_work",
         "peer",
         "rpc_version",
@@ -100,6 +106,7 @@ class RpcConnection(FrameStream):
         self._pending: dict[int, Answered[Any]] = {}
         self._correlation = 0
         self.rpc_version = 0
+        self.cluster_name = UNKNOWN_CLUSTER
         self.has_sent_work = False
         self.peer: Hello
 
@@ -398,7 +405,7 @@ class RpcConnection(FrameStream):
                 del self._pending[correlation]
             answered(response, payload, None)
         elif kind == Kind.ERROR:
-            error = decode_error(header)
+            error = for_cluster(decode_error(header), self.cluster_name)
             del self._pending[correlation]
             answered(None, None, error)
         else:

@@ -26,6 +26,10 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from raftlog.errors import ConfigError, UntrustedCertificate
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
@@ -402,8 +406,8 @@ def untrusted_certificate_error(
     else:
         what = f"was not signed by an authority that this client trusts ({error.verify_message})"
         hint = (
-            "`raftlog ca` prints the certificate of the cluster's authority: save it to a file, and set "
-            "ca_file or RAFTLOG_CA_FILE to that file"
+            f"{shell_command('raftlog ca', cluster=UNKNOWN_CLUSTER)} prints the certificate of the "
+            "cluster's authority: save it to a file, and set ca_file or RAFTLOG_CA_FILE to that file"
         )
     return UntrustedCertificate(f"the certificate of {host}:{port} {what}", hint=hint)
 

@@ -60,8 +60,10 @@ from raftlog.processing.state.function import operator_for
 from raftlog.processing.state.topic import StateTopic, sources_of_state, stored_progress
 from raftlog.record.state_records import REGROUPED_SUFFIX, REPLAY_EFFECTS, STATE_SUFFIX, pipeline_of, stage_of
 from raftlog.record.types import TopicPartition
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.names import name_with_suffix
-from raftlog.util.visible import shell_command
 
 log = logging.getLogger("raftlog.client")
 
@@ -256,7 +258,9 @@ class _Reshaper:
         for topic in [name for each in added for name in each.source if not self._is_internal(name)]:
             with suppress(UnknownQueue):
                 await QueueAdmin(self._cluster).describe_queue(topic, pipeline)
-                delete = shell_command("raftlog queues delete", topic, group=pipeline)
+                delete = shell_command(
+                    "raftlog queues delete", topic, group=pipeline, cluster=self._cluster.name
+                )
                 raise ConfigError(problem, hint=f"{advice}, and then run {delete}")
 
     async def _plan_removal(self, survey: _Survey, plan: _Plan, stage: str) -> None:
@@ -286,7 +290,7 @@ class _Reshaper:
                 position[TopicPartition(topic, 0)] = 1  # drop the start record, so that the decision is final
             plan.kept.add(stage)
             plan.positions[topic] = position
-            plan.warnings.append(": ".join(describe_kept(topic)))
+            plan.warnings.append(": ".join(describe_kept(topic, self._cluster.name)))
         elif has_letters:
             plan.kept.add(stage)
             plan.positions[topic] = await offsets_at(cluster, topic, OFFSET_LATEST)
@@ -376,7 +380,7 @@ class _Reshaper:
 
     def _mismatch(self, problem: str, first_advice: str = "") -> StateMismatch:
         current, earliest = (
-            shell_command("raftlog groups rewind", self._work.pipeline, to=to)
+            shell_command("raftlog groups rewind", self._work.pipeline, to=to, cluster=self._cluster.name)
             for to in ("current", "earliest")
         )
         return StateMismatch(

@@ -22,7 +22,6 @@ from raftlog.errors import (
     NotLeader,
     RaftlogError,
     UnknownTopic,
-    from_wire,
 )
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_queues import TakenTasks, TakeTasksRequest, TakeTasksResponse
@@ -32,6 +31,9 @@ from raftlog.queues.receiver import CHUNK_MAX
 from raftlog.queues.start_reports import SAFE_START_WINDOW_S
 from raftlog.queues.task import STARTED
 from raftlog.record.runs import Runs
+from raftlog.util.commands import (
+    for_cluster,
+)
 
 log = logging.getLogger("raftlog.client")
 
@@ -338,8 +340,12 @@ class TaskFetcher:
             config = self._context.config
             if not is_new and (config.rate_limit or config.key_rate_limit or config.order == "priority"):
                 self._worker.fail(
-                    NeedsUpgrade(
-                        f"broker {link.connection.peer.broker_id} does not support priorities or rate limits"
+                    for_cluster(
+                        NeedsUpgrade(
+                            f"broker {link.connection.peer.broker_id} does not support priorities or rate "
+                            "limits"
+                        ),
+                        self._cluster.name,
                     )
                 )
             self._worker.responded(response)
@@ -374,9 +380,7 @@ class TaskFetcher:
         came = False
         for row in response.partitions:
             if row.error is not None:
-                self._on_partition_error(
-                    link, row.partition, from_wire(row.error.name, row.error.message, row.error.details)
-                )
+                self._on_partition_error(link, row.partition, self._cluster.error_from(row.error))
             if row.lost:
                 self._lose(row.partition, Runs.unpack(row.lost))
             if row.tasks:

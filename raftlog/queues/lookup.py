@@ -59,6 +59,9 @@ from raftlog.queues.state_queries import TaskReport, TaskStateQueries
 from raftlog.queues.task import NoSuchId, TaskDescription, TaskId, TaskStatus
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import CANCELLED
+from raftlog.util.commands import (
+    errors_for_cluster,
+)
 
 MIN_LOOKUP_TIMEOUT_S: Final = 2.0
 """The brokers get at least this long to say whether a task has ended, even if the caller will not wait for
@@ -273,7 +276,9 @@ class TaskLookup:
         try:
             async with asyncio.timeout(None if seconds is None else max(seconds, MIN_LOOKUP_TIMEOUT_S)):
                 with no_deadline():  # The line above has the only limit.
-                    return (await self._wait_for_outcome(await self.find(task_id), deadline)).get()
+                    outcome = await self._wait_for_outcome(await self.find(task_id), deadline)
+                    with errors_for_cluster(self._cluster.name):
+                        return outcome.get()
         except TimeoutError as error:
             if isinstance(error, RaftlogError):
                 raise

@@ -32,7 +32,6 @@ from raftlog.errors import (
     RaftlogError,
     TaskLost,
     UnknownReplica,
-    from_wire,
 )
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import ITEMS_MAX
@@ -323,7 +322,7 @@ class Acknowledgements:
                 if row.error is None:
                     self._on_accepted(partition, ended, Runs.unpack(row.refused))
                     continue
-                refusal = from_wire(row.error.name, row.error.message, row.error.details)
+                refusal = self._cluster.error_from(row.error)
             assert refusal is not None, "expected either a response or an error"
             failed |= self._on_rejected(connection, partition, ended, refusal)
         self._failures = self._failures + 1 if failed else 0

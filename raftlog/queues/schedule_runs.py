@@ -12,6 +12,9 @@ from raftlog.queues.browsing import current_topic
 from raftlog.queues.core import PUT_SETTINGS
 from raftlog.queues.encoding import task_id_of
 from raftlog.record.schedule import NAME_HEADER, PARTITION, TIME_HEADER
+from raftlog.util.commands import (
+    shell_command,
+)
 
 
 async def run_schedule(cluster: ClusterClient, topic: str, name: str) -> str:
@@ -22,7 +25,8 @@ async def run_schedule(cluster: ClusterClient, topic: str, name: str) -> str:
     if schedule is None:
         raise ConfigError(
             f"topic {topic!r} has no schedule {name!r}",
-            hint="`raftlog schedules list` shows the existing schedules",
+            hint=f"{shell_command('raftlog schedules list', cluster=cluster.name)} shows the existing "
+            "schedules",
         )
     if schedule.value is None:
         # Brokers hide the value from users who may not read the topic. Reading raises for such a user.

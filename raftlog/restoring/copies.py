@@ -20,7 +20,9 @@ from raftlog.record.codec import encode_batch
 from raftlog.record.state_records import pipeline_of
 from raftlog.record.subset import renumbered
 from raftlog.restoring.results import OnProgress
-from raftlog.util.visible import shell_command
+from raftlog.util.commands import (
+    shell_command,
+)
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -100,7 +102,8 @@ class PartitionCopy:
                 f"the copy of {self.source} has {end} offsets, expected {self.records}",
                 path=self._bucket.url,
                 position=0,
-                hint=f"run {shell_command('raftlog topics delete', view.topic)}, and repeat the command",
+                hint=f"run {shell_command('raftlog topics delete', view.topic, cluster=cluster.name)}, and "
+                "repeat the command",
             )
 
     async def _requests_from(self, end: int) -> AsyncIterator[list[bytes]]:

@@ -7,6 +7,9 @@ from datetime import datetime
 
 from raftlog.client.admin.methods import ClusterMethods, OfCluster
 from raftlog.restoring.results import OnProgress, RestoredTopic, RewoundGroup
+from raftlog.util.commands import (
+    errors_for_cluster,
+)
 
 log = logging.getLogger("raftlog.client")
 
@@ -26,11 +29,12 @@ class RestoreMethods(ClusterMethods):
         """Restore a topic from the archive. See :meth:`raftlog.Log.restore_topic`."""
         from raftlog.restoring.topic import TopicRestore
 
-        plan = await TopicRestore.plan(self._cluster, name, point, new_name)
-        if not dry_run:
-            for warning in plan.describe().warnings:
-                log.warning("restoring topic %s: %s", name, warning)
-            await plan.run(on_progress)
+        with errors_for_cluster(self._cluster.name):
+            plan = await TopicRestore.plan(self._cluster, name, point, new_name)
+            if not dry_run:
+                for warning in plan.describe().warnings:
+                    log.warning("restoring topic %s: %s", name, warning)
+                await plan.run(on_progress)
         return plan.describe()
 
     async def rewind_group(
@@ -44,11 +48,12 @@ class RestoreMethods(ClusterMethods):
         """Take a group's state and offsets back to a point. See :meth:`raftlog.Log.rewind_group`."""
         from raftlog.restoring.pipeline import PipelineRewind
 
-        plan = await PipelineRewind.plan(self._cluster, group, point)
-        if not dry_run:
-            for warning in plan.describe().warnings:
-                log.warning("rewinding group %s: %s", group, warning)
-            await plan.run(on_progress)
+        with errors_for_cluster(self._cluster.name):
+            plan = await PipelineRewind.plan(self._cluster, group, point)
+            if not dry_run:
+                for warning in plan.describe().warnings:
+                    log.warning("rewinding group %s: %s", group, warning)
+                await plan.run(on_progress)
         return plan.describe()
 
 

@@ -106,7 +106,10 @@ class PipelineRewind:
             if copy.queues:
                 raise _queue_error(copy.queues[0], copy.name)
             if copy.defects:
-                raise DataNotFound(copy.defects[0], hint="choose another point from `raftlog archive points`")
+                raise DataNotFound(
+                    copy.defects[0],
+                    hint=f"choose another point from {self._target.command('raftlog archive points')}",
+                )
         groups = await self._archived.coordinators.groups()
         for stage in self._stages:
             await stage.plan(groups.get(stage.group))
@@ -114,7 +117,8 @@ class PipelineRewind:
             raise UnknownGroup(
                 f"group {self._group!r} had no offsets at {self._point}{did_you_mean(self._group, groups)}",
                 hint="choose a point after the group's first commit and before any deletion of the group, "
-                "which `raftlog archive points` shows; or start from the beginning with "
+                f"which {self._target.command('raftlog archive points')} shows; or start from the beginning "
+                "with "
                 + self._target.command("raftlog groups rewind", self._group, to="earliest")
                 + f"; {REPLAY_EFFECTS}",
             )
@@ -122,7 +126,7 @@ class PipelineRewind:
         if state is not None and state.records and not self._stages[0].progress:
             raise StateMismatch(
                 f"topic {state.name!r} has the name of the group's state, but no pipeline has written it",
-                hint="move the group's offsets with `raftlog groups reset`",
+                hint=f"move the group's offsets with {self._target.command('raftlog groups reset')}",
             )
 
     def _check_not_abandoned(self) -> None:
@@ -153,8 +157,9 @@ class PipelineRewind:
             self._outputs |= await self._written_since(sink)
         if not sinks:
             self._warnings.append(
-                "no sink of the group is known, so no outputs are listed; `raftlog archive points --topic "
-                "TOPIC` shows where a topic ended at this point"
+                "no sink of the group is known, so no outputs are listed; "
+                f"{self._target.command('raftlog archive points --topic TOPIC')} shows where a topic ended "
+                "at this point"
             )
         for stage in self._stages:
             for source in sorted({name for each in stage.progress.values() for name in each.inputs}):

@@ -28,7 +28,9 @@ from raftlog.net.rpc_restores import (
 from raftlog.processing.state.topic import read_batches
 from raftlog.record.restores import RESTORES_LEVEL, Restore
 from raftlog.record.types import Record, TopicPartition
-from raftlog.util.visible import shell_command
+from raftlog.util.commands import (
+    shell_command,
+)
 
 R = TypeVar("R", bound=msgspec.Struct)
 
@@ -78,8 +80,7 @@ class Target:
 
     def command(self, words: str, *arguments: object, **options: object) -> str:
         """Format a command for this cluster."""
-        name = self.cluster.bootstrap.name
-        return shell_command(words, *arguments, **options, cluster=None if name == "default" else name)
+        return shell_command(words, *arguments, **options, cluster=self.cluster.name)
 
     # -- topics ----------------------------------------------------------------------------------------------
 

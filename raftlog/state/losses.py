@@ -8,6 +8,10 @@ from msgspec.structs import replace
 
 from raftlog.errors import ConfigError
 from raftlog.record.losses import OTHER_GROUPS, Loss
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 LOSSES_MAX: Final = 1_000
 """The number of entries beyond which the losses of further groups share one entry for each cause.
@@ -47,7 +51,8 @@ class Losses(NamedTuple):
             if not (0 < number < self.next_number and 0 < total <= totals.get(number, TOTAL_MAX)):
                 return ConfigError(
                     f"there is no loss with the id {number}-{total}",
-                    hint="`raftlog acknowledge` without arguments lists the ids",
+                    hint=f"{shell_command('raftlog acknowledge', cluster=UNKNOWN_CLUSTER)} without "
+                    "arguments lists the ids",
                 )
         return None
 

@@ -58,30 +58,6 @@ def shell_word(text: str) -> str:
     return f"$'{visible(escaped)}'"
 
 
-def shell_command(command: str, /, *arguments: object, **options: object) -> str:
-    """Format a command, in backticks, for a user to copy. Every value is quoted as one word, and is never
-    mistaken for an option.
-
-    Args:
-        command: The fixed words, such as "raftlog queues delete".
-        arguments: The positional values.
-        options: ``group="a"`` becomes ``--group a``, and ``from_=1`` becomes ``--from 1``. True becomes a
-            flag, and None is omitted. A ``cluster`` that consists of addresses becomes ``--servers``.
-    """
-    # A client outside Ray knows its cluster only by the brokers' addresses. A real name has no colon.
-    if ":" in str(options.get("cluster")):
-        program, _, subcommand = command.partition(" ")
-        command = f"{program} --servers {shell_word(str(options.pop('cluster')))} {subcommand}"
-    values = [str(each) for each in arguments]
-    named = []
-    for name, value in options.items():
-        option = "--" + name.rstrip("_").replace("_", "-")
-        if value is not None:
-            named += [option] if value is True else [option, str(value)]
-    words = [*named, "--", *values] if any(each.startswith("-") for each in values) else [*values, *named]
-    return f"`{' '.join([command, *map(shell_word, words)])}`"
-
-
 def redact_address(address: str) -> str:
     """Redact the credentials and query parameters in a URL, an address, or a comma-separated list of URLs.
 

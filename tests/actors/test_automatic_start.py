@@ -107,9 +107,9 @@ def test_dropped_options_are_named_in_the_warning_but_changed_ones_are_not():
         "c", 3, "/data", replace_after_s=600, config={"kafka_port": 9092, "num_partitions": 6}
     )
     after = ClusterSpec("c", 5, "/data", config={"num_partitions": 1})
-    warning = start_records.dropped_options_warning(before.lasting_options(), after.given_options())
+    warning = start_records.dropped_options_warning(before.lasting_options(), after.given_options(), "c")
     assert "lacks: replace_after=600, kafka_port=9092." in warning
-    assert not start_records.dropped_options_warning(before.lasting_options(), before.given_options())
+    assert not start_records.dropped_options_warning(before.lasting_options(), before.given_options(), "c")
 
 
 WAITING = ClusterSpec("c", None, "/data", config={"kafka_port": 9092}, asked_by="automatic", **AUTOMATIC)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import pickle
 import re
 
 import pytest
 
 from raftlog import errors, kafka_settings
-from raftlog.cli.advice import format_error_for_shell
+from raftlog.cli.advice import format_error_for_shell, remember_cluster
 from raftlog.config import TopicConfig
 from raftlog.errors import ConfigError, RaftlogError
+from raftlog.util.commands import for_cluster, shell_command
 
 PYTHON = re.compile(r"\w\(|=True|=…|\blog\.|consumer\.|txn\.|\w_\w+=|with \w+_\w+")
 
@@ -38,6 +40,7 @@ def test_errors_about_kafka_settings_suggest_cli_options() -> None:
         assert "log." not in said, said
     with pytest.raises(ConfigError) as caught:
         TopicConfig.model_validate({"replication.factor": "1"})
+    remember_cluster("default")
     assert "`raftlog topics create` takes --replication-factor" in format_error_for_shell(caught.value)
 
 
@@ -48,3 +51,28 @@ def test_unexpected_exception_shows_its_class_name() -> None:
 def test_very_long_word_in_an_error_is_formatted_quickly() -> None:
     # A pattern that is retried at every character would hang on this input.
     assert format_error_for_shell(ConfigError(name := "x" * 1_000_000)) == name
+
+
+def test_an_error_suggests_commands_for_the_cluster_of_the_command_line(run) -> None:
+    assert "`raftlog topics list --cluster 'a  b'`" in run("topics", "describe", "gone", "-c", "a  b").stderr
+    assert "`raftlog topics list`" in run("topics", "describe", "gone").stderr
+
+
+def test_an_error_suggests_commands_for_the_given_servers(monkeypatch) -> None:
+    monkeypatch.setenv("RAFTLOG_SERVERS", "127.0.0.1:9")
+    assert "`raftlog --servers 127.0.0.1:9 upgrade`" in format_error_for_shell(errors.NeedsUpgrade("too old"))
+
+
+def test_rewriting_an_error_for_the_shell_leaves_the_names_in_its_commands_alone() -> None:
+    command = shell_command("raftlog groups delete", "a--b_c  d", cluster="c")
+    assert format_error_for_shell(ConfigError(f"run {command}")) == f"run {command}"
+
+
+def test_the_client_names_the_cluster_in_the_advice_of_a_broker(cluster) -> None:
+    with pytest.raises(ConfigError, match=f"`raftlog acknowledge --cluster {cluster.log.name}`"):
+        cluster.log.acknowledge(["999-1"])
+
+
+def test_a_default_hint_still_names_the_cluster_after_pickling() -> None:
+    error = pickle.loads(pickle.dumps(for_cluster(errors.NeedsUpgrade("too old"), "payments")))
+    assert "`raftlog upgrade --cluster payments`" in str(error)

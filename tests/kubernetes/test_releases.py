@@ -88,7 +88,7 @@ def test_drain_after_a_shutdown(installed_hardened):
         says = kubectl(
             "exec", broker_pods()[0].name, "--", "raftlog", "health", "--ready", "--allow-shutdown"
         )
-        assert "was stopped with `raftlog shutdown`" in says
+        assert "was shut down on purpose" in says
         raftlog("start", "--recover-only")
 
 

@@ -116,7 +116,7 @@ def test_rare_lookups_do_not_break_the_observation(world, monkeypatch):
 
 
 def test_lookups_that_keep_being_overdue_are_reported(caplog):
-    observation = Observation(describe_work("in", "out", "g", COUNT, None, {"event_time": IDLE}))
+    observation = Observation(describe_work("in", "out", "g", COUNT, None, {"event_time": IDLE}), "default")
     for due_ms in range(0, 90_000, 3000):
         observation.note_scheduled(due_ms)
         observation.note_response(due_ms + 2000)

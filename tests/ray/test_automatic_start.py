@@ -116,7 +116,7 @@ def test_a_cluster_returns_by_itself_unless_it_was_shut_down(nodes, options, tmp
     nodes.raftlog("shutdown")
     restart_ray(nodes)
     nodes.start(1, BROKER_NODE)
-    wait_for_status(nodes, "was stopped with `raftlog shutdown`")
+    wait_for_status(nodes, "was shut down on purpose")
     assert "recovered" in nodes.raftlog("start")
     assert nodes.values("numbers") == [1, 2]
 

@@ -27,6 +27,6 @@ def test_other_settings_cause_a_warning_at_the_start_and_an_error_in_a_restart(t
             (broker,) = json.loads(nodes.raftlog("status", "--json"))["cluster"]["brokers"]
             assert broker["settings"]["num_partitions"] == 5
             nodes.raftlog("shutdown")
-            assert "was stopped with" in nodes.raftlog("health", "--ready", "--allow-shutdown")
+            assert "was shut down on purpose" in nodes.raftlog("health", "--ready", "--allow-shutdown")
         finally:
             nodes.kill()

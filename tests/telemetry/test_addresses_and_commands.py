@@ -24,8 +24,11 @@ from raftlog.schemas import Registry
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.security.settings import SecurityConfig
 from raftlog.serve.settings import TaskQueueConfig
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.names import parse_servers
-from raftlog.util.visible import redact_address, redact_error, shell_command
+from raftlog.util.visible import redact_address, redact_error
 from tests.client.admin.health_kit import found_by
 
 PASSWORDS = ["se/cret", "12/cret", "se#cret", "se?cret", "se,cret", "se[cret", "s@e/cret", "cret/se"]
@@ -70,7 +73,7 @@ def test_advice_names_the_brokers_of_a_cluster_that_was_reached_by_address(serve
 
 
 def test_command_arguments_are_quoted_for_the_shell() -> None:
-    command = shell_command("raftlog x", "=ls", 2, from_=0, by_key=True, cluster=None)
+    command = shell_command("raftlog x", "=ls", 2, from_=0, by_key=True, cluster="default")
     assert command == "`raftlog x '=ls' 2 --from 0 --by-key`"
 
 

@@ -59,6 +59,9 @@ from raftlog.storage.identity import Identity, store_identity
 from raftlog.storage.offline import OfflineStore, read_offline
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.ensure import ensure
 
 Report = Callable[[str], None]
@@ -138,9 +141,10 @@ async def check_stopped(runtime: Runtime, identities: Mapping[int, Identity]) ->
     found = await asyncio.gather(*(is_running(host, port) for _, host, port in addresses_by_broker.values()))
     running = [broker_id for broker_id, is_there in zip(addresses_by_broker, found, strict=True) if is_there]
     if running:
+        name = next(iter(identities.values())).cluster_name
         raise RecoveryRefused(
-            f"brokers {_join_ids(running)} are running and not lost. Stop them (`raftlog shutdown`), and "
-            "pass their directories too"
+            f"brokers {_join_ids(running)} are running and not lost. Stop them "
+            f"({shell_command('raftlog shutdown', cluster=name)}), and pass their directories too"
         )
 
 

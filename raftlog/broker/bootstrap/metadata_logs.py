@@ -138,7 +138,8 @@ async def read_image(disk: Disk, replica: RecoveredReplica) -> MetadataState:
     except UnknownToRelease as error:
         raise IncompatibleVersion(
             f"the cluster's data was written by a newer release of raftlog: {error}",
-            hint="install that release again, because a cluster cannot be downgraded after `raftlog upgrade`",
+            hint="install that release again, because a cluster cannot be downgraded once its feature "
+            "level has been raised",
         ) from error
     return image
 

@@ -115,6 +115,10 @@ from raftlog.state.groups import (
     StaticMember,
     keys_of,
 )
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 LEAVE_STATIC_EPOCH: Final = -2
 """The member epoch with which a static member announces that it is leaving and may come back."""
@@ -302,8 +306,9 @@ class GroupCoordinator:
         if not allows_mixed_groups:
             raise GroupNotEmpty(
                 f"cannot join with the KIP-848 protocol: group {request.group_id!r} has "
-                f"{len(classic.members)} members that use Kafka's classic protocol, and a group cannot "
-                "mix the two protocols until you run `raftlog upgrade`",
+                f"{len(classic.members)} members that use Kafka's classic protocol, and a group cannot mix "
+                "the two protocols until you run "
+                f"{shell_command('raftlog upgrade', cluster=UNKNOWN_CLUSTER)}",
                 members=sorted(classic.members),
             )
         update = from_classic(staged, request.group_id, view, present)

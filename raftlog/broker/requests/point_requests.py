@@ -35,6 +35,10 @@ from raftlog.errors import Busy, ConfigError, DataNotFound, NeedsUpgrade
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Empty, Struct
 from raftlog.net.server import Reply
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 from raftlog.util.units import format_duration
 
 CUT_WAIT_S: Final = 3.0
@@ -82,7 +86,8 @@ class PointRequests:
         if broker.archive is None or broker.cut_maker is None:
             raise ConfigError(
                 "restore points need an archive, and this cluster has none",
-                hint="shut it down, and start it with `raftlog start --archive URL`",
+                hint="shut it down, and start it with "
+                f"{shell_command('raftlog start --archive URL', cluster=UNKNOWN_CLUSTER)}",
             )
         if broker.feature_level < POINTS_LEVEL:
             raise NeedsUpgrade(
@@ -137,7 +142,8 @@ class PointRequests:
             if earlier and earlier[-1].cut != request.cut:
                 raise ConfigError(
                     f"the name {request.name!r} already belongs to restore point {earlier[-1].cut}",
-                    hint="choose another name, or remove this one with `raftlog archive unmark`",
+                    hint="choose another name, or remove this one with "
+                    f"{shell_command('raftlog archive unmark', cluster=UNKNOWN_CLUSTER)}",
                 )
             if len(marks) >= MARKS_MAX and not earlier:
                 raise ConfigError(f"an archive can have {MARKS_MAX:,} named points: unmark some first")
@@ -147,7 +153,8 @@ class PointRequests:
                 raise DataNotFound(
                     f"the archive {bucket.url} has no restore point {request.cut}",
                     path=bucket.url,
-                    hint="`raftlog archive points` lists the points",
+                    hint=f"{shell_command('raftlog archive points', cluster=UNKNOWN_CLUSTER)} lists the "
+                    "points",
                 )
             keep_ms = request.keep_ms or policy.mark_kept_ms
             mark = await write_mark_for(bucket, request.name, cut.number, self._broker.wall_ms(), keep_ms)

@@ -82,8 +82,10 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.gap import offsets_between
 from raftlog.record.state_records import REGROUPED_SUFFIX, STATE_SUFFIX
 from raftlog.record.types import TopicPartition
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.names import name_with_suffix, validate_topic_name
-from raftlog.util.visible import shell_command
 
 log = logging.getLogger("raftlog.client")
 
@@ -271,7 +273,7 @@ class GroupMethods(ClusterMethods):
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
         names = {row.name for row in topics}
         if f"{group}{REGROUPED_SUFFIX}" in names:
-            reject_stage(group, "raftlog groups delete")
+            reject_stage(group, "raftlog groups delete", self._cluster.name)
         stages, has_used_stages = stages_in(names, group), False
         for stage in stages:
             described = await self._describe_consumer_group(stage)
@@ -370,13 +372,13 @@ class GroupMethods(ClusterMethods):
 
     async def _check_no_stage_reads(self, group: str, places: list[TopicPartition], timeout: float) -> None:
         """Reject a reset that would move one stage of a pipeline alone, or that the stages would ignore."""
-        reject_stage(group, "raftlog groups rewind")
+        reject_stage(group, "raftlog groups rewind", self._cluster.name)
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
         for stage in stages_in((row.name for row in topics), group):
             if await GroupAdmin(self._cluster).committed(stage, places, timeout):
                 raise ConfigError(
                     f"group {group!r} reads {places[0].topic!r} through a regroup, which ignores a reset",
-                    hint=f"use {shell_command('raftlog groups rewind', group)}",
+                    hint=f"use {shell_command('raftlog groups rewind', group, cluster=self._cluster.name)}",
                 )
 
     async def reset_offsets(

@@ -15,6 +15,9 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.errors import IncompatibleVersion, NeedsUpgrade, RaftlogError
 from raftlog.net.rpc import KeepOffsetsRequest
+from raftlog.util.commands import (
+    shell_command,
+)
 
 log = logging.getLogger("raftlog.client")
 
@@ -37,7 +40,7 @@ async def keep_offsets(cluster: ClusterClient, group: str) -> bool:
         request = KeepOffsetsRequest(view.topic_id, view.index, group)
         await cluster.call_leader(view, request, timeout=_TIMEOUT_S)
     except (IncompatibleVersion, NeedsUpgrade):
-        _warn_once(group)
+        _warn_once(group, cluster.name)
     except RaftlogError as error:
         log.info("group %s: cannot protect the committed offsets from expiry yet: %s", group, error)
     else:
@@ -46,11 +49,12 @@ async def keep_offsets(cluster: ClusterClient, group: str) -> bool:
 
 
 @cache
-def _warn_once(group: str) -> None:
+def _warn_once(group: str, cluster: str) -> None:
     log.warning(
         "group %s: the committed offsets expire if the group is idle for offsets_retention_ms, because the "
-        "cluster is below feature level 9. When every broker runs this release, run `raftlog upgrade`",
+        "cluster is below feature level 9. When every broker runs this release, run %s",
         group,
+        shell_command("raftlog upgrade", cluster=cluster),
     )
 
 

@@ -23,6 +23,9 @@ from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.state_records import NO_STATE, PROGRESS_KEY, STATE_SUFFIX
 from raftlog.record.task_records import RESULTS_SUFFIX
+from raftlog.util.commands import (
+    shell_command,
+)
 from raftlog.util.names import name_with_suffix
 
 _TAIL_OFFSETS: Final = 64
@@ -77,7 +80,7 @@ async def find_hazard(cluster: ClusterClient, name: str, timeout: float) -> Haza
             return Hazard(
                 f"it holds the results of the queue {other.name!r}, which could no longer find all of them",
                 "stop the queue's workers, and add the partitions once the results have expired or were "
-                "deleted with `raftlog topics delete-records`",
+                f"deleted with {shell_command('raftlog topics delete-records', cluster=cluster.name)}",
             )
     states = [row.name for row in topics.values() if row.name.endswith(STATE_SUFFIX) and _is_compacted(row)]
     reads = await asyncio.gather(*(holds_state_of(cluster, each, topic, timeout) for each in states))

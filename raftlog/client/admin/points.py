@@ -14,6 +14,10 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import Busy, ConfigError, DataNotFound, IncompatibleVersion, NeedsUpgrade
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Request, Struct
+from raftlog.util.commands import (
+    for_cluster,
+    shell_command,
+)
 from raftlog.util.times import parse_past_time
 from raftlog.util.units import Span, seconds_of
 
@@ -126,7 +130,7 @@ class PointMethods(ClusterMethods):
                 raise Busy(
                     f"the point {name!r} was not marked, because it would lack the newest records of "
                     f"{len(taken.left_out)} unavailable partition(s), such as {taken.left_out[0]}",
-                    hint="`raftlog health` says what is wrong",
+                    hint=f"{shell_command('raftlog health', cluster=self._cluster.name)} says what is wrong",
                 )
             cut = taken.cut
         else:
@@ -146,7 +150,8 @@ class PointMethods(ClusterMethods):
             raise DataNotFound(
                 f"there is no point named {name!r}",
                 path=found.archive,
-                hint="`raftlog archive points` lists the points",
+                hint=f"{shell_command('raftlog archive points', cluster=self._cluster.name)} lists the "
+                "points",
             )
         await _call(self._cluster, rpc.UnmarkPointRequest(name), timeout)
 
@@ -172,7 +177,8 @@ async def open_archive(cluster: ClusterClient) -> Bucket:
     if not found.archive:
         raise ConfigError(
             "restore points need an archive, and this cluster has none",
-            hint="shut it down, and start it with `raftlog start --archive URL`",
+            hint="shut it down, and start it with "
+            f"{shell_command('raftlog start --archive URL', cluster=cluster.name)}",
         )
     return cluster.open_bucket(found.archive)
 
@@ -200,5 +206,7 @@ async def _call(cluster: ClusterClient, request: Request[R], timeout: float) -> 
     try:
         response, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=timeout)
     except IncompatibleVersion as error:
-        raise NeedsUpgrade("restore points need brokers of release 1.3 or later") from error
+        raise for_cluster(
+            NeedsUpgrade("restore points need brokers of release 1.3 or later"), cluster.name
+        ) from error
     return response

@@ -34,6 +34,9 @@ from raftlog.net.rpc_schedules import (
 )
 from raftlog.record.schedule import PARTITION, Schedule
 from raftlog.record.types import GivenHeaders, Headers
+from raftlog.util.commands import (
+    for_cluster,
+)
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span, number_in
 
@@ -150,10 +153,13 @@ class ScheduleMethods(ClusterMethods):
         try:
             answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
         except IncompatibleVersion as error:
-            raise NeedsUpgrade(
-                "cannot set the schedule, because schedules need feature level "
-                f"{_SCHEDULES_FEATURE_LEVEL}: {error.message}",
-                needed=_SCHEDULES_FEATURE_LEVEL,
+            raise for_cluster(
+                NeedsUpgrade(
+                    "cannot set the schedule, because schedules need feature level "
+                    f"{_SCHEDULES_FEATURE_LEVEL}: {error.message}",
+                    needed=_SCHEDULES_FEATURE_LEVEL,
+                ),
+                self._cluster.name,
             ) from error
         return _describe(topic, answer.schedules[0])
 

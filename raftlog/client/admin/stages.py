@@ -14,7 +14,9 @@ from raftlog.record.state_records import (
     stage_of,
 )
 from raftlog.record.worker_status import FAILED, LOST, STUCK, WAITING
-from raftlog.util.visible import shell_command
+from raftlog.util.commands import (
+    shell_command,
+)
 
 _TROUBLE: Final = (FAILED, LOST, STUCK, WAITING)
 
@@ -24,12 +26,12 @@ def stages_in(topics: Iterable[str], pipeline: str) -> list[str]:
     return sorted(stage_of(name) for name in topics if pipeline_of(name) == pipeline)
 
 
-def reject_stage(group: object, command: str) -> None:
+def reject_stage(group: object, command: str, cluster: str) -> None:
     """Raise ConfigError if the group is an earlier stage, and suggest the command for its pipeline."""
     if isinstance(group, str) and (pipeline := pipeline_of_stage(group)):
         raise ConfigError(
             f"group {group!r} is a stage of the pipeline {pipeline!r}, and cannot be changed by itself",
-            hint=f"use {shell_command(command, pipeline)}",
+            hint=f"use {shell_command(command, pipeline, cluster=cluster)}",
         )
 
 
@@ -50,7 +52,7 @@ def processor_state(stages: Sequence[GroupDescription]) -> str | None:
     return next((each for each in (*_TROUBLE, "working", *states) if each in states), None)
 
 
-def describe_kept(topic: str, cluster: str = "default") -> tuple[str, str]:
+def describe_kept(topic: str, cluster: str) -> tuple[str, str]:
     """Return the problem and the remedy for an internal topic that has outlived its stage."""
     return (
         f"group {pipeline_of(topic)} has unprocessed records in {topic}, whose stage was removed before "

@@ -32,7 +32,6 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfClust
 from raftlog.client.admin.partition_hazards import find_hazard
 from raftlog.client.admin.topic_changes import change_topic, remove_topic
 from raftlog.client.cluster.arguments import is_offset
-from raftlog.client.cluster.cluster_client import raise_if_denied
 from raftlog.client.cluster.leaderless import find_unreachable
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.retry import UncertainAttempts
@@ -194,7 +193,7 @@ class TopicMethods(ClusterMethods):
         """
         await self._cluster.topic(validate_topic_name(name), timeout=CALL_TIMEOUT_S)
         answer = await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)
-        raise_if_denied(answer, name)
+        self._cluster.raise_if_denied(answer, name)
         row = next((row for row in answer.topics if row.name == name), None)
         if row is None:
             raise UnknownTopic(f"there is no topic {name!r}")

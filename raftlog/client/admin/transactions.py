@@ -21,6 +21,9 @@ from raftlog.net.rpc_transactions import (
     TransactionRow,
 )
 from raftlog.record.types import TopicPartition
+from raftlog.util.commands import (
+    for_cluster,
+)
 
 
 class TransactionDescription(Description, frozen=True):
@@ -90,11 +93,17 @@ class TransactionMethods(ClusterMethods):
             UnknownTransactionalId, ConnectionLost, RequestTimeout.
         """
         if await self._topic() is None:
-            raise UnknownTransactionalId(f"there is no transactional id {transactional_id!r}")
+            raise for_cluster(
+                UnknownTransactionalId(f"there is no transactional id {transactional_id!r}"),
+                self._cluster.name,
+            )
         view = await self._coordinator_of(transactional_id)
         rows = await self._rows(view, [transactional_id])
         if not rows:
-            raise UnknownTransactionalId(f"there is no transactional id {transactional_id!r}")
+            raise for_cluster(
+                UnknownTransactionalId(f"there is no transactional id {transactional_id!r}"),
+                self._cluster.name,
+            )
         return _describe(rows[0], view, await self._names())
 
     async def abort_transaction(self, transactional_id: str, timeout: float = CALL_TIMEOUT_S) -> None:

@@ -44,8 +44,11 @@ from raftlog.errors import (
 )
 from raftlog.net.connection import RpcConnection
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import MetadataRequest, MetadataResponse, PartitionRow, Request, TopicRow
+from raftlog.net.rpc import MetadataRequest, MetadataResponse, PartitionRow, Request, TopicRow, WireError
 from raftlog.record.frame import Buffer
+from raftlog.util.commands import (
+    for_cluster,
+)
 from raftlog.util.names import validate_topic_name
 
 __all__ = ["Bootstrap", "ClusterClient"]
@@ -117,6 +120,8 @@ class ClusterClient:
     ) -> None:
         self.runtime = runtime
         self.bootstrap = bootstrap
+        self.name: Final = bootstrap.name
+        """The name of the cluster, for messages and the commands that they suggest."""
         self.client_id = client_id
         self.identities = identities or ProducerIdPool()
         self.cache = MetadataCache()
@@ -208,7 +213,7 @@ class ClusterClient:
             found = self.cache.topics.get(name)
             if found is not None:
                 return found
-            raise_if_denied(answer, name)
+            self.raise_if_denied(answer, name)
             grace_deadline = grace_deadline or loop.time() + UNKNOWN_TOPIC_GRACE_S
             if answer.version < self.cache.version:
                 raise Busy(
@@ -359,9 +364,18 @@ class ClusterClient:
             refusal = response.refused[view.topic]
             for future in self._leader_waiters.pop(view):
                 if not future.done():
-                    future.set_exception(from_wire(refusal.name, refusal.message, refusal.details))
+                    future.set_exception(self.error_from(refusal))
         if self._age_timer is None and not self._closed:
             self._set_age_timer()
+
+    def error_from(self, sent: WireError) -> RaftlogError:
+        """Rebuild an error that is part of a response, with this cluster's name in its suggested commands."""
+        return for_cluster(from_wire(sent.name, sent.message, sent.details), self.name)
+
+    def raise_if_denied(self, response: MetadataResponse, topic: str) -> None:
+        """Raise the broker's error if the response denies this user access to the topic."""
+        if (denial := response.refused.get(topic)) is not None:
+            raise self.error_from(denial)
 
     def _notify_leaders_changed(self, changed: list[PartitionView]) -> None:
         if changed:
@@ -775,13 +789,6 @@ class ClusterClient:
 
 def _has_any(*handles: Sized) -> bool:
     return any(map(len, handles))
-
-
-def raise_if_denied(answer: MetadataResponse, topic: str) -> None:
-    """Raise the broker's error if the response denies this user access to the topic."""
-    refusal = answer.refused.get(topic)
-    if refusal is not None:
-        raise from_wire(refusal.name, refusal.message, refusal.details)
 
 
 def partition_of(topic: TopicView, index: int) -> PartitionView:

@@ -38,6 +38,10 @@ from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import RealNetwork, Runtime, ignore_exception
 from raftlog.net.rpc import BrokerRow
 from raftlog.security.credentials import Credentials
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 from raftlog.util.shielding import shield
 
 log = logging.getLogger("raftlog.client")
@@ -226,6 +230,7 @@ class Connections:
         if connection.peer.broker_id != broker_id or not connection.is_writable:
             connection.close()
             raise ConnectionLost(f"cannot connect to broker {broker_id}: it is not at {address} any more")
+        connection.cluster_name = self._bootstrap.name
         assert isinstance(connection._transport, DirectTransport)
         connection._transport.collect()
         forks.keep_from_children(connection._transport)
@@ -343,7 +348,8 @@ class Connections:
         if self._bootstrap.credentials is not None:
             return (
                 f"no broker answers at {places}: either the cluster is down, or these are not the brokers' "
-                "native ports, which `raftlog status` shows and which differ from those for Kafka clients"
+                f"native ports, which {shell_command('raftlog status', cluster=UNKNOWN_CLUSTER)} shows and "
+                "which differ from those for Kafka clients"
             )
         hint = ""
         if self._bootstrap.transport == "streams":
@@ -372,6 +378,7 @@ class Connections:
                 timeout=DIAL_TIMEOUT_S,
                 on_close=self._on_connection_lost,
             )
+            connection.cluster_name = self._bootstrap.name
             forks.keep_from_children(connection._transport)
             if forks.count == forks_before or not tries_left:
                 break

@@ -42,7 +42,6 @@ from raftlog.errors import (
     StaleMember,
     UnknownReplica,
     UnknownTopic,
-    from_wire,
 )
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import (
@@ -385,7 +384,7 @@ class Fetcher:
         del self._pending_fetches[each]
         self.changed[each] = None
         if row.error is not None:
-            self._handle_fetch_error(pending, from_wire(row.error.name, row.error.message, row.error.details))
+            self._handle_fetch_error(pending, self._cluster.error_from(row.error))
             return
         if row.tombstones is not None and self._tombstones is not None:
             is_new_read = buffer.is_new_read and buffer.fetch_offset == buffer.start

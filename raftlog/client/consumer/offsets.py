@@ -15,7 +15,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.outages import inherits_deadline
 from raftlog.client.cluster.retry import BACKOFF, is_retriable, retry
-from raftlog.errors import ConfigError, CorruptBatch, NotLeader, RaftlogError, UnknownReplica, from_wire
+from raftlog.errors import ConfigError, CorruptBatch, NotLeader, RaftlogError, UnknownReplica
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import (
     OFFSET_EARLIEST,
@@ -211,7 +211,7 @@ class OffsetFinder:
             response, payload = await self._cluster.call_leader(view, request, timeout=left)
             row = response.partitions[0]
             if row.error is not None:
-                raise from_wire(row.error.name, row.error.message, row.error.details)
+                raise self._cluster.error_from(row.error)
             return payload[: row.length], row.aborted
 
         return await retry(attempt, random=self._cluster.runtime.random, deadline=deadline)
@@ -300,7 +300,7 @@ class _Lookup:
                     found[view] = answer.offset
                     self._times[view] = answer.timestamp_ms
                 else:
-                    errors[view] = from_wire(answer.error.name, answer.error.message, answer.error.details)
+                    errors[view] = self._cluster.error_from(answer.error)
         delay = BACKOFF.delay(attempt, self._cluster.runtime.random)
         is_over = self._loop.time() + delay >= self._deadline
         again = []

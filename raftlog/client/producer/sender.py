@@ -48,7 +48,6 @@ from raftlog.errors import (
     TransactionAborted,
     UnknownReplica,
     UnknownTopic,
-    from_wire,
 )
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import Produced, ProducePartition, ProduceResponse
@@ -418,7 +417,7 @@ class Sender:
                 queue.window.acknowledged(batch)
                 produced.append((batch, each.base_offset))
             else:
-                refusal = from_wire(each.error.name, each.error.message, each.error.details)
+                refusal = self._cluster.error_from(each.error)
                 self._handle_batch_error(queue, batch, flight.connection, refusal)
             self._advance(queue)
         return produced

@@ -17,7 +17,7 @@ from typing import Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.topics import Admin
-from raftlog.client.cluster.cluster_client import ClusterClient, raise_if_denied
+from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.config import DAY_MS
@@ -58,7 +58,7 @@ async def find_or_create(cluster: ClusterClient, name: str, retention_ms: int | 
     """Return a run's topic, creating it if needed. An existing topic keeps its settings and requires no
     create permission.
     """
-    raise_if_denied(await cluster.metadata([name], timeout=CALL_TIMEOUT_S), name)
+    cluster.raise_if_denied(await cluster.metadata([name], timeout=CALL_TIMEOUT_S), name)
     if name not in cluster.cache.topics:
         config = {}
         # Extend the retention by one renewal interval. The results are rewritten only once per interval, so

@@ -17,7 +17,7 @@ from typing import Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.topics import Admin
-from raftlog.client.cluster.cluster_client import ClusterClient, raise_if_denied
+from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.client.work.work import Output
@@ -61,7 +61,7 @@ async def exists(cluster: ClusterClient, name: str) -> bool:
         PermissionDenied: the user may not describe the topic.
     """
     answer = await cluster.metadata([name], timeout=LOOKUP_TIMEOUT_S)
-    raise_if_denied(answer, name)
+    cluster.raise_if_denied(answer, name)
     return bool(answer.topics)
 
 

@@ -22,11 +22,11 @@ from raftlog.security.acl_syntax import (
 from raftlog.security.acls import ANY_HOST, ANY_NAME, Acl, Pattern, Permission, Resource
 from raftlog.security.quotas import changed_limits
 from raftlog.security.users import ANONYMOUS, ANYONE, TRUSTED
+from raftlog.util.commands import Option
 from raftlog.util.units import number_in
 
 if TYPE_CHECKING:
     from raftlog.client.admin.security import SecurityDescription
-    from raftlog.console.commands import Option
     from raftlog.console.site import Site
 
 # -- users ---------------------------------------------------------------------------------------------------

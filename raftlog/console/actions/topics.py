@@ -14,12 +14,12 @@ from raftlog.console.actions.action import Action, Plan, format_count
 from raftlog.console.listing import parse_number
 from raftlog.errors import ConfigError, RaftlogError, TopicExists, UnknownTopic
 from raftlog.record.retention_changes import deleting_settings
+from raftlog.util.commands import Option
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import format_setting
 
 if TYPE_CHECKING:
     from raftlog.client.admin.descriptions import TopicDescription
-    from raftlog.console.commands import Option
     from raftlog.console.site import Site
 
 

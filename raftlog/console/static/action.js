@@ -2,7 +2,7 @@
 // the equivalent shell command, and the button that runs the action.
 
 import { ask } from "./api.js";
-import { copyable, dialog, tell } from "./controls.js";
+import { copyable, dialog, inlineCommand, tell } from "./controls.js";
 import { h, update } from "./dom.js";
 
 /**
@@ -160,7 +160,7 @@ class ActionDialog {
 const isHarmless = (plan) => !plan.destroys && !plan.warnings.length;
 
 export const onlyReads = () =>
-  h("p", { class: "note" }, "This console is read-only. Start it with ", h("code", {}, "raftlog console --write"), ", or run this command:");
+  h("p", { class: "note" }, "This console is read-only. Start it with ", inlineCommand("raftlog console --write"), ", or run this command:");
 
 /** Wraps an input with its label and an optional hint below it. */
 export const field = (label, input, hint = "") => h("label", { class: "field" }, h("span", {}, label), input, hint && h("small", {}, hint));

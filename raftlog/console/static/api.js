@@ -67,7 +67,7 @@ async function request(path, { query = {}, body, signal } = {}) {
     response = await fetch(address, options);
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new Failure(0, "The console's server is not responding. Start it again with `raftlog console`.");
+    throw new Failure(0, "The console's server is not responding. Start it again with the same command as before.");
   }
   if (response.ok) return response;
   const isJson = response.headers.get("Content-Type")?.startsWith("application/json");

@@ -43,6 +43,9 @@ export function command(fixed, values, options) {
   return copyable(shell.variables + commandLine(fixed, values, options));
 }
 
+/** Shows a command for the console's cluster within a sentence. */
+export const inlineCommand = (fixed) => h("code", {}, shell.variables + fixed);
+
 /** Shows a command with a Copy button. */
 export function copyable(text) {
   const copy = async (event) => {

@@ -17,6 +17,9 @@ from raftlog.data.tables.positions import Place, Positions, Step
 from raftlog.errors import RaftlogError, StaleOffsets
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition
+from raftlog.util.commands import (
+    shell_command,
+)
 
 if TYPE_CHECKING:
     from raftlog.api.extension import Log
@@ -60,8 +63,9 @@ class RestoreCheck:
                 f"cannot tell which records of {name.topic}[{name.partition}] {self._table} has: its offset "
                 f"{stored[name]} was written after a restore of the cluster that a later restore has undone",
                 hint="roll the table back to before the undone restore. Alternatively, choose a position "
-                "with `raftlog groups reset`. To continue where the group was at the restore point, which "
-                f"may repeat rows, call {format_reset_calls(self._group, undecided)}",
+                f"with {shell_command('raftlog groups reset', cluster=self._log.name)}. To continue where "
+                "the group was at the restore point, which may repeat rows, call "
+                f"{format_reset_calls(self._group, undecided)}",
             )
         if firsts:
             logger.warning(
@@ -140,5 +144,5 @@ class RestoreCheck:
                 f"cannot tell where {self._table} continues in the restored topic {min(former).topic!r}, "
                 f"because its offsets are from before the restore: {error.message}",
                 hint="choose another snapshot of the table, drop the table to load it again, or choose a "
-                "position with `raftlog groups reset`",
+                f"position with {shell_command('raftlog groups reset', cluster=self._log.name)}",
             ) from error

@@ -56,7 +56,9 @@ from raftlog.data.unfit import dead_letter_rewound_records
 from raftlog.data.write_result import WriteResult
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
 from raftlog.record.types import TopicPartition
-from raftlog.util.visible import shell_command
+from raftlog.util.commands import (
+    shell_command,
+)
 
 if TYPE_CHECKING:
     import ray.data
@@ -335,7 +337,9 @@ class _Write:
                 continue
             gone = f"{self._target} lacks records {at} to {first - 1} of {name.topic}[{name.partition}]"
             if followed is None or self._table in followed.tables or starts[name] != first:
-                reset = shell_command("raftlog groups reset", self._group, name.topic, to="earliest")
+                reset = shell_command(
+                    "raftlog groups reset", self._group, name.topic, to="earliest", cluster=self._log.name
+                )
                 raise OffsetOutOfRange(
                     f"cannot resume writing: {gone}, which the topic no longer has",
                     start=first,

@@ -39,7 +39,9 @@ from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, DescribeGroupsReques
 from raftlog.net.rpc_queues import FINISHED, QueueRow
 from raftlog.queues.browsing import PAGE_RECORDS, QueuePartition, read_from
 from raftlog.record.gap import offsets_between
-from raftlog.util.visible import shell_command
+from raftlog.util.commands import (
+    shell_command,
+)
 
 log = logging.getLogger("raftlog.client")
 
@@ -282,10 +284,10 @@ class OrderGuard:
 
     @property
     def _delete_group(self) -> str:
-        return shell_command("raftlog groups delete", self._group)
+        return shell_command("raftlog groups delete", self._group, cluster=self._cluster.name)
 
     def _delete_queue(self, source: str) -> str:
-        return shell_command("raftlog queues delete", source, group=self._group)
+        return shell_command("raftlog queues delete", source, group=self._group, cluster=self._cluster.name)
 
     def _mixed_workers_error(self, source: str) -> ConfigError:
         others = "by partition" if self._is_queue else "as a queue, for example with order='none' or 'key'"

@@ -9,22 +9,27 @@ from raftlog.errors import ConfigError, StateMismatch
 from raftlog.processing.state.layout import Forwarded, forwarded_in
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import Record, TopicPartition
-from raftlog.util.visible import shell_command
+from raftlog.util.commands import (
+    shell_command,
+)
 
 
 class Advice:
     """The errors of one pipeline, whose state is in the topic ``state_topic``."""
 
-    def __init__(self, work: Work, state_topic: str) -> None:
+    def __init__(self, work: Work, state_topic: str, cluster: str) -> None:
+        self._cluster = cluster
         self._work = work
         self._group = work.group
         self._state_topic = state_topic
-        self._delete_group = shell_command("raftlog groups delete", work.group)
-        self._delete_state = shell_command("raftlog topics delete", state_topic)
-        self._rewind_to_point = shell_command("raftlog groups rewind", work.pipeline, to_point="POINT")
+        self._delete_group = shell_command("raftlog groups delete", work.group, cluster=cluster)
+        self._delete_state = shell_command("raftlog topics delete", state_topic, cluster=cluster)
+        self._rewind_to_point = shell_command(
+            "raftlog groups rewind", work.pipeline, to_point="POINT", cluster=cluster
+        )
 
     def _rewind(self, to: str) -> str:
-        return shell_command("raftlog groups rewind", self._work.pipeline, to=to)
+        return shell_command("raftlog groups rewind", self._work.pipeline, to=to, cluster=self._cluster)
 
     def start_over(self, problem: str, *, is_state_deleted: bool = False) -> StateMismatch:
         """Build the error for state that must be rebuilt."""
@@ -45,7 +50,11 @@ class Advice:
         """Build the error for a source or a state topic that has been deleted."""
         error = self.start_over(problem, is_state_deleted=is_state)
         is_own = is_state or topic in self._work.regrouped
-        undo = self._rewind_to_point if is_own else shell_command("raftlog topics restore", topic)
+        undo = (
+            self._rewind_to_point
+            if is_own
+            else shell_command("raftlog topics restore", topic, cluster=self._cluster)
+        )
         return StateMismatch(
             error.message,
             hint=f"if the cluster has an archive, {undo} brings the topic back; or, {error.hint}",

@@ -13,6 +13,9 @@ from typing import Final, NamedTuple
 
 from raftlog.client.work.work import Work
 from raftlog.stateful import FOREVER, NEVER
+from raftlog.util.commands import (
+    shell_command,
+)
 
 log = logging.getLogger("raftlog.client")
 
@@ -68,7 +71,8 @@ def lookup_interval_ms(work: Work, quiet_ms: int, *, owns_all: bool) -> int:
 class Observation:
     """Tracks since when a worker's lookups have all succeeded in time."""
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: Work, cluster: str) -> None:
+        self._cluster = cluster
         self.since_ms = NEVER
         """When lookups resumed after the latest break, by the steady clock."""
         time = work.config.event_time
@@ -116,9 +120,10 @@ class Observation:
             if self._breaks == _OVERDUE_LOOKUPS_MAX and self._idle_ms:
                 log.warning(
                     "group %s: quiet partitions cannot become idle, so their windows stay open, because the "
-                    "worker's checks for new records keep failing or taking more than %g s: run `raftlog "
-                    "health`, and check whether the worker is overloaded",
+                    "worker's checks for new records keep failing or taking more than %g s: run %s, "
+                    "and check whether the worker is overloaded",
                     *(self._group, self._patience_ms / 1000),
+                    shell_command("raftlog health", cluster=self._cluster),
                 )
         elif now_ms - self.since_ms >= self._idle_ms:
             self._breaks = 0

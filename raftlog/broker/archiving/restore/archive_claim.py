@@ -25,6 +25,10 @@ from raftlog.archive.volumes import VOLUMES, parse_volume_name
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog
 from raftlog.errors import ArchiveInUse, ArchiveRefused, ArchiveUnavailable, ConfigError, NeedsUpgrade
 from raftlog.state.metadata_commands import MoveArchive
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 from raftlog.util.visible import shell_word
 
 
@@ -131,8 +135,9 @@ class ArchiveClaim:
                 f"cluster runs at level {level}",
                 level=level,
                 needed=command.needs_level,
-                hint="start the cluster without moving the archive (with take_over=True or --take-over "
-                "if the archive is gone), and run `raftlog upgrade` first",
+                hint="start the cluster without moving the archive (with take_over=True or --take-over if "
+                f"the archive is gone), and run {shell_command('raftlog upgrade', cluster=UNKNOWN_CLUSTER)} "
+                "first",
             )
         if refusal := command.refusal(self._log.archive_flush_topics):
             raise refusal

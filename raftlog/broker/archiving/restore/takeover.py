@@ -13,6 +13,10 @@ from raftlog.archive.cuts import CLEAN_STOP, RUNNING, Cut, cut_name, read_cut, r
 from raftlog.archive.ownership import takeover, try_create_cut
 from raftlog.broker.archiving.restore.cut_check import check_cut, max_abandoned_gaps
 from raftlog.errors import ArchiveInUse, DataDirError, DataNotFound
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 
 class Takeover:
@@ -54,7 +58,7 @@ class Takeover:
             raise DataNotFound(
                 f"the archive {self._bucket.url} has no restore point {number}",
                 path=self._bucket.url,
-                hint="`raftlog archive points` lists the points",
+                hint=f"{shell_command('raftlog archive points', cluster=UNKNOWN_CLUSTER)} lists the points",
             )
         verified = await check_cut(self._bucket, older, repair=repair)
         self._verified_cut = msgspec.structs.replace(

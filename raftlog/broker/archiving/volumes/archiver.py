@@ -49,6 +49,10 @@ from raftlog.storage.segments.ranges import (
     sum_bytes,
 )
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
+from raftlog.util.commands import (
+    UNKNOWN_CLUSTER,
+    shell_command,
+)
 
 logger = logging.getLogger("raftlog.broker")
 
@@ -290,8 +294,8 @@ class PartitionArchiving:
                 return
             if machine.last_stable_offset < machine.next_offset:
                 raise Busy(
-                    f"cannot finish archiving {partition.name} while a transaction is open in it; find "
-                    "the transaction with `raftlog transactions list`"
+                    f"cannot finish archiving {partition.name} while a transaction is open in it; find the "
+                    f"transaction with {shell_command('raftlog transactions list', cluster=UNKNOWN_CLUSTER)}"
                 )
             if not await self._archive_segments(archive):
                 partition.end_segment()

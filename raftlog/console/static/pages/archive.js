@@ -1,7 +1,7 @@
 // The Archive page: how much data would be lost if all disks failed now.
 
 import { chart } from "../chart.js";
-import { command, problemList, shell, state } from "../controls.js";
+import { command, inlineCommand, problemList, shell, state } from "../controls.js";
 import { h } from "../dom.js";
 import { count, duration } from "../format.js";
 import { table } from "../table.js";
@@ -13,7 +13,7 @@ export function open(view) {
     const [seen, status] = await Promise.all([view.get("archive"), view.get("status")]);
     shell.variables = status.variables; // needed for the command shown below
     if (seen.url === null) {
-      const how = h("code", {}, "raftlog start --archive URL");
+      const how = inlineCommand("raftlog start --archive URL");
       return view.show(h("h1", {}, "Archive"), h("p", { class: "empty" }, "This cluster has no archive, so it cannot survive the loss of most of its disks. To add one, use ", how, "."));
     }
     const untold = status.problems.length > 1 ? seen.problems.filter((each) => !status.says.includes(each.what)) : []; // skip problems that the health banner already shows

@@ -1,6 +1,6 @@
 // The page for a single broker: the state of its replicas, and its settings.
 
-import { state } from "../controls.js";
+import { inlineCommand, state } from "../controls.js";
 import { h } from "../dom.js";
 import { amount, bytes, count, counted } from "../format.js";
 import { settingTables } from "../settings.js";
@@ -38,7 +38,7 @@ export function open(view) {
 
 function settings(broker) {
   if (broker.settings) {
-    return [settingTables(broker.settings), h("p", { class: "muted" }, "A broker gets its settings when it starts, from ", h("code", {}, "raftlog start --config"), ".")];
+    return [settingTables(broker.settings), h("p", { class: "muted" }, "A broker gets its settings when it starts, from ", inlineCommand("raftlog start --config"), ".")];
   }
   const why = broker.state === "lost" ? "The broker does not respond." : "The broker did not report its settings. Either you lack the describe-configs permission on the cluster, or the broker runs an older release.";
   return h("p", { class: "empty" }, why);

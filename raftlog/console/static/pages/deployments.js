@@ -1,6 +1,6 @@
 // The Deployments page: the state of each deployed program, as in `raftlog deployments list`.
 
-import { copyable, shell, state } from "../controls.js";
+import { copyable, inlineCommand, shell, state } from "../controls.js";
 import { h } from "../dom.js";
 import { amount, count } from "../format.js";
 import { List } from "../table.js";
@@ -23,7 +23,7 @@ export function open(view) {
         key: (each) => each.name,
         label: "Deployments",
         what: "deployment",
-        empty: list.query.search ? "No deployment matches the search." : ["This cluster has no deployments. To keep a program running, use ", h("code", {}, "raftlog deploy NAME -- COMMAND"), "."],
+        empty: list.query.search ? "No deployment matches the search." : ["This cluster has no deployments. To keep a program running, use ", inlineCommand("raftlog deploy NAME -- COMMAND"), "."],
       }),
       copyable(`${shell.variables}raftlog deployments list`),
     );
