@@ -86,7 +86,7 @@ QUEUES: Final = (
     ),
     _planted(
         "markers hold back the start of a queue",
-        "raftlog.broker.queues.deliveries",
+        "raftlog.broker.queues.settler",
         "        if found:\n            self._replica.queue_command(",
         "        if False:\n            self._replica.queue_command(",
     ),
@@ -106,11 +106,11 @@ QUEUES: Final = (
     ),
     _planted(
         "a key is free before the marker of its task",
-        "raftlog.broker.queues.deliveries",
+        "raftlog.broker.queues.settler",
         "TaskState.STAGED)\n        answered",
         "TaskState.STAGED)\n"
-        "            if self.keys is not None:\n"
-        "                self._assign_state(self.keys.finish(tasks))\n"
+        "            if self._pool.keys is not None:\n"
+        "                self._pool._assign_state(self._pool.keys.finish(tasks))\n"
         "        answered",
         replace(_BUSY, is_ordered=True, transactional=1.0),
     ),

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftlog import aio
-from raftlog.broker.queues import deliveries, task_queues
+from raftlog.broker.queues import deliveries, settler, task_queues
 from raftlog.broker.requests import fetch, queue_permissions, queue_requests
 from raftlog.client.admin.health.topics import unprotected_queues
 from raftlog.config import BrokerConfig, QueueConfig
@@ -187,7 +187,8 @@ def test_cost_of_a_workers_task_ranges_is_bounded_by_the_request_size(world, mon
 
 
 def test_stored_failure_counts_do_not_grow_with_the_topic(world, monkeypatch):
-    monkeypatch.setattr(deliveries, "FAILED_MAX", 5)
+    for module in (deliveries, settler):
+        monkeypatch.setattr(module, "FAILED_MAX", 5)
     put(world, 0, 40, size=40)
     world.call(world.ann, world.open())
 

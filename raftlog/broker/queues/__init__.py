@@ -3,8 +3,9 @@
 A queue's tasks are the records of a partition, so this package and ``broker.partitions`` form one layer.
 Which tasks are finished is replicated state (:mod:`raftlog.state.queues`). Everything here lives only in the
 memory of the partition's leader. Start with ``task_queues``, which tracks the workers, and then read
-``deliveries``. ``queue_lifecycle`` creates, resets and deletes queues. ``scheduler`` adds repeating tasks at
-the times that ``occurrences`` computes.
+``deliveries``, which leases tasks to them, and ``settler``, which logs the outcomes. ``queue_lifecycle``
+creates, resets and deletes queues. ``scheduler`` adds repeating tasks at the times that ``occurrences``
+computes.
 
 Terms used in this package:
 

@@ -3,7 +3,7 @@
 This state exists only in the leader's memory. It keeps two workers from processing the same task, but
 correctness does not depend on it, because finished tasks are recorded in the log
 (``raftlog/state/queues.py``). ``task_finder`` scans the log for tasks, and the methods here move them between
-the states defined in ``task_table``.
+the states defined in ``task_table``. ``settler`` writes their outcomes to the log.
 
 A new leader does not know who holds which task. It therefore withholds older tasks until workers have claimed
 theirs (:meth:`Deliveries.claim`), and keeps waiting while claims are still arriving.
@@ -13,35 +13,35 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
-from raftlog.broker.partitions.record_replica import RecordReplica, ignore_result
+from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.queues.key_order import KeyOrder
 from raftlog.broker.queues.priorities import Priorities
+from raftlog.broker.queues.queue_listener import (
+    ERROR,  # noqa: F401 - earlier releases defined it here
+    LOST_WORKER,
+    TIME_LIMIT,
+    Counts,  # noqa: F401 - earlier releases defined it here
+    QueueListener,
+)
+from raftlog.broker.queues.settler import FAILED_MAX, Settler
 from raftlog.broker.queues.task_finder import ScanResult, TaskFinder, batches_of, has_only_due_tasks
 from raftlog.broker.queues.task_table import TaskState, TaskTable
 from raftlog.broker.queues.task_times import TaskDeadlines
 from raftlog.broker.replication.replica import Done
 from raftlog.errors import Busy, DamagedData, RaftlogError, TaskLost
 from raftlog.net.rpc import CommittedBefore
-from raftlog.net.rpc_queues import DELAYED, FINISHED, NO_LIFE, NO_WORKER, RUNNING, WAITING, TaskRow
+from raftlog.net.rpc_queues import DELAYED, FINISHED, NO_LIFE, RUNNING, WAITING, TaskRow
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, frame_length
 from raftlog.record.gap import offsets_between
 from raftlog.record.queue_settings import QUEUE_SETTINGS_LEVEL
 from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
-from raftlog.state.outbox import Result
 from raftlog.state.queues import (
     QueueState,
-    SettleLostTasks,
-    SettleTasks,
-    SettleWithLabelledResults,
-    SettleWithResults,
-    StageTasks,
 )
-from raftlog.state.task_ends import BeginQueuePeriod
 from raftlog.state.transactions import Identity
 from raftlog.storage.segments.segment import batch_base_offset, batch_fields
 
@@ -57,12 +57,6 @@ tracks.
 
 At this limit, the queue delivers only its oldest tasks, so that its memory use stops growing.
 """
-FAILED_MAX: Final = 100_000
-"""A soft limit on the number of failed tasks that a task queue keeps track of, to bound its memory use.
-
-At the limit, the queue delivers only its oldest tasks. At twice the limit, it stops recording failures of
-tasks that have not failed before.
-"""
 FILL_MAX: Final = 10_000
 """Maximum number of extra tasks that a worker gets because they are in the same batch as those it asked
 for.
@@ -72,10 +66,6 @@ _READS_PER_SCAN_MAX: Final = 32
 _EXACT_COUNT_MAX: Final = 10_000
 _TIMER_S_MAX: Final = 60.0
 """Maximum timer delay, because the wall clock may be adjusted in the meantime."""
-_RESULT_BYTES_MAX: Final = 1 << 20
-"""A soft limit on the total size of the task results in one log entry. Further results go into the next
-entry.
-"""
 _UNAVAILABLE: Final = TaskState.NO_TASK, TaskState.HELD, TaskState.ENDING, TaskState.STAGED
 
 
@@ -123,40 +113,6 @@ class DeliveryRules(NamedTuple):
 DEAD_LETTER_WRITER: Final = "dead letters"
 
 
-ERROR: Final = "error"
-LOST_WORKER: Final = "worker"
-TIME_LIMIT: Final = "time"
-"""The metric label for a task attempt that failed by exceeding its time limit. ``ERROR`` and ``LOST_WORKER``
-label the other two causes of failure.
-"""
-
-
-class Counts(Protocol):
-    """Counters of finished tasks and failed attempts."""
-
-    finished: int
-    failed: dict[str, int]
-
-
-class QueueListener(Protocol):
-    """Receives notifications about the tasks of a queue."""
-
-    @property
-    def ended(self) -> Counts:
-        """The counters of finished tasks and failed attempts."""
-
-    def wake(self) -> None:
-        """Signal that there may be tasks to deliver."""
-
-    def lost(self, worker: str, partition: int, tasks: Runs) -> None:
-        """Notify a worker that it no longer holds these tasks."""
-
-    def count_lost_attempts(self, worker: str, tasks: int) -> int:
-        """Return how many failed attempts to record for a worker that has lost ``tasks`` tasks without
-        finishing them.
-        """
-
-
 class Deliveries:
     """Tracks and delivers the tasks of one queue in one partition, for the duration of one leadership.
 
@@ -166,10 +122,10 @@ class Deliveries:
         claims_below: earlier leaders may have delivered tasks below this offset.
         since_ms: when this leader started serving.
         listener: the broker-wide queue object from which workers request tasks.
-        commit_previous_transaction: writes the marker of a producer's previous transaction, if that is still
-            open in this partition.
+        commit_previous_transaction: see :class:`Settler`.
 
     Attributes:
+        settler: writes the outcomes of the tasks to the log.
         leases: maps each worker to the tasks that it holds.
         keys: the per-key queues, or None if tasks are neither ordered nor rate-limited by key.
         priorities: the priority index, or None if the oldest tasks are delivered first.
@@ -189,11 +145,8 @@ class Deliveries:
         self.partition: Final = replica.log.spec.partition
         self._replica = replica
         self._listener = listener
-        self._commit_previous_transaction = commit_previous_transaction
         self._is_closed = False
         queue = self._queue
-        self._start = queue.start
-        """The queue's start offset at the last cleanup. This object keeps no state for tasks below it."""
         self._finder = TaskFinder(replica, queue)
         self._table = TaskTable()
         self._table.move(queue.staged, TaskState.STAGED)
@@ -211,10 +164,6 @@ class Deliveries:
         The value is 0 if tasks without attempts left go to a dead-letter topic instead of being finished
         here.
         """
-        self._tasks_being_cancelled = Runs()
-        """The tasks that an open transaction is cancelling. Unlike other tasks in a transaction, they are not
-        leased to the client that runs it.
-        """
         self._progress: dict[int, tuple[float, str]] = {}
         self._due_times = TaskDeadlines()
         """The due times of delayed tasks, taken from their headers and measured by the wall clock."""
@@ -223,7 +172,14 @@ class Deliveries:
         """When the tasks that wait for their key's rate limit may start."""
         self._lease_deadlines = TaskDeadlines()
         self._timer: asyncio.TimerHandle | None = None
-        self._pending_settlement = _Settlement()
+        self.settler: Final = Settler(
+            replica,
+            group,
+            self._table,
+            self,
+            listener,
+            commit_previous_transaction=commit_previous_transaction,
+        )
         self._claims_below = claims_below
         self._claims_end_max = since_ms + CLAIM_MS_MAX
         self._claims_end = since_ms + CLAIM_MS
@@ -257,8 +213,7 @@ class Deliveries:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        settlement, self._pending_settlement = self._pending_settlement, _Settlement()
-        settlement.answer(error)
+        self.settler.close(error)
 
     @property
     def life(self) -> int:
@@ -470,7 +425,7 @@ class Deliveries:
             return None
         if self._is_closed:
             return None
-        self.flush()  # so that the attempt counts include tasks that were just returned
+        self.settler.flush()  # so that the attempt counts include tasks that were just returned
         attempts_max = 0 if rules is None else rules.attempts_max
         write_dead_letters = None if rules is None else rules.write_dead_letters
         if write_dead_letters is not None:
@@ -722,51 +677,12 @@ class Deliveries:
         for them.
         """
         attempts_max = self._attempts_max.pop(worker, 0)
-        self.flush()
+        self.settler.flush()
         tasks = self._table.of(worker).copy()
         if has_begun and tasks:
-            self._count_attempts(worker, tasks, LOST_WORKER, attempts_max)
+            failed = self.settler.count_attempts(worker, tasks, LOST_WORKER, attempts_max)
+            self._delivered_alone.update(failed)
         self.take_back(worker, tasks)
-
-    def _count_attempts(self, worker: str, tasks: Runs, reason: str, attempts_max: int) -> None:
-        """Append a command that counts a failed attempt for these tasks, without waiting for it to commit."""
-        queue = self._queue
-        failed = tasks.without(queue.done).without(queue.staged)
-        failed = Runs(failed.within(queue.start, OFFSET_MAX))
-        self._listener.ended.failed[reason] += failed.size
-        if len(queue.returned) >= 2 * FAILED_MAX:
-            failed = Runs.of(failed.among(queue.returned))
-        failed = failed.first(self._listener.count_lost_attempts(worker, failed.size))
-        self._delivered_alone.update(failed)
-        exhausted = self._tasks_without_attempts_left(failed, attempts_max)
-        returned = tuple((each, queue.attempts(each) + 1, 0) for each in failed.without(exhausted).offsets())
-        if returned or exhausted:
-            counts_worker = reason == LOST_WORKER and self.life != NO_LIFE
-            command = (SettleLostTasks if counts_worker else SettleTasks)(
-                self.group, exhausted.packed(), returned
-            )
-            try:
-                self._replica.queue_command(command, partial(self._on_attempts_counted, exhausted))
-            except RaftlogError as error:
-                logger.info(
-                    "%s: could not record failed attempts for queue %s: %s",
-                    self._replica.name,
-                    self.group,
-                    error,
-                )
-
-    def _tasks_without_attempts_left(self, failed: Runs, attempts_max: int) -> Runs:
-        """Return the failed tasks for which this was the last allowed attempt."""
-        if not attempts_max:
-            return Runs()
-        queue = self._queue
-        return Runs.of(each for each in failed.offsets() if queue.attempts(each) + 1 >= attempts_max)
-
-    def _on_attempts_counted(self, tasks: Runs, _: Any, error: RaftlogError | None) -> None:
-        if error is None and tasks:
-            self._clean_up_finished_tasks(tasks)
-
-    # -- settling --------------------------------------------------------------------------------------------
 
     def acknowledge(
         self, worker: str, done: Runs, released: Runs, renewed: Runs, limit_ms: int, answered: Done
@@ -786,11 +702,11 @@ class Deliveries:
         self.check_held(worker, named)
         self._set_time_limit(Runs(renewed.within(queue.start, OFFSET_MAX)), limit_ms)
         back = Runs(released.within(queue.start, OFFSET_MAX))
-        exhausted = self._tasks_without_attempts_left(back, self._attempts_max.get(worker, 0))
+        exhausted = self.settler.tasks_without_attempts_left(back, self._attempts_max.get(worker, 0))
         back.subtract(exhausted)
         exhausted.update(done)
         returned = [(each, queue.attempts(each) + 1, 0) for each in back.offsets()]
-        self.settle(worker, exhausted, returned, answered)
+        self.settler.settle(worker, exhausted, returned, answered)
 
     def check_held(self, worker: str, named: Runs) -> None:
         """Raise TaskLost unless the worker holds all of these tasks. Offsets below the queue's start are
@@ -817,134 +733,21 @@ class Deliveries:
         queue = self._queue
         return max(queue.start, queue.done.end, self._table.leased.end, max(queue.returned, default=-1) + 1)
 
-    def settle(
-        self,
-        worker: str,
-        done: Runs,
-        returned: Iterable[tuple[int, int, int]],
-        answered: Done,
-        results: Iterable[Result] = (),
-    ) -> None:
-        """Record the outcomes that a worker reports: finish some of its tasks, and put others back into the
-        queue.
+    # -- called by the settler -------------------------------------------------------------------------------
 
-        All outcomes that arrive in one event loop iteration are combined into one log command.
-
-        Args:
-            worker: the worker that held the tasks, or NO_WORKER.
-            done: the finished tasks.
-            returned: (offset, failed attempts, milliseconds until redelivery) for each task to put back.
-            answered: the response callback. It receives the packed offsets of the tasks whose outcomes were
-                rejected because the worker no longer holds them.
-            results: the results of finished tasks. A result is ignored if its task was already finished.
-
-        Raises:
-            NotLeader: another broker is the leader.
-        """
-        if self._pending_settlement.result_bytes > _RESULT_BYTES_MAX:
-            self.flush()
-        queue, table, settlement = self._queue, self._table, self._pending_settlement
-        own = table.of(worker)
-        refused = done.common(queue.staged)
-        if worker != NO_WORKER:
-            refused.update(done.without(own).common(table.leased))
-        end = self._replica.machine.next_offset
-        accepted = Runs(done.without(refused).within(queue.start, end)).without(queue.done)
-        counted = self._requeue_returned_tasks(worker, returned, accepted, refused)
-        # The worker forgets tasks whose outcomes are rejected, so end its leases on them. Such a task may
-        # belong to an open transaction, and must be deliverable again if that transaction aborts.
-        self.take_back(worker, refused)
-        if not accepted and not counted:
-            # The tasks are already finished in the staged state, but that must commit before the response.
-            if done:
-                self._replica.reply_when_confirmed(refused.packed(), None, answered)
-            else:
-                answered(refused.packed(), None)
-            return
-        table.move(accepted, TaskState.ENDING)
-        self._listener.ended.failed[ERROR] += sum(
-            attempts > queue.attempts(offset) for offset, (attempts, _) in counted.items()
-        )
-        if not settlement.answers:
-            asyncio.get_running_loop().call_soon(self.flush)
-        settlement.add(accepted, counted, results)
-        settlement.answers.append((worker, accepted, refused.packed(), answered))
-
-    def _requeue_returned_tasks(
-        self, worker: str, returned: Iterable[tuple[int, int, int]], done: Runs, refused: Runs
-    ) -> dict[int, tuple[int, int]]:
-        """Put the tasks that a worker has returned back into the queue.
-
-        Returns:
-            For each task whose failed attempt or delay must be logged, its offset mapped to (attempts,
-            redelivery delay in ms).
-        """
-        queue, counted, back = self._queue, dict[int, tuple[int, int]](), Runs()
-        own, end = self._table.of(worker), self._replica.machine.next_offset
-        for offset, failed, delay_ms in returned:
-            if (
-                queue.is_done(offset)
-                or offset in done
-                or offset in self._pending_settlement.done
-                or not 0 <= offset < end
-            ):
-                continue
-            if offset not in own and (offset in queue.staged or offset in self._table.leased):
-                refused.add(offset, offset + 1)
-                continue
-            known = queue.attempts(offset)
-            has_room = offset in queue.returned or len(queue.returned) < 2 * FAILED_MAX
-            if has_room and (failed > known or delay_ms):
-                counted[offset] = known + (failed > known), delay_ms
+    def requeue(self, worker: str, delays_ms: Mapping[int, int]) -> None:
+        """Put back the tasks that a worker has returned. ``delays_ms`` has the backoff for each offset."""
+        back = Runs()
+        for offset, delay_ms in delays_ms.items():
             self._delay_redelivery(offset, delay_ms)
             back.add(offset, offset + 1)
-        if back:
-            self._delivered_alone.subtract(back)
-            self._after_lease(self._table.end_lease(worker, back))
-            self._assign_state(back)
-            self._set_timer()
-            self._listener.wake()
-        return counted
+        self._delivered_alone.subtract(back)
+        self._after_lease(self._table.end_lease(worker, back))
+        self._assign_state(back)
+        self._set_timer()
+        self._listener.wake()
 
-    def _begin_period_if_due(self) -> None:
-        """Log the time before tasks end, if the last time that was logged is too old."""
-        replica, wall_ms = self._replica, self._replica.host.wall_ms()
-        is_supported = replica.host.feature_level >= BeginQueuePeriod.needs_level
-        if is_supported and self._queue.ends.needs_new_period(wall_ms):
-            command = BeginQueuePeriod(self.group, wall_ms, replica.check_leading().next_offset)
-            replica.queue_command(command, ignore_result)
-
-    def flush(self) -> None:
-        """Propose the collected task outcomes as one command."""
-        settlement = self._pending_settlement
-        if not settlement.answers or self._is_closed:
-            return
-        self._pending_settlement, leader_ms = _Settlement(), self._replica.leader_time_ms()
-        returned = tuple(
-            (offset, count, leader_ms + ms) for offset, (count, ms) in settlement.returned.items()
-        )
-        extended = self._extend_over_non_tasks(settlement.done)
-        command = SettleTasks(self.group, extended.packed(), returned)
-        if settlement.results:
-            kind = SettleWithResults if self.life == NO_LIFE else SettleWithLabelledResults
-            command = kind(self.group, command.done, returned, tuple(settlement.results.items()))
-        try:
-            self._begin_period_if_due()
-            self._replica.queue_command(command, partial(self._on_settle_result, settlement))
-        except RaftlogError as error:
-            self._resume(settlement.done)
-            settlement.answer(error)
-        else:
-            self._table.move(extended.without(settlement.done), TaskState.DONE)
-
-    def _extend_over_non_tasks(self, done: Runs) -> Runs:
-        """Return the offset ranges in ``done``, widened to include adjacent offsets that hold no task (such
-        as transaction markers).
-        """
-        others = self._table[TaskState.NO_TASK]
-        return Runs((others.start_of(start), others.end_of(end)) for start, end in done) if others else done
-
-    def _resume(self, tasks: Runs) -> None:
+    def resume(self, tasks: Runs) -> None:
         """Mark tasks as unfinished again, because the log entry or transaction that was to finish them
         failed.
 
@@ -957,15 +760,7 @@ class Deliveries:
             self._assign_state(tasks)
             self._listener.wake()
 
-    def _on_settle_result(self, settlement: _Settlement, _: Any, error: RaftlogError | None) -> None:
-        if error is None:
-            for worker, tasks, _refused, _answered in settlement.answers:
-                self._table.end_lease(worker, tasks)
-            self._listener.ended.finished += settlement.done.size
-            self._clean_up_finished_tasks(settlement.done)
-        settlement.answer(error)
-
-    def _clean_up_finished_tasks(self, done: Runs) -> None:
+    def clean_up_finished_tasks(self, done: Runs) -> None:
         """Clean up after the completion of these tasks has committed, and notify any worker that still holds
         one.
         """
@@ -987,92 +782,6 @@ class Deliveries:
         if self.keys is not None:
             self._assign_state(self.keys.finish(tasks))
             self._listener.wake()
-
-    def stage(
-        self, worker: str, producer: Identity, before: CommittedBefore | None, tasks: Runs, answered: Done
-    ) -> None:
-        """Add these tasks to a transaction, which finishes them when it commits. Either all are added or
-        none.
-
-        Raises:
-            NotLeader, Busy: nothing was changed.
-            TaskLost: another worker holds one of the tasks.
-        """
-        self.flush()
-        if worker != NO_WORKER:
-            lost = tasks.without(self._table.of(worker)).common(self._table.leased)
-            if lost:
-                raise TaskLost(
-                    f"cannot add tasks of {self._replica.name} to the transaction: another worker holds "
-                    f"{lost.size} of them",
-                    offsets=list(lost.packed()),
-                )
-        if before is not None:
-            self._commit_previous_transaction(producer, before)
-        command = StageTasks(*producer, self.group, tasks.packed())
-        refusal = self._replica.check_leading().check_command(command)
-        if refusal is not None:
-            self._replica.reply_when_confirmed(None, refusal, answered)
-            return
-        self._begin_period_if_due()
-        self._replica.queue_command(command, partial(self._on_stage_result, tasks, answered))
-        self._table.move(tasks, TaskState.ENDING)
-        if worker == NO_WORKER:
-            self._tasks_being_cancelled.update(tasks)
-
-    def _on_stage_result(self, tasks: Runs, answered: Done, _: Any, error: RaftlogError | None) -> None:
-        if error is None:
-            self._table.move(tasks.common(self._table[TaskState.ENDING]), TaskState.STAGED)
-        answered((), error)
-
-    def entries_applied(self) -> None:
-        """Update the task states after log entries were applied, since transactions may have ended or records
-        been deleted.
-        """
-        queue = self._replica.machine.queues.by_group.get(self.group)
-        if queue is None:
-            return
-        if self._table[TaskState.STAGED]:
-            self._end_transactions(queue)
-        if queue.start > self._start:
-            passed, self._start = Runs([(self._start, queue.start)]), queue.start
-            self._clean_up_finished_tasks(passed)
-
-    def _end_transactions(self, queue: QueueState) -> None:
-        ended = self._table[TaskState.STAGED].without(queue.staged)
-        if not ended:
-            return
-        aborted = Runs(ended.within(queue.start, OFFSET_MAX)).without(queue.done)
-        done = ended.without(aborted)
-        if done:
-            self._table.end_leases(done.without(self._tasks_being_cancelled))
-            self._listener.ended.finished += done.size
-            self._clean_up_finished_tasks(done)
-        self._tasks_being_cancelled.subtract(ended)
-        if aborted:
-            self._resume(aborted)
-
-    def finish_non_tasks(self) -> None:
-        """Finish offsets that are not tasks and are adjacent to finished tasks, so that retention can advance
-        past them.
-        """
-        queue, others = self._queue, self._table[TaskState.NO_TASK]
-        candidates: Iterable[tuple[int, int]] = others
-        # Dead letters wait for ever, each with a marker after it, so start from the smaller of the two sets.
-        if len(queue.done) < len(others):
-            candidates = (
-                (others.start_of(touched), others.end_of(touched))
-                for start, end in chain([(0, queue.start)], queue.done)
-                for touched, _ in others.within(start - 1, end + 1)
-            )
-        found = Runs(
-            (start, end)
-            for start, end in candidates
-            if start <= queue.start or end in queue.done or queue.is_done(start - 1)
-        )
-        if found:
-            self._replica.queue_command(SettleTasks(self.group, found.packed()), ignore_result)
-            self._table.move(found, TaskState.DONE)
 
     # -- timers ----------------------------------------------------------------------------------------------
 
@@ -1131,11 +840,12 @@ class Deliveries:
 
     def _revoke_expired(self, worker: str, tasks: Runs) -> None:
         """Revoke leases that exceeded their time limit, and count a failed attempt for those tasks."""
-        self.flush()
+        self.settler.flush()
         queue = self._queue
         tasks = tasks.without(queue.done).without(queue.staged)
         self._listener.lost(worker, self.partition, tasks)
-        self._count_attempts(worker, tasks, TIME_LIMIT, self._attempts_max.get(worker, 0))
+        failed = self.settler.count_attempts(worker, tasks, TIME_LIMIT, self._attempts_max.get(worker, 0))
+        self._delivered_alone.update(failed)
         self.take_back(worker, tasks)
 
     # -- describe --------------------------------------------------------------------------------------------
@@ -1183,35 +893,6 @@ class Deliveries:
         pause_ms = self._retry_times.time_of(offset) or self._key_rate_times.time_of(offset)
         left_ms = max((due_ms or 0) - host.wall_ms(), (pause_ms or 0) - host.now_ms(), 0)
         return TaskRow(self.partition, offset, DELAYED, failed, left_ms)
-
-
-class _Settlement:
-    """The task outcomes that workers reported within one event loop iteration, to be proposed as one
-    command.
-    """
-
-    __slots__ = ("answers", "done", "result_bytes", "results", "returned")
-
-    def __init__(self) -> None:
-        self.done = Runs()
-        self.returned: dict[int, tuple[int, int]] = {}
-        """Maps each returned task's offset to (failed attempts, redelivery delay in milliseconds)."""
-        self.results: dict[int, bytes] = {}
-        self.result_bytes = 0
-        self.answers: list[tuple[str, Runs, PackedRuns, Done]] = []
-        """One entry per request: (worker, accepted tasks, rejected tasks, response callback)."""
-
-    def add(self, done: Runs, returned: dict[int, tuple[int, int]], results: Iterable[Result]) -> None:
-        for offset, value in results:
-            if offset in done and offset not in self.done:
-                self.results[offset] = value
-                self.result_bytes += len(value)
-        self.done.update(done)
-        self.returned.update(returned)
-
-    def answer(self, error: RaftlogError | None) -> None:
-        for _worker, _tasks, refused, answered in self.answers:
-            answered(None if error is not None else refused, error)
 
 
 def _is_full(queue: QueueState) -> bool:

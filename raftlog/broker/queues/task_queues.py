@@ -28,9 +28,10 @@ from raftlog.broker.partitions.host import PartitionHost
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.record_replica import ignore_result
 from raftlog.broker.queues.custom_task_ids import IdReservations
-from raftlog.broker.queues.deliveries import ERROR, LOST_WORKER, TIME_LIMIT, Deliveries, Ordering
+from raftlog.broker.queues.deliveries import Deliveries, Ordering
 from raftlog.broker.queues.lost_attempts import LostAttempts
 from raftlog.broker.queues.queue_lifecycle import change_queue
+from raftlog.broker.queues.queue_listener import ERROR, LOST_WORKER, TIME_LIMIT
 from raftlog.broker.queues.rate_limit import Permits, RateClock
 from raftlog.broker.queues.result_writer import ResultWriter
 from raftlog.broker.queues.scheduler import Schedulers
@@ -458,7 +459,7 @@ class TaskQueue:
         for queue in list(self._open_deliveries()) if done else ():
             if queue.partition in done:
                 with suppress(NotLeader):
-                    queue.settle(session.worker, done[queue.partition], (), lambda *_: None)
+                    queue.settler.settle(session.worker, done[queue.partition], (), lambda *_: None)
 
     def _take_back_unstarted(self, session: Session) -> None:
         unstarted, session.unstarted = session.unstarted, {}
