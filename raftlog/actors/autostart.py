@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 
 from raftlog.actors import awaited_clusters, launch
-from raftlog.actors.broker_processes import alive_nodes
 from raftlog.actors.label_selectors import excluded_node_ids
+from raftlog.actors.node_inventory import alive_nodes
 from raftlog.actors.waiting import waiting_for
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import AlreadyRunning, DataNotNew, NoRay, NotRunning

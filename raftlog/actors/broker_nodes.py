@@ -69,7 +69,7 @@ class BrokerNodes:
         """Record that the cluster was shut down on purpose, and release its reservations."""
         if self._update is not None:
             await self._update
-        nodes = self._processes.nodes_with_data().keys() | self._next_record_time.keys()
+        nodes = self._processes.nodes.nodes_with_data().keys() | self._next_record_time.keys()
         await self._write_records(nodes, is_shut_down=True)
         await self._reserve({})
 
@@ -77,7 +77,7 @@ class BrokerNodes:
         """Return the number of brokers on each node, including those that are being restarted there."""
         processes = self._processes
         self._node_of_broker |= {each: info.node_id for each, (_, info) in processes.running.items()}
-        nodes = processes.nodes_with_data()
+        nodes = processes.nodes.nodes_with_data()
         return Counter(
             node
             for broker_id, node in self._node_of_broker.items()

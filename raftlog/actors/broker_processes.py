@@ -1,5 +1,4 @@
-"""Gives the controller access to Ray: lists the nodes, probes their disks, and starts and watches broker
-actors.
+"""Starts, watches and stops the broker actors for the controller. ``node_inventory`` inspects their nodes.
 
 The controller never waits for a broker here, because an actor on a node that has just died does not respond.
 Brokers start and join in the background, and the controller is woken when they finish.
@@ -9,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -20,50 +19,36 @@ from raftlog.actors.broker import (
     BrokerActor,
     BrokerInfo,
     BrokerLaunch,
-    NodeProbe,
     find_broker,
     join_cluster,
-    probe_here,
-    probe_node,
     running_brokers,
-    set_aside,
 )
 from raftlog.actors.data_dirs import resolve_data_dir
-from raftlog.actors.label_selectors import excluded_node_ids
-from raftlog.actors.metadata_logs import read_logs, read_logs_here
-from raftlog.actors.node_drain import draining_nodes, is_stopping
-from raftlog.actors.options import Actor, broker_options, probe_options
-from raftlog.actors.worker_groups import WorkerGroups
+from raftlog.actors.node_inventory import (
+    NodeInventory,
+    RayNode,
+    alive_nodes,  # noqa: F401 - earlier releases defined it here
+)
+from raftlog.actors.options import FIRST_CALL_TIMEOUT_S, Actor, broker_options, probe_options
 from raftlog.archive.cuts import Cut, Tail
 from raftlog.broker.bootstrap.founding import FoundingPlan
 from raftlog.broker.bootstrap.joining import JoiningPlan
-from raftlog.broker.bootstrap.metadata_logs import MetadataLog
 from raftlog.compat.former_paths import pickled_under_original_path, register_original_path
 from raftlog.compat.growing_struct import GrowingStruct
 from raftlog.config import BrokerConfig
 from raftlog.controller.controller import ObservedProcesses
-from raftlog.controller.reconcile import JoinBroker, Node, StartBroker
-from raftlog.controller.sizing import WorkerGroup
+from raftlog.controller.reconcile import JoinBroker, StartBroker
 from raftlog.errors import (
-    Busy,
     ClusterInUse,
-    DataDirError,
-    ForeignDataDir,
-    IncompatibleVersion,
     RaftlogError,
     RequestTimeout,
 )
 from raftlog.net.rpc import FormerDataRow, RemovedFolderRow
 from raftlog.telemetry.logs import log_event
-from raftlog.version import software_version
 
 logger = logging.getLogger("raftlog.actors")
 
 CALL_TIMEOUT_S: Final = 30.0
-FIRST_CALL_TIMEOUT_S: Final = 100.0
-"""The timeout for the first call to an actor. Ray must first start the actor's process, and on a busy node
-importing Ray and raftlog is slow.
-"""
 PING_TIMEOUT_S: Final = 5.0
 FAILED_AGAIN: Final = " (the previous attempt failed too)"
 """The suffix of a broker's start error from its second failure on. A first attempt can fail merely because
@@ -79,14 +64,6 @@ _RETRY_S: Final = 0.5
 _FINISH_WAIT_S: Final = 4.0
 """How long a shutdown waits for active clients before it is rejected. A Ray task that has just ended needs up
 to two seconds to report that it has finished.
-"""
-_GROUPS_TIMEOUT_S: Final = 60.0
-"""How long the bootstrap of a cluster waits for Kubernetes' API."""
-_PROBE_RETRY_S: Final = 2.0
-_AUTOSCALED_RETRY_S: Final = 900.0
-"""How long to wait before inspecting an autoscaled node again, after it was found unable to run a broker.
-
-The delay is longer than Ray's usual idle timeouts, so that the autoscaler can remove the node as idle.
 """
 _RESTORE_TIMEOUT_S: Final = 86_400.0
 """The timeout for restoring a broker from the archive, which downloads all of its compacted topics."""
@@ -217,43 +194,6 @@ class ClusterSpec(GrowingStruct, frozen=True):
         return self.lasting_options().keys() | self.config.keys()
 
 
-class RayNode(msgspec.Struct, frozen=True):
-    """A node of the Ray cluster.
-
-    Attributes:
-        node_id: Ray's id of the node.
-        host: The node's address in Ray.
-        zone: The node's availability zone, or empty if it is unknown.
-        is_transient: True if the node may be reclaimed at any time, like a spot instance.
-        group: The node's autoscaled worker group, or None if no autoscaler manages the node.
-    """
-
-    node_id: str
-    host: str
-    zone: str
-    is_transient: bool = False
-    group: WorkerGroup | None = None
-
-    def to_controller_node(self, disks: Iterable[int] = (), drain_deadline_ms: int | None = None) -> Node:
-        """Return the controller's view of this node.
-
-        Args:
-            disks: The brokers whose data the node has.
-            drain_deadline_ms: When Ray stops the draining node: 0 if it has no deadline, and None if the node
-                is not draining.
-        """
-        return Node(
-            self.node_id,
-            self.zone,
-            draining=drain_deadline_ms is not None,
-            disks=frozenset(disks),
-            is_transient=self.is_transient,
-            is_restarting=bool(drain_deadline_ms) and not self.is_transient,
-            is_stopping=is_stopping(drain_deadline_ms or 0),
-            group=self.group,
-        )
-
-
 class _Activity(NamedTuple):
     """Identifies a background task. Starting and watching concern a broker, and the others a node."""
 
@@ -273,8 +213,7 @@ class RayBrokerProcesses:
         running: The actor and location of each running broker, by broker id.
         start_errors: The reason why a broker is not running, by broker id.
         gone: The ids of the brokers that have lost their data.
-        predecessor: The id of the old cluster that this one has replaced at the user's request, or empty. If
-            a node comes back with broker folders of the old cluster, they are renamed out of the way.
+        nodes: The nodes of the Ray cluster, and the data that they hold.
         former_data: The records that earlier clusters have left on the nodes, for the health check.
         removed_folders: The folders that removed brokers have left on the nodes, for the health check.
     """
@@ -285,21 +224,11 @@ class RayBrokerProcesses:
         self.running: dict[int, tuple[Actor, BrokerInfo]] = {}
         self.start_errors: dict[int, str] = {}
         self._wake = wake
-        self._brokers_on_node: dict[str, set[int]] = {}
-        """Maps the id of each successfully probed node to the brokers whose data it holds."""
-        self._nodes: dict[str, RayNode] = {}
-        self._groups = WorkerGroups()
-        self._adopted_node_ids: set[str] = set()
-        """The nodes on which brokers were already running. The label selector does not exclude them."""
-        self.excluded_node_ids: set[str] = set()
-        """The nodes that the label selector excluded when the nodes were last listed."""
-        self._unusable_reasons: dict[str, str] = {}
-        """Maps a node id to the reason why no broker may join on that node."""
-        self.predecessor = ""
+        self.nodes: Final = NodeInventory(
+            lambda: self._spec, lambda: None if self.plan is None else self.plan.cluster_id
+        )
         self.former_data: list[FormerDataRow] = []
         self.removed_folders: list[RemovedFolderRow] = []
-        self._foreign_node_ids: set[str] = set()
-        """The nodes that are unusable because they hold data of another cluster."""
         self.gone: set[int] = set()
         self._brokers_that_failed_to_start: set[int] = set()
         """The ids of the brokers whose last start failed."""
@@ -317,7 +246,7 @@ class RayBrokerProcesses:
     def drop_one_time_options(self) -> None:
         """Drop the options that apply only to the attempt that a user has requested."""
         self._spec = self._spec.without_one_time_options()
-        self.predecessor = ""
+        self.nodes.predecessor = ""
 
     def use_data_dir(self, data_dir: str) -> None:
         """Use the directory in which the cluster last ran, instead of the default one."""
@@ -328,7 +257,7 @@ class RayBrokerProcesses:
 
         The settings in the start arguments are kept if a rolling restart is about to apply them.
         """
-        self._adopted_node_ids.add(node_id)
+        self.nodes.adopt(node_id)
         config = self._spec.config if self._spec.overrides_brokers else launch.config
         self._spec = msgspec.structs.replace(
             self._spec, data_dir=launch.data_dir, ephemeral=launch.ephemeral, config=config
@@ -341,43 +270,21 @@ class RayBrokerProcesses:
 
         A new node is probed in the background, and is included only after it has responded.
         """
-        self._nodes = await self.list_nodes()
-        try:
-            draining, without_cpus = draining_nodes(), _workers_without_cpus()
-        except Exception as error:  # Ray raises many kinds of errors while its control store (GCS) is down
-            raise Busy(f"cannot list the nodes of the Ray cluster: {error}") from error
-        # A usable node is probed only once, because every task resets the autoscaler's idle timer.
-        for node_id in self._nodes.keys() - self._brokers_on_node.keys() - draining.keys():
-            self._run_once(_Activity("probe", node_id=node_id), self._probe_node(node_id))
-        # Ray runs no new tasks on a draining node, so its disk cannot be probed. If the metadata actor has
-        # just started and never probed that node, assume that it holds the data of the brokers that run on
-        # it.
-        for node_id in draining.keys() - self._brokers_on_node.keys():
-            if here := {each for each, (_, info) in self.running.items() if info.node_id == node_id}:
-                self._brokers_on_node[node_id] = here
-        for known in (self._brokers_on_node, self._unusable_reasons):
-            for node_id in known.keys() - self._nodes.keys():
-                del known[node_id]
-        self._foreign_node_ids &= self._unusable_reasons.keys()
+        await self.nodes.refresh()
+        nodes = self.nodes.survey({each: info.node_id for each, (_, info) in self.running.items()})
+        for node_id in nodes.unprobed:
+            self._run_once(_Activity("probe", node_id=node_id), self.nodes.probe_new_node(node_id))
         busy = {each.broker_id for each in self._activities if each.kind == "start"}
         # A broker that joins on a temporary node keeps that node for good. While the groups are uncertain,
         # the controller therefore acts as during a join: it restarts brokers, but adds and drains none.
-        uncertainty = self._groups.uncertainty
-        undecided = [each for each, disks in self._brokers_on_node.items() if uncertainty and not disks]
+        is_joining = nodes.is_uncertain or any(each.kind == "join" for each in self._activities)
         return ObservedProcesses(
-            {
-                node_id: self._nodes[node_id].to_controller_node(disks, draining.get(node_id))
-                for node_id, disks in self._brokers_on_node.items()
-            },
+            nodes.usable,
             frozenset(self.running.keys() | busy),
             frozenset(self.gone),
-            bool(uncertainty) or any(each.kind == "join" for each in self._activities),
+            is_joining,
             frozenset(busy - self._brokers_that_failed_to_start),
-            dict.fromkeys(undecided, uncertainty)
-            | dict.fromkeys(without_cpus, "the node offers no CPUs")
-            | dict.fromkeys(self.excluded_node_ids, "the node does not match the cluster's label selector")
-            | self._start_failures_by_node()
-            | self._unusable_reasons,
+            self._start_failures_by_node() | nodes.reasons,
             tuple(self.former_data),
             tuple(self.removed_folders),
         )
@@ -389,44 +296,9 @@ class RayBrokerProcesses:
             node_id: f"broker {broker_id} cannot start: {why.removesuffix(FAILED_AGAIN).splitlines()[-1]}"
             for broker_id, why in self.start_errors.items()
             if why.endswith(FAILED_AGAIN) and broker_id not in self.gone
-            for node_id, broker_ids in self._brokers_on_node.items()
+            for node_id, broker_ids in self.nodes.nodes_with_data().items()
             if broker_id in broker_ids
         }
-
-    async def list_nodes(self) -> dict[str, RayNode]:
-        """Return the live nodes that offer CPUs and match the label selector, each with its autoscaled group.
-
-        Raises:
-            Busy: Ray does not respond.
-        """
-        try:
-            nodes = alive_nodes()
-            excluded = excluded_node_ids(self.spec.label_selector) - self._adopted_node_ids
-            self.excluded_node_ids = excluded & nodes.keys()
-            nodes = {each: node for each, node in nodes.items() if each not in excluded}
-            groups = await self._groups.groups_by_node({node.node_id: node.host for node in nodes.values()})
-        except Exception as error:  # Ray raises many kinds of errors while its control store (GCS) is down
-            raise Busy(f"cannot list the nodes of the Ray cluster: {error}") from error
-        return {each: msgspec.structs.replace(node, group=groups[each]) for each, node in nodes.items()}
-
-    async def with_certain_groups(self, nodes: dict[str, RayNode]) -> dict[str, RayNode]:
-        """Wait until the groups in a result of :meth:`list_nodes` are certain, and return them updated.
-
-        Raises:
-            Busy: Ray or Kubernetes' API does not respond.
-        """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + _GROUPS_TIMEOUT_S
-        while self._groups.uncertainty:
-            if loop.time() >= deadline:
-                raise Busy(
-                    f"cannot choose the nodes for the brokers: {self._groups.uncertainty}",
-                    hint="try again; if the RayCluster has no autoscaler, remove no-monitor from the head's "
-                    "rayStartParams",
-                )
-            await asyncio.sleep(_RETRY_S)
-            nodes = nodes | await self.list_nodes()
-        return nodes
 
     async def start(self, action: StartBroker) -> None:
         """Start a broker in the background."""
@@ -470,7 +342,7 @@ class RayBrokerProcesses:
         """Add a new broker to the cluster in the background. Once it has joined, it is started like any other
         broker.
         """
-        node = self._nodes[action.node_id]
+        node = self.nodes.node(action.node_id)
         self._run_once(_Activity("join", node_id=node.node_id), self._join(node))
 
     def _run_once(self, key: _Activity, work: Coroutine[Any, Any, None]) -> None:
@@ -493,180 +365,7 @@ class RayBrokerProcesses:
 
         task.add_done_callback(done)
 
-    # -- nodes -----------------------------------------------------------------------------------------------
-
-    async def set_aside(self, node_ids: Collection[str], cluster_id: str) -> dict[str, list[str]]:
-        """Rename the broker folders that an old cluster has left in the data directories of these nodes.
-
-        Returns:
-            The new paths of the folders, by node id.
-
-        Raises:
-            RequestTimeout: A node did not respond.
-            DataDirError: A folder could not be renamed.
-        """
-        refs = [
-            set_aside.options(**probe_options(node_id)).remote(self.spec.data_dir, cluster_id)
-            for node_id in node_ids
-        ]
-        try:
-            renamed = await asyncio.wait_for(asyncio.gather(*refs), FIRST_CALL_TIMEOUT_S)
-        except TimeoutError:
-            raise RequestTimeout(
-                "timed out waiting for a Ray node to rename the previous cluster's data folders"
-            ) from None
-        except RayError as error:
-            raise DataDirError(f"cannot rename the previous cluster's data folders: {error}") from error
-        for path in (path for paths in renamed for path in paths):
-            logger.warning("%s holds data of the previous cluster, and is no longer used", path)
-        return dict(zip(node_ids, renamed, strict=True))
-
-    async def probe(self, node_ids: Iterable[str]) -> list[NodeProbe]:
-        """Ask these nodes for their raftlog version and for the broker data that they hold.
-
-        Nodes that die during the probe are left out of the result, because in a cluster of hundreds of nodes
-        that is routine.
-
-        Raises:
-            IncompatibleVersion: A node cannot run raftlog, or has a different version.
-            DataDirError, StorageFailed: A node cannot read its data directory.
-            RequestTimeout: A node did not respond.
-        """
-        where, node_ids = (self.spec.data_dir, self.spec.name), list(node_ids)
-        pending = [
-            # probe the local node in a thread, because a task needs a new process
-            asyncio.to_thread(probe_here, *where)
-            if node_id == ray.get_runtime_context().get_node_id()
-            else probe_node.options(**probe_options(node_id)).remote(*where)
-            for node_id in node_ids
-        ]
-        try:
-            answers = await asyncio.wait_for(
-                asyncio.gather(*pending, return_exceptions=True), FIRST_CALL_TIMEOUT_S
-            )
-        except TimeoutError:
-            raise RequestTimeout(
-                "cannot look for existing broker data: a Ray node did not list its data directory within "
-                f"{FIRST_CALL_TIMEOUT_S:g} s",
-                hint="try again, because a busy node is slow to start a task; `ray status` lists the nodes",
-            ) from None
-        probes = _successful_probes(dict(zip(node_ids, answers, strict=True)))
-        versions = {probe.version for probe in probes}
-        if versions - {software_version()}:
-            raise IncompatibleVersion(
-                f"the Ray nodes have raftlog {', '.join(sorted(versions))}, but the head node has "
-                f"{software_version()}: install the same raftlog version on every node"
-            )
-        for probe in probes:
-            if probe.unsafe and not probe.identities:
-                continue  # hide the node from the controller, which would otherwise add a broker there
-            self._brokers_on_node[probe.node_id] = {
-                broker_id
-                for broker_id, identity in probe.identities.items()
-                if self.plan is None or identity.cluster_id == self.plan.cluster_id
-            }
-        return probes
-
-    async def read_logs(self, probes: Iterable[NodeProbe]) -> dict[int, MetadataLog]:
-        """Read each broker's copy of the metadata log from its node. None of the brokers may be running.
-
-        Args:
-            probes: The probe results, which say which node holds which broker's data.
-
-        Returns:
-            The metadata log of each broker, by broker id.
-
-        Raises:
-            RequestTimeout: A node did not respond.
-            DataDirError: A node cannot read its data directory.
-            IncompatibleVersion: The data was written by a newer release.
-        """
-        node_of_broker = {broker_id: probe.node_id for probe in probes for broker_id in probe.identities}
-        if not node_of_broker:
-            return {}
-        brokers: dict[str, list[int]] = {}
-        # If several nodes share a directory, only one of them reads it.
-        for broker_id, node_id in node_of_broker.items():
-            brokers.setdefault(node_id, []).append(broker_id)
-        here, data_dir = ray.get_runtime_context().get_node_id(), self.spec.data_dir
-        pending = [
-            asyncio.to_thread(read_logs_here, data_dir, held)
-            if node_id == here
-            else read_logs.options(**probe_options(node_id)).remote(data_dir, held)
-            for node_id, held in brokers.items()
-        ]
-        try:
-            answers = await asyncio.wait_for(asyncio.gather(*pending), FIRST_CALL_TIMEOUT_S)
-        except TimeoutError:
-            raise RequestTimeout(
-                f"a Ray node did not read its brokers' metadata logs within {FIRST_CALL_TIMEOUT_S:g} s"
-            ) from None
-        except RayError as error:
-            if isinstance(cause := getattr(error, "cause", None), IncompatibleVersion):
-                raise cause from None
-            raise DataDirError(f"cannot read the metadata logs in {data_dir}: {error}") from error
-        return {broker_id: log for answer in answers for broker_id, log in answer.items()}
-
-    async def _probe_node(self, node_id: str) -> None:
-        """Find out which brokers' data a new node holds. A node that cannot run a broker is probed again
-        later.
-        """
-        try:
-            for probe in await self.probe([node_id]):
-                await self._check_node_usable(probe)
-        except RaftlogError as error:
-            self._brokers_on_node.pop(node_id, None)
-            if self._unusable_reasons.get(node_id) != error.message:
-                logger.warning(
-                    "node %s cannot run a broker of cluster %s: %s", node_id, self.spec.name, error
-                )
-            self._unusable_reasons[node_id] = error.message
-            if isinstance(error, ForeignDataDir):
-                self._foreign_node_ids.add(node_id)
-            # Frequent probes would keep an autoscaled node from ever being idle.
-            is_autoscaled = node_id in self._nodes and self._nodes[node_id].group is not None
-            is_persistent = is_autoscaled and not isinstance(error, RequestTimeout)
-            await asyncio.sleep(_AUTOSCALED_RETRY_S if is_persistent else _PROBE_RETRY_S)
-        else:
-            self._unusable_reasons.pop(node_id, None)
-
-    async def _check_node_usable(self, probe: NodeProbe) -> None:
-        """Check that a node may run a broker of this cluster, and raise DataDirError otherwise.
-
-        A node that already has data of this cluster always may. Any other node is rejected if its data
-        directory belongs to another cluster, or is not a safe place for new data.
-        """
-        assert self.plan is not None, "the controller observes only a running cluster"
-        clusters = {identity.cluster_id for identity in probe.identities.values()}
-        if self.plan.cluster_id in clusters:
-            return
-        if self.predecessor in clusters:
-            disks = self._brokers_on_node.pop(
-                probe.node_id
-            )  # no broker may join before the folders are renamed
-            await self.set_aside([probe.node_id], self.predecessor)
-            self._brokers_on_node[probe.node_id] = disks
-        if others := sorted(clusters - {self.predecessor}):
-            raise ForeignDataDir(
-                f"cannot run a broker on this node: {self.spec.data_dir} holds data of another cluster "
-                f"({others[0]}); move that cluster's folders out of the directory"
-            )
-        if probe.unsafe:
-            raise DataDirError(probe.unsafe)
-
-    def nodes_with_data(self) -> dict[str, set[int]]:
-        """Return the brokers whose data each live node holds, by node id, without nodes that hold none."""
-        return {node_id: brokers for node_id, brokers in self._brokers_on_node.items() if brokers}
-
-    def probed_hosts(self) -> dict[str, str]:
-        """Return the address of each live node whose data directory has been probed, by node id."""
-        probed = self._brokers_on_node.keys() | self._foreign_node_ids
-        return {node_id: node.host for node_id, node in self._nodes.items() if node_id in probed}
-
-    def record_broker_data(self, broker_id: int, node_id: str) -> None:
-        """Record that the node has the broker's data."""
-        self._brokers_on_node.setdefault(node_id, set()).add(broker_id)
-        self._nodes = self._nodes or alive_nodes()
+    # -- brokers ---------------------------------------------------------------------------------------------
 
     async def _join(self, node: RayNode) -> None:
         """Add a new broker to the cluster, starting from an empty folder on this node."""
@@ -687,9 +386,7 @@ class RayBrokerProcesses:
             )
             return
         self._log("broker_joined", broker_id, f"has joined on node {node.node_id}", node=node.node_id)
-        self.record_broker_data(broker_id, node.node_id)
-
-    # -- brokers ---------------------------------------------------------------------------------------------
+        self.nodes.record_broker_data(broker_id, node.node_id)
 
     def _log(self, event: str, broker_id: int, what: str, **fields: object) -> None:
         message, name = "broker %d of %s %s", self.spec.name
@@ -806,7 +503,7 @@ class RayBrokerProcesses:
         try:
             actor = await self.find_alive(broker_id)
             if actor is None:
-                actor = self.create_actor(broker_id, (self._nodes or alive_nodes())[node_id])
+                actor = self.create_actor(broker_id, self.nodes.node(node_id))
         except (ValueError, KeyError) as error:
             # ValueError: the name of the previous actor is not free yet. KeyError: the node has just died.
             self.start_errors[broker_id] = str(error)
@@ -821,7 +518,7 @@ class RayBrokerProcesses:
         try:
             if not await self._check_has_data(actor, node_id):
                 self._log("broker_data_lost", broker_id, "has lost its data", node=node_id)
-                self._brokers_on_node.get(node_id, set()).discard(broker_id)
+                self.nodes.forget_broker_data(broker_id, node_id)
                 self.gone.add(broker_id)
                 ray.kill(actor)
                 return
@@ -912,8 +609,7 @@ class RayBrokerProcesses:
             reason, removed = await actor.watch.remote()
             ray.kill(actor)
             if removed:
-                for disks in self._brokers_on_node.values():
-                    disks.discard(broker_id)
+                self.nodes.forget_broker_data(broker_id)
         except RayError as error:
             reason = str(error).splitlines()[0]
         self._log("broker_process_ended", broker_id, f"ended: {reason}")
@@ -964,25 +660,6 @@ class RayBrokerProcesses:
         ray.kill(actor)
 
 
-def _successful_probes(answers: Mapping[str, NodeProbe | BaseException]) -> list[NodeProbe]:
-    """Return the successful probe results, ignoring Ray's errors for nodes that have died. Raise any other
-    error.
-    """
-    for node_id, error in answers.items():
-        if not isinstance(error, BaseException):
-            continue
-        if isinstance(cause := getattr(error, "cause", None), RaftlogError):
-            raise cause from None
-        if not isinstance(error, RayError):
-            raise error
-        if node_id in alive_nodes():
-            raise IncompatibleVersion(
-                f"a Ray node cannot run raftlog ({error}): install it in the image or environment of "
-                "every node"
-            ) from error
-    return [each for each in answers.values() if isinstance(each, NodeProbe)]
-
-
 def _timeout_message(node_id: str, seconds: float = CALL_TIMEOUT_S) -> str:
     """Describe an actor call that timed out, because TimeoutError has no message of its own."""
     return f"its actor was not placed on node {node_id}, or did not respond, within {seconds:g} s"
@@ -994,29 +671,6 @@ async def cancel(tasks: Iterable[asyncio.Task[object]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def alive_nodes() -> dict[str, RayNode]:
-    """Return the live nodes that offer CPUs, by id. A head node without CPUs is reserved for Ray itself."""
-    return {
-        node["NodeID"]: RayNode(
-            node["NodeID"],
-            node["NodeManagerAddress"],
-            str(node.get("Labels", {}).get("ray.io/availability-zone", "")),
-            node.get("Labels", {}).get("ray.io/market-type") == "spot",
-        )
-        for node in ray.nodes()
-        if node["Alive"] and node["Resources"].get("CPU", 0) > 0
-    }
-
-
-def _workers_without_cpus() -> list[str]:
-    """Return the ids of the live nodes, other than the head, that offer no CPUs."""
-    return [
-        node["NodeID"]
-        for node in ray.nodes()
-        if node["Alive"] and not node["Resources"].keys() & {"CPU", "node:__internal_head__"}
-    ]
 
 
 def _describe_client(client_id: str) -> str:

@@ -8,8 +8,10 @@ import asyncio
 import time
 from collections.abc import Collection, Mapping
 
-from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProcesses, RayNode, cancel
+from raftlog.actors.broker_processes import RayBrokerProcesses, cancel
 from raftlog.actors.late_disks import RestoreSite
+from raftlog.actors.node_inventory import RayNode
+from raftlog.actors.options import FIRST_CALL_TIMEOUT_S
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut, newest_readable_cut
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket

@@ -41,8 +41,6 @@ from raftlog.actors.broker_processes import (
     PING_TIMEOUT_S,
     ClusterSpec,
     RayBrokerProcesses,
-    RayNode,
-    alive_nodes,
     cancel,
 )
 from raftlog.actors.cluster_archive import ClusterArchive, now_ms
@@ -62,6 +60,7 @@ from raftlog.actors.late_disks import RestoreSite
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
 from raftlog.actors.node_drain import sigterm_warning
+from raftlog.actors.node_inventory import RayNode, alive_nodes
 from raftlog.actors.options import Actor, metadata_name, probe_options
 from raftlog.actors.origin import Origin
 from raftlog.actors.start_records import dropped_options_warning, read_newest
@@ -365,7 +364,7 @@ class ClusterHost:
     async def _start(self) -> None:
         processes = self._processes
         running = await self._adopt_running_brokers()
-        nodes = await processes.list_nodes()
+        nodes = await processes.nodes.list_nodes()
         known: list[Known] = []
         user_warnings: list[str] = []
         archive = self._archive = ClusterArchive(processes)
@@ -390,11 +389,11 @@ class ClusterHost:
             if plan.needs_bootstrap:
                 site = RestoreSite(processes, probes, self._probe_before_takeover, replaced)
                 await archive.found(plan.founding.cluster_id, plan.nodes, site)
-                processes.predecessor = archive.predecessor
+                processes.nodes.predecessor = archive.predecessor
             else:
                 await archive.claim(plan.founding.cluster_id, plan.log)
             for broker_id, node in self._node_of_broker.items():
-                processes.record_broker_data(broker_id, node.node_id)
+                processes.nodes.record_broker_data(broker_id, node.node_id)
         await processes.start_all(
             StartBroker(broker_id, node.node_id) for broker_id, node in self._node_of_broker.items()
         )
@@ -471,7 +470,7 @@ class ClusterHost:
         """
         probes: list[NodeProbe] = []
         probed: set[str] = set()
-        while not probed.issuperset(nodes := await self._processes.list_nodes()):
+        while not probed.issuperset(nodes := await self._processes.nodes.list_nodes()):
             probed.update(nodes)
             await self._check_no_data_on_excluded_nodes()
             probes = await self._probe_data_dirs(nodes)
@@ -498,10 +497,10 @@ class ClusterHost:
         return await self._plan(nodes, emptied), replaced
 
     async def _plan(self, nodes: dict[str, RayNode], probes: list[NodeProbe]) -> ClusterPlan:
-        logs = await self._processes.read_logs(probes)
+        logs = await self._processes.nodes.read_logs(probes)
         may_bootstrap = self._allows_empty_disks()
         if may_bootstrap and not any(probe.identities for probe in probes):
-            nodes = await self._processes.with_certain_groups(nodes)  # only a bootstrap chooses nodes
+            nodes = await self._processes.nodes.with_certain_groups(nodes)  # only a bootstrap chooses nodes
         nodes = {probe.node_id: nodes[probe.node_id] for probe in probes}  # drop nodes that have died
         has_archive = self._find_archive() is not None
         return plan_cluster(
@@ -539,7 +538,7 @@ class ClusterHost:
         where = spec.data_dir, spec.name
         probes = [
             asyncio.wait_for(probe_node.options(**probe_options(node_id)).remote(*where), CALL_TIMEOUT_S)
-            for node_id in processes.excluded_node_ids
+            for node_id in processes.nodes.excluded_node_ids
         ]
         # Errors are expected, because raftlog need not be installed on these nodes.
         for probe in await asyncio.gather(*probes, return_exceptions=True):
@@ -666,7 +665,7 @@ class ClusterHost:
             DataNotFound: The cluster has run before, and its data is now missing.
         """
         processes, spec = self._processes, self._processes.spec
-        probes = await processes.probe(nodes)
+        probes = await processes.nodes.probe(nodes)
         known = [each for probe in probes for each in probe.known]
         if spec.new_id or spec.ephemeral:
             return probes
@@ -680,7 +679,7 @@ class ClusterHost:
                 data_dir = choose_data_dir(spec.name, spec.data_dir, known, is_archived=True)
             if data_dir != spec.data_dir:
                 processes.use_data_dir(data_dir)
-                return await processes.probe(nodes)
+                return await processes.nodes.probe(nodes)
         elif not any(probe.identities or probe.damaged for probe in probes):
             # If the program started its own Ray (``host`` is set), relative paths have always been resolved
             # against the program's working directory, so only missing mounts are checked.

@@ -9,9 +9,10 @@ from math import ceil
 from typing import NamedTuple
 
 from raftlog.actors.broker import NodeProbe
-from raftlog.actors.broker_processes import ClusterSpec, RayNode
+from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.data_dirs import restore_command
 from raftlog.actors.label_selectors import format_selector
+from raftlog.actors.node_inventory import RayNode
 from raftlog.broker.bootstrap.founding import (
     FoundingPlan,
     choose_plan,

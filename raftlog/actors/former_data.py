@@ -23,9 +23,9 @@ from typing import Final, NamedTuple
 import ray
 from ray.exceptions import RayError
 
-from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProcesses
+from raftlog.actors.broker_processes import RayBrokerProcesses
 from raftlog.actors.data_dirs import resolve_data_dir
-from raftlog.actors.options import probe_options
+from raftlog.actors.options import FIRST_CALL_TIMEOUT_S, probe_options
 from raftlog.archive.cuts import Group
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.successor_offsets import read_successor_offsets, was_taken_back
@@ -217,7 +217,7 @@ class FormerData:
 
     async def update(self) -> None:
         """Check the nodes that are due."""
-        url, hosts = self._archive_url(), self._processes.probed_hosts()
+        url, hosts = self._archive_url(), self._processes.nodes.probed_hosts()
         clock = asyncio.get_running_loop().time
         if (removed_count := len(self._removed_ids())) != self._removed_count:
             # A node may return, and be checked, shortly before its broker is removed.

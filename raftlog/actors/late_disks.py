@@ -15,8 +15,9 @@ import ray
 from ray.exceptions import RayError
 
 from raftlog.actors.broker import NodeProbe, broker_folder
-from raftlog.actors.broker_processes import FIRST_CALL_TIMEOUT_S, RayBrokerProcesses, RayNode
-from raftlog.actors.options import probe_options
+from raftlog.actors.broker_processes import RayBrokerProcesses
+from raftlog.actors.node_inventory import RayNode
+from raftlog.actors.options import FIRST_CALL_TIMEOUT_S, probe_options
 from raftlog.errors import DataDirError, RaftlogError
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
 
@@ -53,7 +54,7 @@ class RestoreSite:
         await self._check_no_disk_arrived(cluster_id)
         renamed: dict[str, list[str]] = {}
         for old_id in self._replaced:
-            found = await processes.set_aside([each.node_id for each in self._probes], old_id)
+            found = await processes.nodes.set_aside([each.node_id for each in self._probes], old_id)
             renamed = {node_id: [*renamed.get(node_id, ()), *paths] for node_id, paths in found.items()}
         try:
             await processes.found(where, is_restored=True)

@@ -8,8 +8,8 @@ import ray
 from msgspec.structs import replace
 from ray.exceptions import RayError
 
-from raftlog.actors.broker_processes import alive_nodes
 from raftlog.actors.data_dirs import KnownDataDir, recorded_data_dirs
+from raftlog.actors.node_inventory import alive_nodes
 from raftlog.actors.options import probe_options
 from raftlog.actors.start_records import StartRecord, read_here
 from raftlog.client.cluster.options_file import configured_data_dir, with_options_file

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.actors import awaited_clusters, broker_processes, cluster_host, reservations, start_records
+from raftlog.actors import (
+    awaited_clusters,
+    cluster_host,
+    node_inventory,
+    reservations,
+    start_records,
+)
 
 
 class NoAutoscaler:
@@ -33,7 +39,7 @@ async def run_on_this_machine(node_ids, function, *arguments):
 @pytest.fixture(autouse=True)
 def first_process_without_autoscaler(monkeypatch):
     monkeypatch.setattr(awaited_clusters, "internal_kv", KeyValueStore())
-    monkeypatch.setattr(broker_processes, "WorkerGroups", NoAutoscaler)
+    monkeypatch.setattr(node_inventory, "WorkerGroups", NoAutoscaler)
     monkeypatch.setattr(start_records, "_run_on_nodes", run_on_this_machine)
     monkeypatch.setattr(reservations.Reservations, "_find_groups", lambda _: {})
     monkeypatch.setattr(cluster_host, "_was_restarted", lambda: False)

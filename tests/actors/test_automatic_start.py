@@ -12,9 +12,10 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from raftlog.actors import broker, broker_processes, cluster_host, launch, start_records
-from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
+from raftlog.actors import broker, cluster_host, launch, node_inventory, start_records
+from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses
 from raftlog.actors.cluster_plan import MajorityLost
+from raftlog.actors.node_inventory import RayNode
 from raftlog.actors.start_records import StartRecord
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.compat.growing_struct import all_or_nothing
@@ -28,7 +29,7 @@ AUTOMATIC = {"recover_only": True, "is_automatic": True}
 def one_node(monkeypatch, tmp_path):
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(broker.ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "n"))
-    monkeypatch.setattr(broker_processes, "alive_nodes", lambda: {"n": RayNode("n", "192.0.2.1", "")})
+    monkeypatch.setattr(node_inventory, "alive_nodes", lambda: {"n": RayNode("n", "192.0.2.1", "")})
     monkeypatch.setattr(cluster_host, "running_brokers", lambda _: [])
     monkeypatch.setattr(cluster_host, "log_to_file", lambda *_: None)
 

@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import pytest
 import requests
 
-from raftlog.actors import broker_processes, node_drain, worker_groups
-from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
+from raftlog.actors import broker_processes, node_drain, node_inventory, worker_groups
+from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses
+from raftlog.actors.node_inventory import RayNode
 from raftlog.controller.sizing import WorkerGroup
 from raftlog.errors import Busy
 from simulator.environment.loop import SimLoop
@@ -74,11 +75,11 @@ class KubeRay:
         head = SimpleNamespace(get_node_id=lambda: "head")
         monkeypatch.setattr(worker_groups.ray, "get_runtime_context", lambda: head)
         monkeypatch.setattr(asyncio, "to_thread", self._to_thread)
-        monkeypatch.setattr(broker_processes, "WorkerGroups", worker_groups.WorkerGroups)
-        monkeypatch.setattr(broker_processes, "draining_nodes", dict)
-        monkeypatch.setattr(broker_processes, "_workers_without_cpus", list)
+        monkeypatch.setattr(node_inventory, "WorkerGroups", worker_groups.WorkerGroups)
+        monkeypatch.setattr(node_inventory, "draining_nodes", dict)
+        monkeypatch.setattr(node_inventory, "_workers_without_cpus", list)
         monkeypatch.setattr(
-            broker_processes, "alive_nodes", lambda: {each: RayNode(each, "", "") for each in self.types}
+            node_inventory, "alive_nodes", lambda: {each: RayNode(each, "", "") for each in self.types}
         )
         self.processes = RayBrokerProcesses(ClusterSpec("c", None, "/d"), lambda: None)
 
@@ -94,13 +95,13 @@ class KubeRay:
         return self.response
 
     async def nodes_for_bootstrap(self):
-        return await self.processes.with_certain_groups(await self.processes.list_nodes())
+        return await self.processes.nodes.with_certain_groups(await self.processes.nodes.list_nodes())
 
     async def observe_for(self, seconds):
         """Run one reconcile pass per second, check that none of them waits, and return the last result."""
         loop = asyncio.get_running_loop()
         for node_id in self.types:
-            self.processes._brokers_on_node.setdefault(node_id, set())
+            self.processes.nodes._brokers_on_node.setdefault(node_id, set())
         for _ in range(seconds):
             await asyncio.sleep(1)
             began = loop.time()
@@ -144,7 +145,7 @@ def test_kuberays_minimum_comes_from_the_raycluster_and_survives_an_outage(kuber
 @pytest.mark.parametrize("error", [http_error(503), requests.ConnectionError("refused")])
 def test_no_broker_joins_until_kubernetes_has_answered(kuberay, run, error):
     answer, kuberay.response = kuberay.response, error
-    kuberay.processes.record_broker_data(1, "a")
+    kuberay.processes.nodes.record_broker_data(1, "a")
     observed = run(kuberay.observe_for(30))
     assert observed.is_joining
     assert observed.nodes["a"].disks == {1}, (
@@ -194,9 +195,9 @@ def test_a_node_that_outlives_its_deadline_no_longer_counts_as_stopping(monkeypa
 
 
 def test_a_controller_that_starts_during_a_drain_sees_the_draining_node(monkeypatch):
-    monkeypatch.setattr(broker_processes, "alive_nodes", lambda: {"n": broker_processes.RayNode("n", "", "")})
-    monkeypatch.setattr(broker_processes, "draining_nodes", lambda: {"n": 0})
-    monkeypatch.setattr(broker_processes, "_workers_without_cpus", list)
+    monkeypatch.setattr(node_inventory, "alive_nodes", lambda: {"n": node_inventory.RayNode("n", "", "")})
+    monkeypatch.setattr(node_inventory, "draining_nodes", lambda: {"n": 0})
+    monkeypatch.setattr(node_inventory, "_workers_without_cpus", list)
     processes = broker_processes.RayBrokerProcesses(
         broker_processes.ClusterSpec("c", None, "/d"), lambda: None
     )

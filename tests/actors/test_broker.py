@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import ray
 
-from raftlog.actors import broker, broker_processes, cluster_host
+from raftlog.actors import broker, cluster_host, node_inventory
 from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.broker.bootstrap import joining
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
@@ -80,7 +80,7 @@ def test_brokers_join_in_one_directory_one_after_another(
 
 def test_the_metadata_actor_retries_while_there_are_no_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = []
-    monkeypatch.setattr(broker_processes, "alive_nodes", lambda: looks.append(True) or {})
+    monkeypatch.setattr(node_inventory, "alive_nodes", lambda: looks.append(True) or {})
     monkeypatch.setattr(cluster_host, "running_brokers", lambda _: [])
     monkeypatch.setattr(cluster_host, "log_to_file", lambda *_: None)
 

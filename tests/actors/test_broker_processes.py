@@ -12,9 +12,10 @@ import pytest
 import ray
 from ray.exceptions import RayError, RayTaskError
 
-from raftlog.actors import broker, broker_processes, cluster_host
+from raftlog.actors import broker, broker_processes, cluster_host, node_inventory
 from raftlog.actors.broker import NodeProbe
-from raftlog.actors.broker_processes import CALL_TIMEOUT_S, ClusterSpec, RayBrokerProcesses, RayNode
+from raftlog.actors.broker_processes import CALL_TIMEOUT_S, ClusterSpec, RayBrokerProcesses
+from raftlog.actors.node_inventory import RayNode
 from raftlog.controller.controller import Controller
 from raftlog.controller.reconcile import StartBroker
 from raftlog.errors import RaftlogError, RequestTimeout, StorageFailed
@@ -62,9 +63,9 @@ def actors(monkeypatch: pytest.MonkeyPatch) -> dict[int, FakeBroker]:
         return there.setdefault(broker_id, FakeBroker())
 
     monkeypatch.setattr(ray, "kill", kill)
-    monkeypatch.setattr(broker_processes, "alive_nodes", lambda: {NODE.node_id: NODE})
-    monkeypatch.setattr(broker_processes, "draining_nodes", dict)
-    monkeypatch.setattr(broker_processes, "_workers_without_cpus", list)
+    monkeypatch.setattr(node_inventory, "alive_nodes", lambda: {NODE.node_id: NODE})
+    monkeypatch.setattr(node_inventory, "draining_nodes", dict)
+    monkeypatch.setattr(node_inventory, "_workers_without_cpus", list)
     monkeypatch.setattr(broker_processes, "find_broker", lambda _, broker_id: there.get(broker_id))
     monkeypatch.setattr(broker_processes, "running_brokers", lambda _: sorted(there))
     monkeypatch.setattr(RayBrokerProcesses, "create_actor", make)
@@ -176,7 +177,7 @@ def test_a_broker_counts_as_starting_until_its_start_fails(
     async def look_on() -> dict[float, bool]:
         """Keep requesting the broker's start. Return {elapsed seconds: whether it counted as starting}."""
         mine = RayBrokerProcesses(ClusterSpec("c", 1, "data"), wake=lambda: None)
-        mine.record_broker_data(0, NODE.node_id)
+        mine.nodes.record_broker_data(0, NODE.node_id)
         seen = {}
         while (after := loop.time() - begin) < 2 * fails_after:
             await mine.start(StartBroker(0, NODE.node_id))
@@ -212,13 +213,13 @@ def test_a_node_whose_data_cannot_be_read_says_why(
             return NODE.node_id if is_head else "another"
 
     monkeypatch.setattr(ray, "get_runtime_context", Context)
-    monkeypatch.setattr(broker_processes, "probe_node", SimpleNamespace(options=lambda **_: Task()))
+    monkeypatch.setattr(node_inventory, "probe_node", SimpleNamespace(options=lambda **_: Task()))
     processes = RayBrokerProcesses(ClusterSpec("c", 1, str(tmp_path)), wake=lambda: None)
-    (probe,) = asyncio.run(processes.probe([NODE.node_id]))
+    (probe,) = asyncio.run(processes.nodes.probe([NODE.node_id]))
     assert probe.identities == {}
     (tmp_path / "broker-0" / "IDENTITY").mkdir(parents=True)
     with pytest.raises(StorageFailed, match="IDENTITY"):
-        asyncio.run(processes.probe([NODE.node_id]))
+        asyncio.run(processes.nodes.probe([NODE.node_id]))
 
 
 def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_dies_and_reports_it(monkeypatch, tmp_path):
@@ -247,11 +248,12 @@ def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_dies_and_report
         actor.launch = Call(0.1, SimpleNamespace(config={"metrics_interval_ms": 0}))
         return actor
 
-    for module in (broker_processes, cluster_host):
+    for module in (node_inventory, cluster_host):
         monkeypatch.setattr(module, "alive_nodes", lambda: dict(nodes))
+    for module in (broker_processes, cluster_host):
         monkeypatch.setattr(module, "running_brokers", lambda _: [])
     monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "head"))
-    monkeypatch.setattr(broker_processes, "probe_node", SimpleNamespace(options=probe))
+    monkeypatch.setattr(node_inventory, "probe_node", SimpleNamespace(options=probe))
     monkeypatch.setattr(broker_processes, "find_broker", lambda *_: None)
     monkeypatch.setattr(RayBrokerProcesses, "create_actor", create_actor)
     monkeypatch.setattr(cluster_host, "log_to_file", lambda *_: None)

@@ -46,7 +46,7 @@ def watch(data_dir, url, cluster_id="new", removed=()):
         spec=SimpleNamespace(name="local", data_dir=str(data_dir)),
         plan=SimpleNamespace(cluster_id=cluster_id),
         removed_folders=[],
-        probed_hosts=lambda: {"n": "192.0.2.1"},
+        nodes=SimpleNamespace(probed_hosts=lambda: {"n": "192.0.2.1"}),
     )
     watcher = FormerData(processes, lambda: url, lambda: removed)
 

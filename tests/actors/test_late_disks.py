@@ -12,8 +12,16 @@ from types import SimpleNamespace
 import pytest
 from ray.exceptions import ActorDiedError
 
-from raftlog.actors import autostart, awaited_clusters, broker, broker_processes, cluster_host, late_disks
-from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
+from raftlog.actors import (
+    autostart,
+    awaited_clusters,
+    broker,
+    cluster_host,
+    late_disks,
+    node_inventory,
+)
+from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses
+from raftlog.actors.node_inventory import RayNode
 from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.client.cluster.start_options import StartOptions
@@ -68,13 +76,14 @@ class Site:
         async def nothing(*_):
             return {}
 
-        monkeypatch.setattr(broker_processes, "alive_nodes", lambda: dict(self.nodes))
+        monkeypatch.setattr(node_inventory, "alive_nodes", lambda: dict(self.nodes))
         monkeypatch.setattr(cluster_host, "running_brokers", lambda _: [])
         monkeypatch.setattr(cluster_host, "log_to_file", lambda *_: None)
         monkeypatch.setattr(Takeover, "prepare", prepare_slowly)
         monkeypatch.setattr(late_disks, "_on_nodes", on_nodes)
-        fakes = {"probe": probe, "found": found_brokers, "set_aside": set_aside, "restore": restore}
-        for name, fake in (fakes | {"read_logs": nothing, "stop": nothing}).items():
+        for name, fake in {"probe": probe, "set_aside": set_aside, "read_logs": nothing}.items():
+            monkeypatch.setattr(node_inventory.NodeInventory, name, fake)
+        for name, fake in {"found": found_brokers, "restore": restore, "stop": nothing}.items():
             monkeypatch.setattr(RayBrokerProcesses, name, fake)
 
     async def _happen(self, step):

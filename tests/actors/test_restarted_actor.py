@@ -10,8 +10,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from raftlog.actors import awaited_clusters, broker, broker_processes, cluster_host, launch
-from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses, RayNode
+from raftlog.actors import awaited_clusters, broker, broker_processes, cluster_host, launch, node_inventory
+from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses
+from raftlog.actors.node_inventory import RayNode
 from raftlog.actors.start_status import FailedAttempt
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.errors import DataDirError, DataNotFound, ForeignDataDir, RequestTimeout
@@ -24,7 +25,7 @@ NODE = RayNode("n", "192.0.2.1", "")
 def one_node(monkeypatch, tmp_path):
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(broker.ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "n"))
-    monkeypatch.setattr(broker_processes, "alive_nodes", lambda: {"n": NODE})
+    monkeypatch.setattr(node_inventory, "alive_nodes", lambda: {"n": NODE})
     monkeypatch.setattr(cluster_host, "running_brokers", lambda _: [])
     monkeypatch.setattr(cluster_host, "log_to_file", lambda *_: None)
     monkeypatch.setattr(cluster_host, "_was_restarted", lambda: True)
@@ -149,10 +150,10 @@ def test_a_node_with_another_clusters_data_gets_a_broker_only_after_a_take_over(
     async def set_aside(self, _, cluster_id):
         await asyncio.to_thread(broker.set_aside._function, self.spec.data_dir, cluster_id)
 
-    monkeypatch.setattr(RayBrokerProcesses, "set_aside", set_aside)
-    monkeypatch.setattr(broker_processes, "draining_nodes", dict)
-    monkeypatch.setattr(broker_processes, "_workers_without_cpus", list)
-    monkeypatch.setattr(broker_processes, "_PROBE_RETRY_S", 0.0)
+    monkeypatch.setattr(node_inventory.NodeInventory, "set_aside", set_aside)
+    monkeypatch.setattr(node_inventory, "draining_nodes", dict)
+    monkeypatch.setattr(node_inventory, "_workers_without_cpus", list)
+    monkeypatch.setattr(node_inventory, "_PROBE_RETRY_S", 0.0)
     old = FoundingPlan.new("c", range(3))
 
     async def observe():
@@ -160,7 +161,7 @@ def test_a_node_with_another_clusters_data_gets_a_broker_only_after_a_take_over(
         probed = asyncio.Event()
         processes = RayBrokerProcesses(ClusterSpec("c", None, str(tmp_path)), probed.set)
         processes.plan = FoundingPlan.new("c", range(3))
-        processes.predecessor = old.cluster_id if is_predecessor else ""
+        processes.nodes.predecessor = old.cluster_id if is_predecessor else ""
         await processes.observe()
         await probed.wait()
         return await processes.observe()

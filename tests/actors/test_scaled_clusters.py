@@ -11,8 +11,9 @@ import pytest
 
 from raftlog import aio
 from raftlog.actors.broker import NodeProbe
-from raftlog.actors.broker_processes import ClusterSpec, RayNode
+from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.cluster_plan import MajorityLost, plan_cluster
+from raftlog.actors.node_inventory import RayNode
 from raftlog.broker.bootstrap.forced_recovery import examine
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log
 from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS

@@ -8,9 +8,10 @@ import pytest
 
 from raftlog.actors import launch, start_directory
 from raftlog.actors.broker import NodeProbe
-from raftlog.actors.broker_processes import ClusterSpec, RayNode
+from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.cluster_plan import plan_cluster
 from raftlog.actors.data_dirs import Known, KnownDataDir, State, check_explicit_data_dir, check_location
+from raftlog.actors.node_inventory import RayNode
 from raftlog.actors.origin import Origin
 from raftlog.actors.start_directory import choose_directory
 from raftlog.client.cluster.start_options import StartOptions

@@ -24,7 +24,7 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     directory, but do not serve.
     """
     pytest.importorskip("ray")
-    from raftlog.actors import broker, broker_processes, cluster_host, data_dirs
+    from raftlog.actors import broker, broker_processes, cluster_host, data_dirs, node_inventory
     from raftlog.broker.bootstrap.founding import found
 
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
@@ -35,13 +35,13 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
         ask: Any = broker.probe_node
         return [await asyncio.to_thread(ask._function, self.spec.data_dir, self.spec.name) for _ in node_ids]
 
-    monkeypatch.setattr(broker_processes.RayBrokerProcesses, "probe", probe)
+    monkeypatch.setattr(node_inventory.NodeInventory, "probe", probe)
 
     async def start(host: Any) -> str:
         """Plan the start as the metadata actor does, write what the brokers would write, and return the
         cluster's id.
         """
-        nodes = {"n": broker_processes.RayNode("n", "192.0.2.1", "")}
+        nodes = {"n": node_inventory.RayNode("n", "192.0.2.1", "")}
         plan, where, *_ = await host._plan(nodes, await host._probe_data_dirs(nodes))
         for broker_id in where:
             disk = RealDisk(broker.broker_folder(host._processes.spec.data_dir, broker_id))

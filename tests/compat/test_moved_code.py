@@ -104,6 +104,16 @@ def test_launch_keeps_the_functions_of_earlier_releases(last_release: Path, tmp_
     assert [name for name in names if not hasattr(launch, name)] == []
 
 
+@pytest.mark.parametrize(
+    "path", ["actors/broker_processes", "broker/queues/deliveries", "client/admin/health"]
+)
+def test_a_module_that_was_split_keeps_its_released_names(path: str, last_release: Path) -> None:
+    module = importlib.import_module("raftlog." + path.replace("/", "."))
+    released = last_release / "raftlog" / path
+    names = names_defined_in(released / "__init__.py" if released.is_dir() else released.with_suffix(".py"))
+    assert [name for name in names if not hasattr(module, name)] == []
+
+
 @pytest.mark.slow
 def test_classes_travel_to_and_from_the_last_release(last_release: Path) -> None:
     program = """
