@@ -9,6 +9,7 @@ import typer
 from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_acl_name, complete_operation, complete_resource, complete_user
 from raftlog.cli.flags import flag_option
+from raftlog.cli.questions import ask
 from raftlog.cli.security import YesOption, confirm, warn_if_unknown_name, warn_if_unknown_user
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say, write_out
 from raftlog.errors import ConfigError
@@ -184,11 +185,7 @@ def remove(
             typer.echo(lines, nl=False, err=True)
         confirm(find_consequences(found, acls=kept), yes=True)
         if not yes:
-            typer.confirm(
-                "Remove this ACL?" if len(chosen) == 1 else f"Remove these {len(chosen)} ACLs?",
-                abort=True,
-                err=True,
-            )
+            ask("Remove this ACL?" if len(chosen) == 1 else f"Remove these {len(chosen)} ACLs?")
         log.remove_acls(chosen)
     console().print(f"removed {len(chosen)}")
 

@@ -11,6 +11,7 @@ from raftlog.cli.details import AfterOption, LimitOption, preview, print_details
 from raftlog.cli.flags import flag_option
 from raftlog.cli.format import json_of
 from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.questions import ask
 from raftlog.cli.queues import FromOption, TopicArgument, YesOption, report_failed_dead_letters, retry_summary
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
 from raftlog.cli.tables import Table
@@ -143,7 +144,7 @@ def remove(
     chosen = _selected_dead_letters(letters, every)
     if every and not yes:
         owner = f"queue {topic}" if group is None else f"group {group} in topic {topic}"
-        typer.confirm(f"Remove all dead letters of {owner}?", abort=True, err=True)
+        ask(f"Remove all dead letters of {owner}?")
     with connected(ctx, cluster) as log:
         outcomes = log.remove_dead_letters(topic, chosen, source=source, group=group)
     _print_outcomes(

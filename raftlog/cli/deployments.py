@@ -15,6 +15,7 @@ from raftlog.cli.durations import duration_option
 from raftlog.cli.flags import flag_option
 from raftlog.cli.format import json_of
 from raftlog.cli.interrupts import warn_if_interrupted
+from raftlog.cli.questions import ask
 from raftlog.cli.queues import YesOption
 from raftlog.cli.session import (
     ClusterOption,
@@ -297,6 +298,6 @@ def delete(
     deployment = _deployment(ctx, cluster, name)
     if not yes:
         deployment.describe()  # an unknown name is rejected before the question
-        typer.confirm(f"Stop deployment {name}, and delete all of its versions?", abort=True, err=True)
+        ask(f"Stop deployment {name}, and delete all of its versions?")
     deployment.delete()
     _print(name, "deleted")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import typer
+from typer.core import TyperCommand, TyperGroup
 
 
 def flag_option(*names: str, help: str, **options: Any) -> Any:
@@ -14,3 +15,26 @@ def flag_option(*names: str, help: str, **options: Any) -> Any:
     "--follow true".
     """
     return typer.Option(*names, help=help, metavar="", **options)
+
+
+class PlainFlagsCommand(TyperCommand):
+    """A command whose help shows no value type for the flags that Typer adds, such as ``--help``."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        """Return the arguments and options, including those that Typer adds."""
+        return _hide_flag_types(super().get_params(ctx))
+
+
+class PlainFlagsGroup(TyperGroup):
+    """A group whose help shows no value type for the flags that Typer adds, such as ``--help``."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        """Return the arguments and options, including those that Typer adds."""
+        return _hide_flag_types(super().get_params(ctx))
+
+
+def _hide_flag_types(parameters: list[Any]) -> list[Any]:
+    for each in parameters:
+        if getattr(each, "is_flag", False):
+            each.metavar = ""
+    return parameters

@@ -14,6 +14,7 @@ from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_group, complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.questions import ask
 from raftlog.cli.restoring import is_at_terminal, rewind_group, with_restore_point
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
@@ -238,7 +239,7 @@ def delete(
             )
         if not yes:
             more = f", with the stages {', '.join(stages)}, their topics and all state" if stages else ""
-            typer.confirm(f"Delete group {group} and all offsets it has committed{more}?", abort=True)
+            ask(f"Delete group {group} and all offsets it has committed{more}?")
         with_restore_point(partial(log.delete_group, group), asks=not yes)
     console().print(f"group {group} is deleted", markup=False)
 
@@ -290,7 +291,7 @@ def reset(
                 raise
             say(f"warning: {error.message}")
             if is_at_terminal():
-                typer.confirm("Create it?", abort=True, err=True)
+                ask("Create it?")
             else:
                 say(
                     "creating the group: pass --create to silence this warning, or --no-create to fail "
@@ -347,7 +348,7 @@ def rewind(
             effects = "the open windows will be written incomplete" if to == "current" else REPLAY_EFFECTS
             typer.echo(f"note: {effects}", err=True)
         if not yes:
-            typer.confirm(f"Delete all state of group {group}, and move its offsets?", abort=True, err=True)
+            ask(f"Delete all state of group {group}, and move its offsets?")
         found = with_restore_point(partial(pipeline.run, target), asks=not yes)
     _print_offsets(found, as_json=False)
 

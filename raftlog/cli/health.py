@@ -127,7 +127,7 @@ def acknowledge(
     ] = None,
     cluster: ClusterOption = "default",
 ) -> None:
-    """Acknowledge skipped records or findings of tables, so that they are no longer reported.
+    """Clear the reports of skipped records, or of wrong values in a table, from `raftlog health`.
 
     The command then lists the losses that remain, including whatever was lost after an id was printed.
     Without ids, it only lists them.

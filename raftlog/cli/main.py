@@ -15,10 +15,10 @@ import contextlib
 import inspect
 import os
 import sys
-from typing import Annotated, Any
+from collections.abc import Callable
+from typing import Annotated, Any, Final
 
 import typer
-from typer.core import TyperGroup
 
 from raftlog.cli import (
     acls,
@@ -47,16 +47,64 @@ from raftlog.cli import (
     verify,
     work,
 )
-from raftlog.cli.flags import flag_option
+from raftlog.cli.flags import PlainFlagsCommand, PlainFlagsGroup, flag_option
 from raftlog.cli.session import discard_stdout, log_in, print_error, stdout
 from raftlog.errors import RaftlogError
 
 INTERRUPTED = 130
 """The exit code that shells report for a process killed by SIGINT: 128 + 2."""
+COMMANDS: Final[dict[str, dict[str, typer.Typer | Callable[..., None]]]] = {
+    "Everyday": {
+        "start": cluster.start,
+        "status": status.status,
+        "health": health.health,
+        "topics": topics.app,
+        "produce": produce.produce,
+        "consume": consume.consume,
+        "groups": groups.app,
+        "console": console.console,
+        "shutdown": cluster.shutdown,
+    },
+    "Programs and task queues": {
+        "deploy": deployments.deploy,
+        "deployments": deployments.app,
+        "work": work.work,
+        "queues": queues.app,
+        "tasks": tasks.app,
+        "schedules": schedules.app,
+        "dead-letters": dead_letters.app,
+    },
+    "Running a cluster": {
+        "autostart": autostart.autostart,
+        "restart": restart.restart,
+        "upgrade": cluster.upgrade,
+        "drain": cluster.drain,
+        "rebalance": cluster.rebalance,
+    },
+    "Backup and repair": {
+        "archive": archive.app,
+        "acknowledge": health.acknowledge,
+        "transactions": transactions.app,
+        "verify": verify.verify,
+        "recover": recover.recover,
+    },
+    "Access": {
+        "security": security.security,
+        "users": users.app,
+        "acls": acls.app,
+        "quotas": quotas.app,
+        "ca": security.ca,
+    },
+}
+"""All commands, under the headings and in the order in which ``raftlog --help`` lists them."""
 
 
-class QuietGroup(TyperGroup):
+class QuietGroup(PlainFlagsGroup):
     """The root command group, which reports the expected errors of all subcommands without a traceback."""
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Return the names in the order of ``COMMANDS``. Typer would list those with subcommands last."""
+        return [name for commands in COMMANDS.values() for name in commands]
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command, and turn its exceptions into exit codes."""
@@ -87,53 +135,32 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-app.command("start")(cluster.start)
-app.command("autostart")(autostart.autostart)
-app.command("restart")(restart.restart)
-app.command("status")(status.status)
-app.command("health")(health.health)
-app.add_typer(topics.app, name="topics")
-app.add_typer(groups.app, name="groups")
-app.add_typer(queues.app, name="queues")
-app.add_typer(tasks.app, name="tasks")
-app.add_typer(dead_letters.app, name="dead-letters")
-app.add_typer(schedules.app, name="schedules")
-app.add_typer(transactions.app, name="transactions")
-app.add_typer(users.app, name="users")
-app.add_typer(acls.app, name="acls")
-app.add_typer(quotas.app, name="quotas")
-app.add_typer(archive.app, name="archive")
-app.command("security")(security.security)
-app.command("ca")(security.ca)
-app.command("produce")(produce.produce)
-app.command("consume")(consume.consume)
-app.command("work")(work.work)
-app.command("deploy")(deployments.deploy)
-app.add_typer(deployments.app, name="deployments")
-app.command("console")(console.console)
-app.command("acknowledge")(health.acknowledge)
-app.command("verify")(verify.verify)
-app.command("recover")(recover.recover)
-app.command("upgrade")(cluster.upgrade)
-app.command("drain")(cluster.drain)
-app.command("rebalance")(cluster.rebalance)
-app.command("shutdown")(cluster.shutdown)
 
 
-def _unwrap_help_paragraphs(commands: typer.Typer) -> None:
-    """Join the lines of each paragraph in the commands' help, so that the text wraps at the terminal's width.
+def _register_commands() -> None:
+    for purpose, commands in COMMANDS.items():
+        for name, command in commands.items():
+            if isinstance(command, typer.Typer):
+                app.add_typer(command, name=name, rich_help_panel=purpose)
+            else:
+                app.command(name, rich_help_panel=purpose)(command)
 
-    Typer would otherwise keep the line breaks of the docstrings.
-    """
+
+def _tidy_help(commands: typer.Typer) -> None:
+    """Adjust how Typer shows the help of these commands and of all their subcommands."""
     for group in commands.registered_groups:
+        group.cls = PlainFlagsGroup
         if group.typer_instance is not None:
-            _unwrap_help_paragraphs(group.typer_instance)
+            _tidy_help(group.typer_instance)
     for command in commands.registered_commands:
+        command.cls = PlainFlagsCommand
+        # Typer keeps a docstring's line breaks. Join the lines, so that they wrap at the terminal's width.
         paragraphs = (command.help or inspect.getdoc(command.callback) or "").split("\n\n")
         command.help = "\n\n".join(" ".join(each.split()) for each in paragraphs)
 
 
-_unwrap_help_paragraphs(app)
+_register_commands()
+_tidy_help(app)
 
 
 def _print_version(wanted: bool) -> None:

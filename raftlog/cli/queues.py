@@ -12,6 +12,7 @@ import typer
 from raftlog.cli.completion import complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.questions import ask
 from raftlog.cli.restoring import with_restore_point
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
@@ -163,7 +164,7 @@ def reset(
         described = log.describe_queue(topic, group)
         if not yes:
             what = "run all of its tasks again" if to == "earliest" else f"drop {described.size:,} tasks"
-            typer.confirm(f"Reset queue {topic}, and {what}?", abort=True)
+            ask(f"Reset queue {topic}, and {what}?")
         change = partial(log.reset_queue, topic, cast(Literal["earliest", "latest"], to), group)
         with_restore_point(change, asks=not yes)
     console().print(f"queue {topic} was reset to the {to} record", markup=False)
@@ -184,10 +185,7 @@ def delete(
     with connected(ctx, cluster) as log:
         described = log.describe_queue(topic, group)
         if not yes:
-            typer.confirm(
-                f"Delete the state of queue {topic}, which has {described.size:,} unfinished tasks?",
-                abort=True,
-            )
+            ask(f"Delete the state of queue {topic}, which has {described.size:,} unfinished tasks?")
         with_restore_point(partial(log.delete_queue, topic, group), asks=not yes)
     console().print(f"queue {topic} of group {group} is deleted", markup=False)
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import typer
 
+from raftlog.cli.questions import ask
 from raftlog.cli.session import say, waiting_for
 from raftlog.cli.times import say_time
 from raftlog.errors import NoRestorePoint, RaftlogError
@@ -58,7 +59,7 @@ def restore_topic(log: Log, topic: str, point: str | None, name: str | None, *, 
     shown = plan.describe()
     _show(_topic_plan(shown), shown.warnings)
     if not yes:
-        typer.confirm(f"Restore topic {shown.name}?", abort=True, err=True)
+        ask(f"Restore topic {shown.name}?")
         with waiting_for(_PLANNING):  # the cluster may have changed while the user was reading
             plan = client.io.call(TopicRestore.plan(client.cluster, topic, shown.cut, name))
     client.io.call(plan.run(CopyProgress()))
@@ -89,9 +90,7 @@ def rewind_group(log: Log, group: str, point: str, *, yes: bool) -> None:
     shown = plan.describe()
     _show([*_group_plan(shown), *_outputs(shown)], shown.warnings)
     if not yes:
-        typer.confirm(
-            f"Mark the present, and take group {visible(group)} back to this point?", abort=True, err=True
-        )
+        ask(f"Mark the present, and take group {visible(group)} back to this point?")
         with waiting_for(_PLANNING):  # the cluster may have changed while the user was reading
             plan = client.io.call(PipelineRewind.plan(client.cluster, group, shown.cut))
     client.io.call(plan.run(CopyProgress()))
@@ -131,7 +130,7 @@ def confirm_deletion(question: str, note: str, *, yes: bool) -> None:
     if not yes or note != _NO_ARCHIVE:
         say(note)
     if not yes:
-        typer.confirm(question, abort=True)
+        ask(question)
 
 
 def is_at_terminal() -> bool:
@@ -145,7 +144,7 @@ def with_restore_point(change: Callable[..., T], *, asks: bool) -> T:
         return change(require_point=asks)
     except NoRestorePoint as error:
         say(f"warning: {error.message}")
-        typer.confirm("An undo may lack the newest data. Continue anyway?", abort=True, err=True)
+        ask("An undo may lack the newest data. Continue anyway?")
         return change(require_point=False)
 
 

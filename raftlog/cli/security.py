@@ -12,6 +12,7 @@ import typer
 from raftlog.cli.advice import suggest
 from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import warn_if_interrupted
+from raftlog.cli.questions import ask
 from raftlog.cli.session import (
     INTERRUPTED_CHANGE_WARNING,
     ClusterOption,
@@ -163,4 +164,4 @@ def confirm(consequences: Iterable[str], yes: bool) -> None:
     for text in texts:
         coloured(f"warning: {text}", typer.colors.YELLOW)
     if texts and not yes:
-        typer.confirm("Continue?", abort=True, err=True)
+        ask("Continue?")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftlog.cli.flags import flag_option
+from raftlog.cli.questions import ask
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError
@@ -167,9 +168,7 @@ def abort(
                 transactional_id
             )  # Raise UnknownTransactionalId before prompting the user.
             if not yes:
-                typer.confirm(
-                    f"Abort the open transaction of {transactional_id} ({found.state})?", abort=True
-                )
+                ask(f"Abort the open transaction of {transactional_id} ({found.state})?")
                 # The transaction may have ended during the prompt.
                 found = log.describe_transaction(transactional_id)
             log.abort_transaction(transactional_id)
@@ -182,7 +181,7 @@ def abort(
                     "--epoch"
                 )
             if not yes:
-                typer.confirm(f"Abort the hanging transaction in {topic}[{partition}]?", abort=True)
+                ask(f"Abort the hanging transaction in {topic}[{partition}]?")
             log.abort_hanging_transaction(topic, partition, producer_id, epoch)
     console().print("the transaction is aborted")
 

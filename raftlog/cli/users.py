@@ -12,6 +12,7 @@ import typer
 from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_user
 from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.questions import ask
 from raftlog.cli.security import YesOption
 from raftlog.cli.session import (
     ClusterOption,
@@ -103,7 +104,7 @@ def remove(
         found = log.describe_security()
         if user in found.users and not yes:
             itself = " (your own account)" if found.me.principal == f"User:{user}" else ""
-            typer.confirm(f"Remove user {user}{itself} permanently?", abort=True)
+            ask(f"Remove user {user}{itself} permanently?")
         log.remove_user(user)
     console().print(f"user {user} is removed", markup=False)
     left = sum(acl.principal == f"User:{user}" for acl in found.acls)

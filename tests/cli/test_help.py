@@ -5,6 +5,7 @@ they are waiting for.
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -82,5 +83,15 @@ def test_flags_are_shown_without_a_value_type() -> None:
     ]
     assert len(flags) > 30
     assert [each for each in flags if each[2] != ""] == []
-    shown = CliRunner().invoke(app, ["consume", "--help"]).stdout
-    assert "<bool>" not in next(line for line in shown.splitlines() if "--follow " in line and " -f " in line)
+    for words in ([], ["consume"], ["topics"], ["topics", "delete"]):
+        shown = CliRunner().invoke(app, [*words, "--help"]).stdout
+        assert "--help" in shown
+        assert "<bool>" not in shown
+
+
+def test_help_lists_every_command_under_its_purpose_with_the_everyday_ones_first() -> None:
+    shown = CliRunner().invoke(app, ["--help"]).stdout
+    listed = re.findall(r"(?m)^(?:╭─ (.*?) ─|│ ([a-z][a-z-]+) )", shown)
+    names = [heading or command for heading, command in listed]
+    assert names[:6] == ["Options", "Everyday", "start", "status", "health", "topics"]
+    assert set(names) >= typer.main.get_command(app).commands.keys()
