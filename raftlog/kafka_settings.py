@@ -17,11 +17,9 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
 from raftlog.errors import ConfigError
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
+_SECURITY_SETTING: Final = "this is one of the cluster's security settings, see `raftlog security --help`"
 _NO_SETTING: Final = "raftlog has no such setting"
 _LOGIN_HINT: Final = (
     "pass user= and password=, or token=, to raftlog.connect; inside the Ray cluster no login is needed"
@@ -247,10 +245,9 @@ BROKER: Final = {
     "log.roll.ms": _PER_TOPIC,
     "log.segment.bytes": _PER_TOPIC,
     "offsets.topic.num.partitions": "see internal_partitions",
-    "ssl.client.auth": "this is one of the cluster's security settings, see `raftlog security --help`",
+    "ssl.client.auth": _SECURITY_SETTING,
     "ssl.keystore.location": "tls_cert_file and tls_key_file name the certificate and its key, in PEM",
-    "ssl.principal.mapping.rules": "this is one of the cluster's security settings, see `raftlog security "
-    "--help`",
+    "ssl.principal.mapping.rules": _SECURITY_SETTING,
     "ssl.truststore.location": "tls_ca_file names the CA certificates for verifying clients, in PEM",
     "transaction.state.log.num.partitions": "see internal_partitions",
 }

@@ -25,9 +25,7 @@ from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError, Data
 from raftlog.net.rpc import MetadataCommandRequest
 from raftlog.state.metadata import MetadataState
 from raftlog.storage.identity import Identity
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 
 def now_ms() -> int:

@@ -90,9 +90,7 @@ from raftlog.errors import (
 )
 from raftlog.net.network import real_runtime
 from raftlog.telemetry.logs import log_event
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.shielding import shield
 
 logger = logging.getLogger("raftlog.actors")

@@ -25,9 +25,7 @@ import msgspec
 from raftlog.environment import Environment, default_state_dir
 from raftlog.errors import DamagedData, DataNotFound
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.visible import redact_address
 
 logger = logging.getLogger("raftlog.actors")

@@ -15,10 +15,7 @@ from raftlog.actors.options import Actor
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program, check_copies
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
 from raftlog.errors import IncompatibleVersion, NotRunning, RaftlogError, UnknownDeployment
-from raftlog.util.commands import (
-    for_cluster,
-    shell_command,
-)
+from raftlog.util.commands import for_cluster, shell_command
 
 _TIMEOUT_S: Final = 120.0
 _UPLOAD_TIMEOUT_S: Final = 600.0

@@ -18,9 +18,7 @@ from raftlog.actors.start_status import FailedAttempt
 from raftlog.actors.waiting import waiting_for
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.errors import NotRunning, RaftlogError
-from raftlog.util.commands import (
-    for_cluster,
-)
+from raftlog.util.commands import for_cluster
 
 _CALL_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.1

@@ -50,9 +50,7 @@ from raftlog.errors import (
     RequestTimeout,
 )
 from raftlog.kafka import check_installed
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.units import number_in
 
 if TYPE_CHECKING:

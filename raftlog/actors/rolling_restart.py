@@ -34,9 +34,7 @@ from raftlog.client.admin.health import look_at
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import Busy, ConfigError, NotRunning, RaftlogError, RequestTimeout
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.visible import redact_address
 
 _POLL_S: Final = 0.5

@@ -23,9 +23,7 @@ import ray
 from raftlog.actors.data_dirs import resolve_data_dir
 from raftlog.actors.options import probe_options
 from raftlog.errors import RequestTimeout
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 logger = logging.getLogger("raftlog.actors")
 

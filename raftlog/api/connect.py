@@ -34,10 +34,7 @@ from raftlog.errors import ConfigError, ConnectionLost, NotRunning, RequestTimeo
 from raftlog.net.network import real_runtime
 from raftlog.net.tls import CLUSTER_NAME, trust
 from raftlog.security.credentials import Credentials, check_credentials
-from raftlog.util.commands import (
-    errors_for_cluster,
-    shell_command,
-)
+from raftlog.util.commands import errors_for_cluster, shell_command
 from raftlog.util.names import parse_servers
 from raftlog.util.visible import redact_address
 

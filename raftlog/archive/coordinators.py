@@ -17,10 +17,7 @@ from raftlog.state.groups import GroupsState, Key, Offset
 from raftlog.state.metadata import MetadataState
 from raftlog.state.restored import restored_state
 from raftlog.state.transactions import TransactionsState
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 _GROUPS: Final = "__groups"
 _TRANSACTIONS: Final = "__transactions"

@@ -21,10 +21,7 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.cut_times import clocks_agree
 from raftlog.errors import ConfigError, DamagedData
 from raftlog.storage.checked_file import decode_checked_as, encode_checked
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 POINTS: Final = "points"
 POLICY: Final = f"{POINTS}/policy"

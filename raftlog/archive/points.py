@@ -33,10 +33,7 @@ from raftlog.archive.point_settings import (
     write_mark_for,
 )
 from raftlog.errors import ConfigError, DamagedData, DataNotFound
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 from raftlog.util.times import format_time, parse_past_time
 
 __all__ = [

@@ -27,10 +27,7 @@ from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID, Metadat
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_state
 from raftlog.storage.snapshot_file import parse_snapshot
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 PART_BYTES: Final = 2 << 20
 """How much of a partition is read from the archive at once."""

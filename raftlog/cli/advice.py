@@ -9,11 +9,7 @@ from typing import Final
 
 from raftlog import errors
 from raftlog.errors import RaftlogError
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    fill_in_cluster,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, fill_in_cluster, shell_command
 from raftlog.util.visible import redact_address
 
 _cluster = UNKNOWN_CLUSTER

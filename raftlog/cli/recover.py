@@ -17,9 +17,7 @@ from raftlog.cli.session import console
 from raftlog.cli.tables import Table
 from raftlog.cli.verify import broker_folders
 from raftlog.errors import RecoveryRefused
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 if TYPE_CHECKING:
     from rich.console import Console

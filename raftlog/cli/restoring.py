@@ -13,9 +13,7 @@ from raftlog.cli.questions import ask
 from raftlog.cli.session import say, waiting_for
 from raftlog.cli.times import say_time
 from raftlog.errors import NoRestorePoint, RaftlogError
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.units import format_setting
 from raftlog.util.visible import visible
 

@@ -18,9 +18,7 @@ from raftlog.processing.state.layout import PROGRESS_KEY, STATE_SUFFIX, Progress
 from raftlog.record.state_records import REGROUPED_SUFFIX, pipeline_of
 from raftlog.record.types import TopicPartition
 from raftlog.stateful import FOREVER
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix
 
 if TYPE_CHECKING:

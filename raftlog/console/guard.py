@@ -19,10 +19,7 @@ from aiohttp import web
 
 from raftlog.console.site import PLAN_PATH_PREFIX, SITE, json_response
 from raftlog.errors import RaftlogError
-from raftlog.util.commands import (
-    fill_in_cluster,
-    shell_command,
-)
+from raftlog.util.commands import fill_in_cluster, shell_command
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Handler, Middleware

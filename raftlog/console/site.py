@@ -12,9 +12,7 @@ from aiohttp import web
 from raftlog.console.commands import CommandBuilder
 from raftlog.console.response_cache import ResponseCache
 from raftlog.errors import ConfigError, ConnectionLost
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.units import format_size
 
 if TYPE_CHECKING:

@@ -34,10 +34,7 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.record.frame import Buffer
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 T = TypeVar("T")
 

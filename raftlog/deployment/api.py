@@ -17,9 +17,7 @@ from raftlog.deployment.packages import check_package
 from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket, JobStatus
 from raftlog.environment import Environment
 from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.extras import importing
 from raftlog.util.units import Size, Span, number_in, seconds_of
 from raftlog.util.visible import redact_address

@@ -8,9 +8,7 @@ from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicke
 from raftlog.deployment.wording import version_note
 from raftlog.errors import DeployFailed
 from raftlog.record.state_records import REPLAY_EFFECTS
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 
 class DeployOutcome(NamedTuple):

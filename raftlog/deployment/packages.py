@@ -30,9 +30,7 @@ from raftlog.client.admin.deployment_reader import CODE_TOPIC
 from raftlog.deployment.declaration import Package, PackageRef
 from raftlog.errors import ConfigError, PackageUnreadable, RequestTimeout, UnknownPartition, UnknownTopic
 from raftlog.record.types import Record, TopicPartition
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 if TYPE_CHECKING:
     from raftlog.aio import Log

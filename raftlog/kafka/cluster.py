@@ -26,10 +26,7 @@ from raftlog.kafka.settings import BROKER, GROUP, TOPIC
 from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.image import Topic
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 KAFKA_METADATA_TOPIC: Final = "__cluster_metadata"
 PARTITIONS_MAX: Final = 2000

@@ -37,10 +37,7 @@ from raftlog.security.acls import (
 from raftlog.security.quotas import changed_limits
 from raftlog.security.scram import check_verifier, verifier_of
 from raftlog.security.users import Verifier
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 E = TypeVar("E", bound=IntEnum)
 T = TypeVar("T")

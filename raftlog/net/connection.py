@@ -34,10 +34,7 @@ from raftlog.net.rpc import OneWay, Request
 from raftlog.net.stream import FrameStream, Limits, logger
 from raftlog.net.tls import ClientTls, is_encrypted
 from raftlog.security.credentials import ClientLogin, Credentials
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    for_cluster,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, for_cluster
 from raftlog.util.ensure import ensure
 
 R = TypeVar("R", bound=msgspec.Struct)

@@ -26,10 +26,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from raftlog.errors import ConfigError, UntrustedCertificate
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig

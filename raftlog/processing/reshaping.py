@@ -60,9 +60,7 @@ from raftlog.processing.state.function import operator_for
 from raftlog.processing.state.topic import StateTopic, sources_of_state, stored_progress
 from raftlog.record.state_records import REGROUPED_SUFFIX, REPLAY_EFFECTS, STATE_SUFFIX, pipeline_of, stage_of
 from raftlog.record.types import TopicPartition
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix
 
 log = logging.getLogger("raftlog.client")

@@ -31,9 +31,7 @@ from raftlog.queues.receiver import CHUNK_MAX
 from raftlog.queues.start_reports import SAFE_START_WINDOW_S
 from raftlog.queues.task import STARTED
 from raftlog.record.runs import Runs
-from raftlog.util.commands import (
-    for_cluster,
-)
+from raftlog.util.commands import for_cluster
 
 log = logging.getLogger("raftlog.client")
 

@@ -59,9 +59,7 @@ from raftlog.queues.state_queries import TaskReport, TaskStateQueries
 from raftlog.queues.task import NoSuchId, TaskDescription, TaskId, TaskStatus
 from raftlog.record.runs import Runs
 from raftlog.record.task_records import CANCELLED
-from raftlog.util.commands import (
-    errors_for_cluster,
-)
+from raftlog.util.commands import errors_for_cluster
 
 MIN_LOOKUP_TIMEOUT_S: Final = 2.0
 """The brokers get at least this long to say whether a task has ended, even if the caller will not wait for

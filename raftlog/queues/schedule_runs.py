@@ -12,9 +12,7 @@ from raftlog.queues.browsing import current_topic
 from raftlog.queues.core import PUT_SETTINGS
 from raftlog.queues.encoding import task_id_of
 from raftlog.record.schedule import NAME_HEADER, PARTITION, TIME_HEADER
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 
 async def run_schedule(cluster: ClusterClient, topic: str, name: str) -> str:

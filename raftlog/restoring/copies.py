@@ -20,9 +20,7 @@ from raftlog.record.codec import encode_batch
 from raftlog.record.state_records import pipeline_of
 from raftlog.record.subset import renumbered
 from raftlog.restoring.results import OnProgress
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 T = TypeVar("T")
 R = TypeVar("R")

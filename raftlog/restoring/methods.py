@@ -7,9 +7,7 @@ from datetime import datetime
 
 from raftlog.client.admin.methods import ClusterMethods, OfCluster
 from raftlog.restoring.results import OnProgress, RestoredTopic, RewoundGroup
-from raftlog.util.commands import (
-    errors_for_cluster,
-)
+from raftlog.util.commands import errors_for_cluster
 
 log = logging.getLogger("raftlog.client")
 

@@ -59,15 +59,10 @@ async def partition_state(target: Target, copy: TopicCopy) -> list[str]:
         resets = []
         for each in copy.partitions:
             if offset := await _first_unfinished(each, group):
-                resets.append(
-                    target.command(
-                        "raftlog groups reset --create",
-                        group,
-                        copy.name,
-                        to=offset,
-                        partition=each.source.index,
-                    )
+                reset = target.command(
+                    "raftlog groups reset --create", group, copy.name, to=offset, partition=each.source.index
                 )
+                resets.append(reset)
         remedy = (
             ". If it is a processor, it can continue at the first record that was unfinished at this "
             f"point instead: keep it stopped until you have run {', '.join(resets)}"

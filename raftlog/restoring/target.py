@@ -28,9 +28,7 @@ from raftlog.net.rpc_restores import (
 from raftlog.processing.state.topic import read_batches
 from raftlog.record.restores import RESTORES_LEVEL, Restore
 from raftlog.record.types import Record, TopicPartition
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 R = TypeVar("R", bound=msgspec.Struct)
 

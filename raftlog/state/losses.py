@@ -8,10 +8,7 @@ from msgspec.structs import replace
 
 from raftlog.errors import ConfigError
 from raftlog.record.losses import OTHER_GROUPS, Loss
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 LOSSES_MAX: Final = 1_000
 """The number of entries beyond which the losses of further groups share one entry for each cause.

@@ -95,7 +95,7 @@ def test_interrupted_change_warns_that_it_may_have_been_applied(
 
 @pytest.mark.slow
 def test_connecting_to_the_kafka_port_explains_where_to_find_the_right_address() -> None:
-    said = "native ports, which `raftlog status` shows"
+    said = "native ports, which differ from those for Kafka clients"
     with (
         LocalCluster(kafka=True, users={"ann": "one"}) as cluster,
         pytest.raises(ConnectionLost, match=said),

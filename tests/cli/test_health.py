@@ -63,7 +63,7 @@ def test_health_fails_without_a_majority_and_names_the_missing_brokers(
             assert "brokers 1, 2" in result.stdout
             unready = run("health", "--ready")
             assert (unready.exit_code, unready.stdout) == (4, "not ready: broker 1 does not answer\n")
-            assert "start their nodes, then `raftlog start`" in result.stdout
+            assert "start their nodes, then `raftlog start --cluster local`" in result.stdout
             first, second, *_ = run("status").stdout.splitlines()
             assert "cannot be written" in first
             assert second.startswith("- the metadata has no leader")

@@ -342,7 +342,7 @@ def test_a_drain_can_be_repeated_but_a_new_record_stops_the_next_run(world):
     for until in ("end", "drain", None):
         with pytest.raises(StateMismatch, match=r"in\[0\] has a new record at offset 1") as caught:
             world.process(COUNT, until, event_time=ON_TIME)
-        assert "`raftlog groups rewind g --to current`" in caught.value.hint
+        assert "`raftlog groups rewind g --to current --cluster sim`" in caught.value.hint
     assert (len(world.windows()), world.records("g.late")) == (1, [])
 
 
@@ -361,7 +361,7 @@ def test_the_advice_for_a_drained_second_stage_works(stages):
     rewind_to_current("first")
     with pytest.raises(StateMismatch, match="group second was drained") as caught:
         drain_both()
-    assert "second --to current`, and start the previous stage again" in caught.value.hint
+    assert "second --to current --cluster sim`, and start the previous stage again" in caught.value.hint
     assert "earliest" not in caught.value.hint
     rewind_to_current("second")
     drain_both()

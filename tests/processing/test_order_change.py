@@ -52,8 +52,8 @@ def test_changing_the_order_back_requires_choosing_a_position(world, old, new, r
     world.run_with(new)
     with pytest.raises(ConfigError, match="two positions") as caught:
         world.run_with(old)
-    assert "`raftlog queues delete in --group g`" in str(caught.value)
-    assert "`raftlog groups delete g`" in str(caught.value)
+    assert "`raftlog queues delete in --group g --cluster sim`" in str(caught.value)
+    assert "`raftlog groups delete g --cluster sim`" in str(caught.value)
     world.forget(new if repeats else old)
     world.process(echo, order=old)
     assert numbers(world) == sorted([*range(18), *(range(6, 12) if repeats else ())])

@@ -24,9 +24,7 @@ from raftlog.schemas import Registry
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.security.settings import SecurityConfig
 from raftlog.serve.settings import TaskQueueConfig
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.names import parse_servers
 from raftlog.util.visible import redact_address, redact_error
 from tests.client.admin.health_kit import found_by

@@ -59,9 +59,7 @@ from raftlog.storage.identity import Identity, store_identity
 from raftlog.storage.offline import OfflineStore, read_offline
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.ensure import ensure
 
 Report = Callable[[str], None]

@@ -115,10 +115,7 @@ from raftlog.state.groups import (
     StaticMember,
     keys_of,
 )
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 LEAVE_STATIC_EPOCH: Final = -2
 """The member epoch with which a static member announces that it is leaving and may come back."""

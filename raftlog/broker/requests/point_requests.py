@@ -35,10 +35,7 @@ from raftlog.errors import Busy, ConfigError, DataNotFound, NeedsUpgrade
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Empty, Struct
 from raftlog.net.server import Reply
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 from raftlog.util.units import format_duration
 
 CUT_WAIT_S: Final = 3.0

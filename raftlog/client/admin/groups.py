@@ -82,9 +82,7 @@ from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.gap import offsets_between
 from raftlog.record.state_records import REGROUPED_SUFFIX, STATE_SUFFIX
 from raftlog.record.types import TopicPartition
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix, validate_topic_name
 
 log = logging.getLogger("raftlog.client")

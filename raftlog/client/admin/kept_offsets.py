@@ -15,9 +15,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.errors import IncompatibleVersion, NeedsUpgrade, RaftlogError
 from raftlog.net.rpc import KeepOffsetsRequest
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")
 

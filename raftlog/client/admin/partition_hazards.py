@@ -23,9 +23,7 @@ from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.record.state_records import NO_STATE, PROGRESS_KEY, STATE_SUFFIX
 from raftlog.record.task_records import RESULTS_SUFFIX
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix
 
 _TAIL_OFFSETS: Final = 64

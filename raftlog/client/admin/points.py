@@ -14,10 +14,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import Busy, ConfigError, DataNotFound, IncompatibleVersion, NeedsUpgrade
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Request, Struct
-from raftlog.util.commands import (
-    for_cluster,
-    shell_command,
-)
+from raftlog.util.commands import for_cluster, shell_command
 from raftlog.util.times import parse_past_time
 from raftlog.util.units import Span, seconds_of
 

@@ -34,9 +34,7 @@ from raftlog.net.rpc_schedules import (
 )
 from raftlog.record.schedule import PARTITION, Schedule
 from raftlog.record.types import GivenHeaders, Headers
-from raftlog.util.commands import (
-    for_cluster,
-)
+from raftlog.util.commands import for_cluster
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span, number_in
 

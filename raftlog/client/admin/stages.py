@@ -14,9 +14,7 @@ from raftlog.record.state_records import (
     stage_of,
 )
 from raftlog.record.worker_status import FAILED, LOST, STUCK, WAITING
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 _TROUBLE: Final = (FAILED, LOST, STUCK, WAITING)
 

@@ -21,9 +21,7 @@ from raftlog.net.rpc_transactions import (
     TransactionRow,
 )
 from raftlog.record.types import TopicPartition
-from raftlog.util.commands import (
-    for_cluster,
-)
+from raftlog.util.commands import for_cluster
 
 
 class TransactionDescription(Description, frozen=True):

@@ -46,9 +46,7 @@ from raftlog.net.connection import RpcConnection
 from raftlog.net.network import Runtime
 from raftlog.net.rpc import MetadataRequest, MetadataResponse, PartitionRow, Request, TopicRow, WireError
 from raftlog.record.frame import Buffer
-from raftlog.util.commands import (
-    for_cluster,
-)
+from raftlog.util.commands import for_cluster
 from raftlog.util.names import validate_topic_name
 
 __all__ = ["Bootstrap", "ClusterClient"]

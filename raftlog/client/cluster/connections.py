@@ -38,10 +38,6 @@ from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import RealNetwork, Runtime, ignore_exception
 from raftlog.net.rpc import BrokerRow
 from raftlog.security.credentials import Credentials
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
 from raftlog.util.shielding import shield
 
 log = logging.getLogger("raftlog.client")
@@ -348,8 +344,8 @@ class Connections:
         if self._bootstrap.credentials is not None:
             return (
                 f"no broker answers at {places}: either the cluster is down, or these are not the brokers' "
-                f"native ports, which {shell_command('raftlog status', cluster=UNKNOWN_CLUSTER)} shows and "
-                "which differ from those for Kafka clients"
+                "native ports, which differ from those for Kafka clients; the status command shows them "
+                "inside the Ray cluster"
             )
         hint = ""
         if self._bootstrap.transport == "streams":

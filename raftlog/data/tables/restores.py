@@ -17,9 +17,7 @@ from raftlog.data.tables.positions import Place, Positions, Step
 from raftlog.errors import RaftlogError, StaleOffsets
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 if TYPE_CHECKING:
     from raftlog.api.extension import Log

@@ -56,9 +56,7 @@ from raftlog.data.unfit import dead_letter_rewound_records
 from raftlog.data.write_result import WriteResult
 from raftlog.errors import OffsetOutOfRange, RaftlogError, StaleOffsets
 from raftlog.record.types import TopicPartition
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 if TYPE_CHECKING:
     import ray.data

@@ -39,9 +39,7 @@ from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, DescribeGroupsReques
 from raftlog.net.rpc_queues import FINISHED, QueueRow
 from raftlog.queues.browsing import PAGE_RECORDS, QueuePartition, read_from
 from raftlog.record.gap import offsets_between
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")
 

@@ -9,9 +9,7 @@ from raftlog.errors import ConfigError, StateMismatch
 from raftlog.processing.state.layout import Forwarded, forwarded_in
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import Record, TopicPartition
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 
 class Advice:

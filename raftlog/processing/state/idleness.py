@@ -13,9 +13,7 @@ from typing import Final, NamedTuple
 
 from raftlog.client.work.work import Work
 from raftlog.stateful import FOREVER, NEVER
-from raftlog.util.commands import (
-    shell_command,
-)
+from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")
 

@@ -25,10 +25,7 @@ from raftlog.archive.volumes import VOLUMES, parse_volume_name
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog
 from raftlog.errors import ArchiveInUse, ArchiveRefused, ArchiveUnavailable, ConfigError, NeedsUpgrade
 from raftlog.state.metadata_commands import MoveArchive
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 from raftlog.util.visible import shell_word
 
 

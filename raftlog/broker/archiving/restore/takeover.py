@@ -13,10 +13,7 @@ from raftlog.archive.cuts import CLEAN_STOP, RUNNING, Cut, cut_name, read_cut, r
 from raftlog.archive.ownership import takeover, try_create_cut
 from raftlog.broker.archiving.restore.cut_check import check_cut, max_abandoned_gaps
 from raftlog.errors import ArchiveInUse, DataDirError, DataNotFound
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 
 class Takeover:

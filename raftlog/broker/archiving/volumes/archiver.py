@@ -49,10 +49,7 @@ from raftlog.storage.segments.ranges import (
     sum_bytes,
 )
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
-from raftlog.util.commands import (
-    UNKNOWN_CLUSTER,
-    shell_command,
-)
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 logger = logging.getLogger("raftlog.broker")
 
