@@ -353,8 +353,9 @@ class ClusterHost:
         raise ArchiveUnavailable(
             f"cannot save the cluster to {wanted}: the cluster was started with this archive, but has not "
             "begun to use it yet",
-            hint=f"after an upgrade, run {shell_command('raftlog upgrade', cluster=self.spec.name)} to "
-            "enable the archive; force=True (--force) stops without saving",
+            hint="after an upgrade, run "
+            f"{shell_command('raftlog upgrade', cluster=self._processes.spec.name)} to enable the archive; "
+            "force=True (--force) stops without saving",
         )
 
     # -- starting the cluster --------------------------------------------------------------------------------

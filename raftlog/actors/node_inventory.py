@@ -314,9 +314,10 @@ class NodeInventory:
         A node that already has data of this cluster always may. Any other node is rejected if its data
         directory belongs to another cluster, or is not a safe place for new data.
         """
-        assert self._cluster_id() is not None, "the controller observes only a running cluster"
+        cluster_id = self._cluster_id()
+        assert cluster_id is not None, "the controller observes only a running cluster"
         clusters = {identity.cluster_id for identity in probe.identities.values()}
-        if self._cluster_id() in clusters:
+        if cluster_id in clusters:
             return
         if self.predecessor in clusters:
             # Hide the node from the controller, so that no broker joins before the folders are renamed.

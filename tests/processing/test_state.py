@@ -71,7 +71,7 @@ class StateWorld(TransactionWorld):
 
     def follow(self, advice: str) -> None:
         """Run the ``raftlog`` commands that an error message quotes."""
-        commands = re.findall(r"`raftlog (\w+ \w+) (\S+?)(?: --\w+ (\S+))?`", advice)
+        commands = re.findall(r"`raftlog (\w+ \w+) (\S+?)(?: --\w+ (\S+))? --cluster sim`", advice)
         assert commands
         for command, name, option in commands:
             is_optional = command == "groups delete" and "if the group exists" in advice

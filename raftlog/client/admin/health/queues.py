@@ -70,10 +70,10 @@ def dead_letters(survey: Survey) -> Iterator[Problem]:
     for each in survey.dead_letters:
         found.setdefault((each.topic, each.dead_letter_topic), Counter())[each.group] += each.count
     of_queues = {each.topic: each.dead for each in survey.queues}
-    counted = {topic for topic, _ in found}
+    counted_topics = {topic for topic, _ in found}
     # Brokers of release 1.1 count only the dead letters of queues, and not by group.
     for topic, count in of_queues.items():
-        if count and topic not in counted:
+        if count and topic not in counted_topics:
             found[topic, name_with_suffix(topic, DEAD_LETTER_SUFFIX)] = Counter({"": count})
     for (topic, letters), by_group in found.items():
         inspect = list_dead_letters_command(topic, letters, survey.cluster.name)
