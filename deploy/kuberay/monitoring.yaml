@@ -40,8 +40,10 @@ spec:
             summary: "No broker of cluster {{ $labels.cluster }} reports"
             runbook: docs/FAILURES.md#the-whole-cluster-is-down-or-lost-power
             description: >-
-              All brokers are down, or Prometheus does not get their metrics. Run `raftlog health`. If nobody
-              answers, bring back Ray and its nodes, then `raftlog start`. If all is well, look at Prometheus' targets.
+              All brokers are down, or Prometheus does not get their metrics. Run
+              `raftlog health --cluster '{{ or $labels.cluster "NAME" }}'`. If nobody answers, bring back Ray and its
+              nodes, then `raftlog start --cluster '{{ or $labels.cluster "NAME" }}'`. If all is well, look at
+              Prometheus' targets.
         - alert: RaftlogPartitionOffline
           # Without a majority of the brokers the controller sees nothing new, but the remaining brokers do.
           expr: >-
@@ -53,8 +55,8 @@ spec:
             summary: "A partition of cluster {{ $labels.cluster }} has no leader"
             runbook: docs/FAILURES.md#a-partition-has-no-leader
             description: >-
-              It can be neither written nor read. Bring back the brokers that hold it: `raftlog health`
-              names them.
+              It can be neither written nor read. Bring back the brokers that hold it:
+              `raftlog health --cluster '{{ $labels.cluster }}'` names them.
         - alert: RaftlogUnderReplicated
           expr: sum by (cluster) (ray_raftlog_under_replicated_partitions) > 0
           for: 5m
@@ -63,8 +65,8 @@ spec:
             summary: "Replicas of cluster {{ $labels.cluster }} are behind or missing"
             runbook: docs/FAILURES.md#why-does-a-replica-lag
             description: >-
-              One more loss may stop a partition. `raftlog status` says which replicas lag, and why. Add a node
-              if one is gone for good.
+              One more loss may stop a partition. `raftlog status --cluster '{{ $labels.cluster }}'` says which replicas
+              lag, and why. Add a node if one is gone for good.
         - alert: RaftlogBrokerLost
           expr: 'max by (cluster) (ray_raftlog_brokers{state="lost"}) > 0'
           for: 2m
@@ -85,9 +87,9 @@ spec:
             summary: "The controller of cluster {{ $labels.cluster }} is down"
             runbook: docs/FAILURES.md#rays-head-node-is-down
             description: >-
-              No broker is started and no replica moves; produce and consume continue. Look at Ray's head node and
-              the log of the metadata actor; `raftlog start` starts the actor if it is gone. If most brokers are
-              away, the controller cannot work: bring those back first.
+              No broker is started and no replica moves; produce and consume continue. Look at Ray's head node and the
+              log of the metadata actor; `raftlog start --cluster '{{ $labels.cluster }}'` starts the actor if it is
+              gone. If most brokers are away, the controller cannot work: bring those back first.
         - alert: RaftlogStorageFault
           expr: >-
             sum by (cluster, broker) (ray_raftlog_storage_fault) > 0
@@ -107,8 +109,8 @@ spec:
             summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} will be full in {{ $value | humanizeDuration }}"
             runbook: docs/FAILURES.md#the-disk-is-full
             description: >-
-              The estimate assumes the rate of the last five minutes. Shorten a retention, delete topics or add a
-              node. `raftlog topics list --wide` shows the size of each topic.
+              The estimate assumes the rate of the last five minutes. Shorten a retention, delete topics or add a node.
+              `raftlog topics list --wide --cluster '{{ $labels.cluster }}'` shows the size of each topic.
         - alert: RaftlogDiskNearlyFull
           expr: min by (cluster, broker) (ray_raftlog_disk_free_bytes) < 10e9
           for: 5m
@@ -126,8 +128,8 @@ spec:
             summary: "Replicas on broker {{ $labels.broker }} of cluster {{ $labels.cluster }} are out of service"
             runbook: docs/FAILURES.md#data-is-damaged
             description: >-
-              They are damaged, lost or halted, and not repaired yet. `raftlog status` says why. A halted one
-              waits for a newer release.
+              They are damaged, lost or halted, and not repaired yet. `raftlog status --cluster '{{ $labels.cluster }}'`
+              says why. A halted one waits for a newer release.
         - alert: RaftlogDataRepaired
           # What a broker repairs at its start is counted before the first scrape, so that series never increases.
           expr: >-
@@ -189,8 +191,8 @@ spec:
             summary: "The archive of cluster {{ $labels.cluster }} lacks the newest records"
             runbook: docs/ARCHIVE.md#the-store-is-away
             description: >-
-              They would be lost with the disks. `raftlog archive status` says how many seconds, and the log of the
-              broker that leads the metadata says why.
+              They would be lost with the disks. `raftlog archive status --cluster '{{ $labels.cluster }}'` says how
+              many seconds, and the log of the broker that leads the metadata says why.
         - alert: RaftlogArchiveLoses
           expr: >-
             max by (cluster) (ray_raftlog_archive_missing_objects) > 0
@@ -201,8 +203,8 @@ spec:
             summary: "The archive of cluster {{ $labels.cluster }} loses objects"
             runbook: docs/ARCHIVE.md#when-objects-are-damaged-or-gone
             description: >-
-              Brokers write again what a disk still has. `raftlog archive status` names what was lost. Find out who
-              removes objects there, such as a life-cycle rule.
+              Brokers write again what a disk still has. `raftlog archive status --cluster '{{ $labels.cluster }}'`
+              names what was lost. Find out who removes objects there, such as a life-cycle rule.
         - alert: RaftlogGroupBehind
           expr: sum by (cluster, group, topic) (ray_raftlog_group_lag_records) > 1e6
           for: 15m
@@ -225,8 +227,9 @@ spec:
             summary: "Group {{ $labels.group }} has left records unread for {{ $value | humanizeDuration }}"
             runbook: docs/MONITOR_PROGRAMS.md#when-is-a-group-stalled
             description: >-
-              Its consumers or workers were killed, have failed or hang. `raftlog groups describe GROUP` says which.
-              Start them again, or delete the group if it is no longer needed.
+              Its consumers or workers were killed, have failed or hang.
+              `raftlog groups describe GROUP --cluster '{{ $labels.cluster }}'` says which. Start them again, or delete
+              the group if it is no longer needed.
         - alert: RaftlogProcessorWaiting
           expr: 'max by (cluster, group) (ray_raftlog_processor_state_seconds{state="waiting"}) > 240'
           for: 1m
@@ -235,8 +238,8 @@ spec:
             summary: "The processor of group {{ $labels.group }} is waiting out failures"
             runbook: docs/MONITOR_PROGRAMS.md#the-status-of-a-processor
             description: >-
-              Its function keeps failing. `raftlog groups describe GROUP` shows the last error. Fix the cause, and the
-              processor resumes by itself.
+              Its function keeps failing. `raftlog groups describe GROUP --cluster '{{ $labels.cluster }}'` shows the
+              last error. Fix the cause, and the processor resumes by itself.
         - alert: RaftlogProcessorStuck
           expr: 'max by (cluster, group) (ray_raftlog_processor_state_seconds{state="stuck"}) > 240'
           for: 1m
@@ -245,7 +248,8 @@ spec:
             summary: "The processor of group {{ $labels.group }} is stuck in a call"
             runbook: docs/MONITOR_PROGRAMS.md#the-status-of-a-processor
             description: >-
-              A call of its function does not return. `raftlog groups describe GROUP` names the worker and the record.
+              A call of its function does not return. `raftlog groups describe GROUP --cluster '{{ $labels.cluster }}'`
+              names the worker and the record.
         - alert: RaftlogDeadLetters
           expr: sum by (cluster, topic, group) (ray_raftlog_dead_letters) > 0
           for: 1m
@@ -254,8 +258,8 @@ spec:
             summary: "Tasks or records of {{ $labels.topic }} have failed for good{{ with $labels.group }} in group {{ . }}{{ end }}"
             runbook: docs/QUEUE_WORKERS.md#single-tasks-and-dead-letters
             description: >-
-              `raftlog dead-letters list TOPIC` says why; add `--from` for a custom dead-letter topic.
-              Fix the cause, and retry them.
+              `raftlog dead-letters list TOPIC --cluster '{{ $labels.cluster }}'` says why; add `--from` for a custom
+              dead-letter topic. Fix the cause, and retry them.
         - alert: RaftlogRequestsRefused
           expr: 'sum by (cluster) (rate(ray_raftlog_request_errors_total{error="Busy"}[5m])) > 10'
           for: 10m
@@ -274,7 +278,8 @@ spec:
             summary: "Transactions of cluster {{ $labels.cluster }} are begun and not ended"
             runbook: docs/TRANSACTIONS.md#an-open-transaction-blocks-consumers
             description: >-
-              Readers of committed records wait for them. `raftlog transactions list` shows them.
+              Readers of committed records wait for them. `raftlog transactions list --cluster '{{ $labels.cluster }}'`
+              shows them.
         - alert: RaftlogFailedLogins
           expr: sum by (cluster) (rate(ray_raftlog_failed_logins_total[5m])) > 1
           for: 5m
@@ -297,7 +302,7 @@ spec:
             runbook: docs/MONITOR_PROGRAMS.md#is-a-deployment-running
             description: >-
               Its program keeps failing, is stalled, has no node to run on, or is held after a restore.
-              `raftlog deployments describe NAME` shows the cause.
+              `raftlog deployments describe NAME --cluster '{{ $labels.cluster }}'` shows the cause.
         - alert: RaftlogDeploymentRestarting
           # increase() extrapolates, so that three restarts can yield slightly more than 3.
           expr: sum by (cluster, deployment) (increase(ray_raftlog_deployment_restarts_total[15m])) > 3.5
@@ -307,8 +312,9 @@ spec:
             summary: "Deployment {{ $labels.deployment }} was restarted more than three times in 15 minutes"
             runbook: docs/MONITOR_PROGRAMS.md#is-a-deployment-running
             description: >-
-              `raftlog deployments describe NAME` shows the last failure, and
-              `raftlog deployments logs NAME --previous` shows the output of the run before the current one.
+              `raftlog deployments describe NAME --cluster '{{ $labels.cluster }}'` shows the last failure, and
+              `raftlog deployments logs NAME --previous --cluster '{{ $labels.cluster }}'` shows the output of the run
+              before the current one.
         - alert: RaftlogDeploymentSupervisorDown
           expr: >-
             max by (cluster) (ray_raftlog_deployments) > 0
@@ -320,7 +326,7 @@ spec:
             runbook: docs/MONITOR_PROGRAMS.md#is-a-deployment-running
             description: >-
               Running programs continue, but none is restarted. The supervisor is down, or cannot reach the brokers or
-              Ray's dashboard. `raftlog deployments list` reports the cause.
+              Ray's dashboard. `raftlog deployments list --cluster '{{ $labels.cluster }}'` reports the cause.
         - alert: RaftlogClusterFailing
           expr: >-
             max by (cluster) (ray_raftlog_health_failing) > 0
@@ -332,7 +338,7 @@ spec:
             runbook: docs/reference/health.md#what-raftlog-health-checks
             description: >-
               A broker's certificate has expired, the archive is far behind, or another cluster has taken the archive
-              over. `raftlog health` says which, and what to do.
+              over. `raftlog health --cluster '{{ $labels.cluster }}'` says which, and what to do.
         - alert: RaftlogHealthProblem
           # The excluded kinds have rules of their own above. So do some, but not all, problems of the archive.
           expr: >-
@@ -347,8 +353,8 @@ spec:
             summary: "Cluster {{ $labels.cluster }} has a problem of the kind {{ $labels.kind }}"
             runbook: docs/MONITORING.md#is-the-cluster-healthy
             description: >-
-              `raftlog status` says what is wrong and what to do. Skipped records and the findings of tables are
-              reported until you run `raftlog acknowledge`.
+              `raftlog status --cluster '{{ $labels.cluster }}'` says what is wrong and what to do. Skipped records and
+              wrong values in tables are reported until you run `raftlog acknowledge --cluster '{{ $labels.cluster }}'`.
         - alert: RaftlogHealthCheckFailing
           # The check cannot complete while the metadata or a coordinator has no leader, which has paged already.
           expr: >-
@@ -360,5 +366,5 @@ spec:
             summary: "The periodic health check of cluster {{ $labels.cluster }} does not complete"
             runbook: docs/reference/health.md#the-periodic-check
             description: >-
-              New problems may go unnoticed. Run `raftlog health`, and look for "the periodic health check has
-              failed" in the log of the metadata actor.
+              New problems may go unnoticed. Run `raftlog health --cluster '{{ $labels.cluster }}'`, and look for "the
+              periodic health check has failed" in the log of the metadata actor.

@@ -80,6 +80,14 @@ def test_the_consoles_pages_write_out_no_command() -> None:
     assert [line for line in lines if not line.startswith(("/", "*")) and literal.search(line)] == []
 
 
+def test_the_commands_in_alerts_name_the_cluster_that_fired_them() -> None:
+    found = COMMAND.findall((PACKAGE.parent / "deploy/grafana/alerts.yaml").read_text())
+    assert found
+    for text in found:
+        takes_cluster = any("--cluster" in each.opts for each in resolve(text)[0].params)
+        assert ("$labels.cluster" in text) == takes_cluster, text
+
+
 @pytest.mark.parametrize(
     "source",
     [

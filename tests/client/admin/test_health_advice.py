@@ -114,11 +114,13 @@ def advice(name: str) -> set[str]:
 def parse(line: str) -> dict[str, object]:
     """Parse a command without running it, and return the values of its parameters."""
     command, words, values = ROOT_COMMAND, shlex.split(line)[1:], {}
+    context = None
     while hasattr(command, "commands"):
-        values |= command.make_context(command.name, list(words)).params
+        context = command.make_context(command.name, list(words), parent=context)
+        values |= context.params
         at = next(at for at, word in enumerate(words) if word in command.commands)
         command, words = command.commands[words[at]], words[at + 1 :]
-    return values | command.make_context(command.name, words).params
+    return values | command.make_context(command.name, words, parent=context).params
 
 
 def test_every_kind_of_problem_has_a_case() -> None:
