@@ -253,7 +253,8 @@ def _wait_for_cluster(actor: Actor, spec: ClusterSpec) -> tuple[Bootstrap, Clust
     name, archive = spec.name, spec.config.get("archive")
     try:
         with waiting_for(
-            lambda: _describe_current_wait(actor) or f"Ray to start the brokers of cluster {name!r}"
+            lambda: _describe_current_wait(actor) or f"Ray to start the brokers of cluster {name!r}",
+            is_routine=True,
         ):
             if spec.take_over and archive is not None and _describe_current_wait(actor):
                 # make an earlier start stop waiting for the archive

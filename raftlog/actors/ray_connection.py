@@ -54,7 +54,7 @@ def attach_or_start_ray() -> None:
     else:
         return
     logger.info("no Ray cluster found: starting a local one")  # outside `except`, so errors do not chain
-    with waiting_for("a local Ray cluster to start"):
+    with waiting_for("a local Ray cluster to start", is_routine=True):
         ray.init(address="local", include_dashboard=False)
 
 
@@ -160,7 +160,9 @@ def _attach(**settings: Any) -> None:
     if env_address and _HOST_AND_PORT.fullmatch(env_address):
         _wait_for_ray_head(env_address, f"RAY_ADDRESS={env_address}", _HEAD_TIMEOUT_S)
     try:
-        with waiting_for("a response from Ray" + (f" at RAY_ADDRESS={env_address}" if env_address else "")):
+        with waiting_for(
+            "a response from Ray" + (f" at RAY_ADDRESS={env_address}" if env_address else ""), is_routine=True
+        ):
             ray.init(address="auto", **settings)
     # AuthenticationError is a ConnectionError only from Ray 2.61 on
     except (ConnectionError, AuthenticationError) as error:

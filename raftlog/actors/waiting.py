@@ -11,22 +11,27 @@ from typing import Final
 FIRST_S: Final = 3.0
 _REPEAT_INTERVAL_S: Final = 30.0
 
-
-def _log(text: str) -> None:
-    """Log the text through Ray's logger, so that it looks like Ray's own startup messages."""
-    logging.getLogger("ray.raftlog").warning("%s", text)
+tell: Callable[[str], None] | None = None
+"""A function that prints progress messages, which are otherwise logged. The ``raftlog`` command sets it."""
 
 
-tell: Callable[[str], None] = _log
-"""The function that prints a progress message. The ``raftlog`` command replaces it with its own."""
+def _report(text: str, level: int) -> None:
+    if tell is None:
+        # Use Ray's logger, so that the message looks like Ray's own startup messages.
+        logging.getLogger("ray.raftlog").log(level, "%s", text)
+    else:
+        tell(text)
 
 
 @contextmanager
-def waiting_for(what: str | Callable[[], str]) -> Iterator[None]:
+def waiting_for(what: str | Callable[[], str], *, is_routine: bool = False) -> Iterator[None]:
     """Print "waiting for <what>" if the block takes longer than FIRST_S, and then periodically with the
     elapsed time.
 
-    ``what`` may be a function that returns the current description.
+    Args:
+        what: The description, or a function that returns the current one.
+        is_routine: Whether the block often takes several seconds when nothing is wrong. The first message is
+            then logged as information, and only the later ones as warnings.
     """
     ended = threading.Event()
 
@@ -36,7 +41,10 @@ def waiting_for(what: str | Callable[[], str]) -> Iterator[None]:
             text = what if isinstance(what, str) else what()
             if ended.is_set():
                 return
-            tell(f"waiting for {text}" + (f": {waited:.0f} s so far" if waited > FIRST_S else ""))
+            if waited == FIRST_S:
+                _report(f"waiting for {text}", logging.INFO if is_routine else logging.WARNING)
+            else:
+                _report(f"waiting for {text}: {waited:.0f} s so far", logging.WARNING)
             waited += _REPEAT_INTERVAL_S
 
     threading.Thread(target=watch, name="raftlog-waiting", daemon=True).start()
