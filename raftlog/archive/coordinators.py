@@ -24,7 +24,7 @@ _TRANSACTIONS: Final = "__transactions"
 
 
 class ArchivedGroup(NamedTuple):
-    """A consumer group as of a cut."""
+    """A consumer group as of a cut (cluster snapshot)."""
 
     offsets: dict[Key, Offset]
     """The committed offsets, by topic id and partition."""
@@ -33,7 +33,9 @@ class ArchivedGroup(NamedTuple):
 
 
 class ArchivedCoordinators:
-    """The state of the group and transaction coordinators in one cut, which is read on first use."""
+    """The state of the group and transaction coordinators in one cut (cluster snapshot), which is read on
+    first use.
+    """
 
     def __init__(self, cut: Cut, pieces: CutIndex, metadata: MetadataState) -> None:
         self._cut = cut

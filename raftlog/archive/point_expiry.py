@@ -37,7 +37,7 @@ class CutSummary(NamedTuple):
     number: int
     wall_ms: int
     time_ms: int
-    """The time from which the cut's age counts. See :func:`with_store_times`."""
+    """The timestamp from which this cluster snapshot's age is measured. See :func:`with_store_times`."""
     period: tuple[str, int, bool]
     """The cluster's id, its era (which changes when a topic is deleted), and whether partitions were left
     out. When this value changes, the last cluster snapshot before the change is kept as a restore point.
@@ -54,7 +54,9 @@ class CutSummary(NamedTuple):
 
     @classmethod
     def of(cls, cut: Cut) -> CutSummary:
-        """Summarize a cut. The result does not take the store's timestamp into account yet."""
+        """Summarize a cut (cluster snapshot), using the broker's timestamp. :func:`with_store_times` corrects
+        that later.
+        """
         period = cut.cluster_id, cut.era, bool(cut.left_out)
         goes_back = cut.has_abandoned(cut.number - 1)
         return cls(

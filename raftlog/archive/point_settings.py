@@ -26,12 +26,18 @@ from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 POINTS: Final = "points"
 POLICY: Final = f"{POINTS}/policy"
 POINTS_LEVEL: Final = 10
-"""Below this feature level, the metadata leader may run a release that would delete the points."""
+"""The feature level that restore points need. At a lower level, the metadata leader may run an older release,
+which would delete them.
+"""
 BEFORE_RESTORE: Final = "before-restore"
-"""Each restore to a point marks what it replaces with this name, followed by "-" and the cut's number."""
+"""The prefix of the name that a restore gives to the cluster snapshot it replaces, as in
+"before-restore-42".
+"""
 NAME_CHARS_MAX: Final = 150
 MARK_KEPT_MS: Final = 86_400_000
-"""By default, a mark lasts as long as the archive keeps points, but at least for this time."""
+"""The minimum default lifetime of a restore point's name. If the archive keeps its restore points for longer,
+names last that long too.
+"""
 _MAGIC: Final = b"RLOGKEEP"
 _VERSION: Final = 1
 _NAME: Final = re.compile(f"[A-Za-z][A-Za-z0-9._-]{{0,{NAME_CHARS_MAX - 1}}}")
@@ -43,19 +49,23 @@ class Policy(msgspec.Struct, frozen=True, array_like=True):
     """Says how long an archive keeps its restore points."""
 
     keep_ms: int = 0
-    """How long points are kept, or 0 if the archive keeps only the cuts of the last hour."""
+    """How long restore points are kept, or 0 if the archive keeps only the cluster snapshots of the last
+    hour.
+    """
     expired_before_ms: int = 0
-    """An administrator has given up the cuts that were created before this time."""
+    """An administrator has expired all cluster snapshots that were created before this time."""
     expired_below: int = 0
-    """The same limit as a cut's number, which no wrong clock affects. Release 1.3 leaves it at 0."""
+    """An administrator has expired all cluster snapshots with a number below this one. Unlike
+    ``expired_before_ms``, this limit is not affected by wrong clocks. Release 1.3 leaves it at 0.
+    """
 
     def has_given_up(self, number: int, wall_ms: int) -> bool:
-        """Return whether an administrator has given up the cut with this number and timestamp."""
+        """Return whether an administrator has expired the cluster snapshot with this number and timestamp."""
         return number < self.expired_below if self.expired_below else wall_ms < self.expired_before_ms
 
     @property
     def mark_kept_ms(self) -> int:
-        """How long a mark lasts if its creator does not choose a duration."""
+        """How long a restore point's name lasts if the user does not choose a duration."""
         return max(self.keep_ms, MARK_KEPT_MS)
 
 
@@ -72,12 +82,14 @@ class Mark(NamedTuple):
 
 
 def is_name(text: str) -> bool:
-    """Return whether a string has the form of a mark's name. No cut number or time has that form."""
+    """Return whether a string is a valid name for a restore point. Numbers and times are never valid
+    names.
+    """
     return _NAME.fullmatch(text) is not None and text.lower() not in _TIME_WORDS
 
 
 def check_name(name: object) -> None:
-    """Raise ConfigError unless a user may give this name to a mark."""
+    """Raise ConfigError unless a user may give this name to a restore point."""
     if not isinstance(name, str) or not is_name(name):
         raise ConfigError(
             f"the name of a point must begin with a letter, have at most {NAME_CHARS_MAX} of the characters "
@@ -125,18 +137,22 @@ async def write_policy(bucket: Bucket, policy: Policy) -> None:
 
 
 async def read_marks(bucket: Bucket) -> list[Mark]:
-    """Return all marks, sorted. A name appears twice if its renewal was interrupted."""
+    """Return all marks (names of restore points), sorted. A name appears twice if its renewal was
+    interrupted.
+    """
     found = [_MARK.fullmatch(each.name) async for page in bucket.list(POINTS) for each in page]
     return sorted(Mark(each[1], int(each[2]), int(each[3])) for each in found if each)
 
 
 async def write_mark(bucket: Bucket, mark: Mark) -> None:
-    """Store a mark. The caller must make sure that its cut is not being removed."""
+    """Store a name for a restore point. The caller must make sure that the point is not being removed."""
     await bucket.put(mark.object_name, b"")
 
 
 async def write_mark_for(bucket: Bucket, name: str, cut: int, now_ms: int, keep_ms: int) -> Mark:
-    """Store a mark that lasts for ``keep_ms``, and return it. The store's clock corrects ``now_ms``."""
+    """Store a name for a restore point that expires after ``keep_ms``, and return it. If the object store's
+    clock disagrees with ``now_ms``, the expiry is computed from the store's clock.
+    """
     mark = Mark(name, cut, now_ms + keep_ms)
     await write_mark(bucket, mark)
     stored = {each.name: each.modified_ms async for page in bucket.list(POINTS) for each in page}
@@ -150,6 +166,8 @@ async def write_mark_for(bucket: Bucket, name: str, cut: int, now_ms: int, keep_
 
 
 async def remove_marks(bucket: Bucket, marks: Iterable[Mark]) -> None:
-    """Remove these marks. Their cuts stay until the metadata leader finds that nothing else keeps them."""
+    """Remove these names of restore points. The metadata leader later deletes the points themselves, unless
+    there is another reason to keep them.
+    """
     if names := [each.object_name for each in marks]:
         await bucket.remove(names)

@@ -55,7 +55,7 @@ _STATES: Final = {CLEAN_STOP: "stopped", TAKEOVER: "started"}
 async def list_points(
     bucket: Bucket, topic: str | None = None, progress: Callable[[str], None] = lambda _: None
 ) -> list[Point]:
-    """Return the archive's cuts, oldest first.
+    """Return the archive's cuts (cluster snapshots), oldest first.
 
     Args:
         topic: Return only the cuts that have a topic of this name, with its id and end offsets. A cut that is
@@ -79,7 +79,7 @@ async def list_points(
 
 
 async def resolve_point(bucket: Bucket, point: PointName, now_ms: int) -> tuple[Point, Cut]:
-    """Find the cut with this name or number, or the newest cut at or before this time.
+    """Find the cut (cluster snapshot) with this name or number, or the newest cut at or before this time.
 
     Raises:
         ConfigError: ``point`` is not a valid name, number or time.
@@ -102,7 +102,7 @@ async def resolve_point(bucket: Bucket, point: PointName, now_ms: int) -> tuple[
 
 
 async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b"") -> tuple[Point, Cut]:
-    """Find the newest cut that has a topic of this name.
+    """Find the newest cut (cluster snapshot) that has a topic of this name.
 
     Args:
         other_than: Skip the cuts in which the topic has this id.
@@ -129,20 +129,26 @@ async def last_point_with(bucket: Bucket, topic: str, *, other_than: bytes = b""
 
 
 async def last_cuts_with(bucket: Bucket, topic: str, first: int) -> dict[bytes, Cut]:
-    """Return the last cut of each topic that has had this name since cut ``first``, by id, oldest first."""
+    """Find every topic that has had this name since cluster snapshot number ``first``. Return the last
+    snapshot that contains each of them, by topic id, oldest first.
+    """
     catalogue = await _Catalogue.read(bucket)
     return dict([each[:2] async for each in catalogue.last_cuts_with(topic, first)][::-1])
 
 
 async def first_cut_since(bucket: Bucket, time_ms: int) -> int:
-    """Return a number below which all cuts are from before this time. The newest cut is never below it."""
+    """Return the number from which cluster snapshots were taken at or after ``time_ms``. If all snapshots are
+    older, return the number of the newest.
+    """
     catalogue = await _Catalogue.read(bucket)
     earlier = await catalogue.numbers_until(time_ms - 1)
     return min(max(earlier, default=0) + 1, catalogue.numbers[-1])
 
 
 async def mark_before_restore(bucket: Bucket, now_ms: int) -> None:
-    """Mark what a restore is replacing. Call this after the takeover, and before any broker starts."""
+    """Give a name to the newest cluster snapshot, so that the restore which replaces it can be undone. Call
+    this after taking ownership of the archive, and before any broker starts.
+    """
     catalogue = await _Catalogue.read(bucket)
     if cut := await catalogue.last_saved():
         name = f"{BEFORE_RESTORE}-{cut.number}"
@@ -150,12 +156,16 @@ async def mark_before_restore(bucket: Bucket, now_ms: int) -> None:
 
 
 async def last_saved_cut(bucket: Bucket) -> Cut | None:
-    """Return the newest undamaged cut that does not merely record a start, or None if there is none."""
+    """Return the newest undamaged cluster snapshot, or None if there is none. Snapshots that only record a
+    start of the cluster are skipped.
+    """
     return await (await _Catalogue.read(bucket)).last_saved()
 
 
 class _Catalogue:
-    """The numbers of an archive's cuts and its point settings, from which cuts are read on demand."""
+    """An index of an archive's cuts (cluster snapshots), with their names and retention policy. The cuts
+    themselves are read on demand.
+    """
 
     def __init__(
         self, bucket: Bucket, stored_ms: dict[int, int], policy: Policy, marks: list[Mark], now_ms: int | None
@@ -187,7 +197,9 @@ class _Catalogue:
         return found
 
     async def walk(self, numbers: Sequence[int]) -> AsyncIterator[tuple[int, Cut | None]]:
-        """Yield each of these cuts that still exists, with its number. A damaged cut is None."""
+        """Yield each of these cuts (cluster snapshots) that still exists, with its number. A damaged cut is
+        None.
+        """
 
         async def read(number: int) -> list[tuple[int, Cut | None]]:
             try:
@@ -197,7 +209,9 @@ class _Catalogue:
             except FileNotFoundError:
                 return []
 
-        start, count = 0, 1  # Many callers need only the first cut, so the batches start small.
+        # Many callers stop after the first cluster snapshot, so read only one at first, and then double the
+        # number of concurrent reads.
+        start, count = 0, 1
         while some := numbers[start : start + count]:
             for found in await asyncio.gather(*map(read, some)):
                 for each in found:
@@ -213,7 +227,9 @@ class _Catalogue:
         return None
 
     def offers(self, cut: Cut) -> bool:
-        """Return whether the cut has data that no administrator has given up."""
+        """Return whether users may restore this cluster snapshot: it has data, and no administrator has
+        expired it.
+        """
         is_given_up = self.policy.has_given_up(cut.number, cut.wall_ms) and cut.number != self.numbers[-1]
         return bool(cut.tails) and not is_given_up
 
@@ -221,7 +237,9 @@ class _Catalogue:
         return tuple(sorted(self._names.get(number, ())))
 
     def lost_numbers(self) -> set[int]:
-        """Return the numbers of the cuts that are gone, although an unexpired name should have kept them."""
+        """Return the numbers of the named restore points that are missing from the archive although their
+        names have not expired.
+        """
         now_ms = 0 if self._newest is None else self._newest.wall_ms
         marked = {
             each.cut for each in self._marks if each.expires_ms > now_ms and each.cut < self.numbers[-1]
@@ -243,7 +261,8 @@ class _Catalogue:
         return None
 
     async def last_cuts_with(self, topic: str, first: int = 0) -> AsyncIterator[tuple[bytes, Cut, bool]]:
-        """Yield the id and the newest cut of each topic that has had this name, newest first.
+        """Find every topic that has had this name, newest first. Yield its id, the newest cut (cluster
+        snapshot) that contains it, and whether that cut is the last one that ever did.
 
         The third value is False if a later cut with that topic has expired or is damaged.
         """
@@ -251,7 +270,8 @@ class _Catalogue:
         async for _, cut in self.walk([each for each in reversed(self.numbers) if each >= first]):
             if cut is not None:
                 era_ends |= {cut.number - 1, cut.era - 1}
-            # No topic is deleted within an era, so the era's last cut has all of its topics.
+            # An era is a series of cluster snapshots during which no topic is deleted. Its newest snapshot
+            # therefore has all of its topics, and the older ones can be skipped.
             if cut is None or not self.offers(cut) or (cut.era and checked == (cut.cluster_id, cut.era)):
                 continue
             checked = cut.cluster_id, cut.era
@@ -267,8 +287,9 @@ class _Catalogue:
         numbers = {each.cut for each in self._marks if each.name == name}
         if name == BEFORE_RESTORE:
             numbers = {each.cut for each in self._marks if each.name == f"{name}-{each.cut}"}
-            # A restore counts only once its cluster has saved something. Otherwise, repeating an interrupted
-            # restore to this name would select the state that the user wants to leave.
+            # An interrupted restore has already named the newest cluster snapshot "before-restore-N". Prefer
+            # an older name, or repeating a restore to "before-restore" would select the very state that the
+            # user wants to leave.
             if last := await self.last_saved():
                 numbers = numbers - {last.number} or numbers
         if not numbers:
@@ -293,7 +314,9 @@ class _Catalogue:
         return clocks_agree(cut.wall_ms, self._stored_ms[cut.number])
 
     async def _read_times(self) -> dict[int, int]:
-        """Return the time of each cut. This reads all cuts, so it is used only if the clocks disagree."""
+        """Return the corrected time of each cluster snapshot, by number. This reads all snapshots, so it is
+        used only if the brokers' clock disagrees with the object store's.
+        """
         if not self._times:
             walls = {
                 number: cut.wall_ms async for number, cut in self.walk(self.numbers) if cut and cut.tails
@@ -303,8 +326,9 @@ class _Catalogue:
         return self._times
 
     async def numbers_until(self, time_ms: int) -> list[int]:
-        """Return the numbers of the cuts at or before a time, newest first."""
-        # A takeover counts with the time at which it happened, because from then on the cluster had its data.
+        """Return the numbers of the cuts (cluster snapshots) at or before a time, newest first."""
+        # Binary search by creation time. A cluster snapshot that records a restore holds older data, but its
+        # creation time is still the right one to use, because the cluster had that data from then on.
         low, high = 0, len(self.numbers)
         while low < high:
             middle = (low + high) // 2
@@ -333,7 +357,9 @@ class _Catalogue:
         return {each.number: max(each.time_ms + hour_ms, longer.get(each.number, 0)) for each in cuts}
 
     async def describe_one(self, cut: Cut, topic: str | None = None) -> Point:
-        """Describe a cut with a lower bound for its expiry, which needs only the following cut."""
+        """Describe one cluster snapshot. Its expiry is only a lower bound, because the exact value would
+        require reading all later snapshots instead of just the next.
+        """
         following = await self._first_readable(self.numbers[self.numbers.index(cut.number) + 1 :])
         expiries = self.expiries([CutSummary.of(each) for each in (cut, following) if each is not None])
         point = await self.describe(cut, topic)
@@ -341,7 +367,9 @@ class _Catalogue:
         return replace(point, expires_ms=expiries[cut.number])
 
     async def describe(self, cut: Cut, topic: str | None) -> Point | None:
-        """Describe a cut without its expiry. Return None if a topic is given and the cut lacks it."""
+        """Describe a cut (cluster snapshot) without its expiry. Return None if a topic is given and the cut
+        lacks it.
+        """
         created_ms = cut.wall_ms
         if not self._has_confirmed_time(cut):
             created_ms = (await self._read_times()).get(cut.number, created_ms)

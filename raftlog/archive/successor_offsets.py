@@ -43,7 +43,9 @@ async def read_successor_offsets(bucket: Bucket, cluster_id: str) -> dict[Group,
 
 
 async def was_taken_back(bucket: Bucket, cluster_id: str) -> bool:
-    """Return whether the cluster was shut down cleanly, and then restored to an earlier point on purpose."""
+    """Return whether the cluster was shut down cleanly, and then restored to an earlier restore point on
+    purpose.
+    """
     return any(cut.abandons_stop for cut in await _read_takeovers(bucket, cluster_id))
 
 

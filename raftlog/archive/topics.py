@@ -84,7 +84,7 @@ class ArchivedPartition:
 
     @property
     def undecided_from(self) -> int:
-        """The lowest offset of a record that may have been committed after the cut."""
+        """The lowest offset of a record that may have been committed after the cut (cluster snapshot)."""
         aborted = () if self.newest is None else self.newest.aborted
         return min((first for _, first, marker in aborted if marker == self.end), default=self.end)
 

@@ -49,7 +49,7 @@ class VolumeListing:
         group: The partition's topic id and number.
         volumes: The partition's list of volumes and bundles, from before the listing began.
         log_start: The partition's log start offset at the same time.
-        opened: The bundles whose objects are to be kept by name.
+        opened: The bundles (groups of volume files) whose files are listed individually, not just counted.
 
     Attributes:
         opened: As above, plus the bundle that retention has deleted in part, if there is one.

@@ -1,4 +1,4 @@
-"""Copies topics from the archive into topics that stay closed until all of them are complete."""
+"""Copies topics from the archive into new topics, which clients cannot use until all copies are complete."""
 
 from __future__ import annotations
 
@@ -50,15 +50,15 @@ async def in_parallel(work: Callable[[T], Awaitable[R]], items: Iterable[T]) -> 
 
 
 class PartitionCopy:
-    """One partition at a point, and the state of its copy."""
+    """Copies one partition from a restore point into a new topic, and tracks the progress."""
 
     def __init__(self, bucket: Bucket, source: ArchivedPartition, records: int) -> None:
         self._bucket = bucket
         self.source: Final = source
         self.records: Final = records
         self._first = int(source.start > 0 and pipeline_of(source.topic) is not None)
-        """The offset of the copy's first record. A pipeline takes an internal topic that begins at 0 for one
-        that still has all its records, so the copy of a trimmed one begins after a deleted placeholder.
+        """The offset of the copy's first record, normally 0. It is 1 for a pipeline's internal topic whose
+        oldest records were deleted, because a pipeline assumes that a topic which starts at 0 is complete.
         """
         self.copied = 0
         self.last_batch: bytes | None = None
@@ -109,7 +109,8 @@ class PartitionCopy:
         if end >= self.records:
             return
         start, offset = 0, 0
-        if end:  # skip the volumes that have been copied
+        # An earlier attempt has copied some records. Skip the archived files that it has copied completely.
+        if end:
             ends = await count_below(
                 self._bucket, self.source, (each.end_offset for each in self.source.volumes)
             )
@@ -127,7 +128,7 @@ class PartitionCopy:
 
 
 class TopicCopy:
-    """One topic at a point, which is to be copied to a topic called ``name``."""
+    """A topic in a restore point, which is to be copied to a new topic called ``name``."""
 
     def __init__(self, bucket: Bucket, archived: ArchivedTopics, source: str, name: str) -> None:
         self._bucket = bucket
@@ -158,7 +159,7 @@ class TopicCopy:
 
     @property
     def defects(self) -> list[str]:
-        """Describes the records that the point lacks."""
+        """A sentence for each range of this topic's records that is missing from the restore point."""
         found = []
         for source in (each.source for each in self.partitions):
             if (source.topic_id, source.index) in self._archived.cut.left_out:

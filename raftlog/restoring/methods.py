@@ -13,7 +13,7 @@ log = logging.getLogger("raftlog.client")
 
 
 class RestoreMethods(ClusterMethods):
-    """The methods of a Log that read the archive's points. Their code is imported on first use."""
+    """The methods of a Log that restore from the archive. Their implementation is imported on first use."""
 
     async def restore_topic(
         self,
@@ -43,7 +43,7 @@ class RestoreMethods(ClusterMethods):
         dry_run: bool = False,
         on_progress: OnProgress | None = None,
     ) -> RewoundGroup:
-        """Take a group's state and offsets back to a point. See :meth:`raftlog.Log.rewind_group`."""
+        """Rewind a group's state and offsets to a restore point. See :meth:`raftlog.Log.rewind_group`."""
         from raftlog.restoring.pipeline import PipelineRewind
 
         with errors_for_cluster(self._cluster.name):
@@ -56,4 +56,4 @@ class RestoreMethods(ClusterMethods):
 
 
 class RestoreAdmin(RestoreMethods, OfCluster):
-    """Restores through one given cluster client."""
+    """Provides the restore methods for a given cluster client, without a Log."""

@@ -19,7 +19,9 @@ _SHORT_RETENTION_MS: Final = 86_400_000
 
 
 def side_name(topic: str, topic_id: bytes) -> str:
-    """Return a name for the copy of a topic that had replaced a deleted one."""
+    """Suggest a name under which to restore a topic that reused a deleted topic's name, so that both can
+    exist.
+    """
     return name_with_suffix(topic, f".{topic_id.hex()[:6]}")
 
 
@@ -31,13 +33,17 @@ def append_command(target: Target, source: str, topic: str) -> str:
 
 
 async def later_topics(target: Target, name: str, last_cuts: Mapping[bytes, Cut]) -> list[str]:
-    """Return a warning for each of these later topics of the same name that has received records."""
+    """Return a warning for each topic that reused this name after the restore point and received records,
+    because the restored topic will lack those records.
+    """
     copies = {each.source_id: topic for topic, each in target.restores.items() if each.is_complete}
     warnings = []
     for topic_id, cut in last_cuts.items():
         archived, side = await ArchivedTopics.read(target.bucket, cut), side_name(name, topic_id)
         if archived.origin_of(topic_id) is not None:
-            continue  # The user has undone an earlier restore.
+            # This topic was itself a restored copy, which the user has deleted to undo that restore, so it
+            # needs no warning.
+            continue
         later = TopicCopy(target.bucket, archived, name, side)
         await later.load()
         if later.records:
@@ -53,7 +59,9 @@ async def later_topics(target: Target, name: str, last_cuts: Mapping[bytes, Cut]
 
 
 async def partition_state(target: Target, copy: TopicCopy) -> list[str]:
-    """Return a warning for each queue and each schedule, because a copy has only records."""
+    """Return a warning for each of the topic's task queues and schedules, which a restore does not bring
+    back.
+    """
     warnings = []
     for group in copy.queues:
         resets = []
@@ -76,10 +84,12 @@ async def partition_state(target: Target, copy: TopicCopy) -> list[str]:
 
 
 async def _first_unfinished(partition: PartitionCopy, group: str) -> int:
-    """Return the offset in the copy of a queue's first unfinished record."""
+    """Return the offset that a task queue's first unfinished record has in the restored partition."""
     finished, offset = partition.source.queues.get(group, ()), 0
     new = await partition.translate(at for each in finished for at in each)
-    for start, end in finished:  # Ranges that only transaction markers separate are adjacent in the copy.
+    # Advance through the finished ranges until there is a gap. Compare offsets in the restored copy, which
+    # has no transaction markers that could look like gaps.
+    for start, end in finished:
         offset = new[end] if new[start] <= offset else offset
     return offset
 

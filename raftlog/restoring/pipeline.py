@@ -1,4 +1,6 @@
-"""Takes a pipeline back to a point: the state, internal topics and offsets of all its stages together."""
+"""Takes a pipeline back to a restore point: the state, internal topics and offsets of all its stages
+together.
+"""
 
 from __future__ import annotations
 
@@ -39,18 +41,20 @@ from raftlog.restoring.writers import sinks_of
 from raftlog.util.names import did_you_mean
 
 _GROUP_CHARS_MAX: Final = 80
-"""How much of a group's name becomes part of a point's name."""
+"""The maximum number of characters of a group's name that are used in the name of a restore point."""
 
 
 def _topics_of(pipeline: str, topics: Collection[str]) -> list[str]:
-    """Return a pipeline's own topics. Internal topics identify its stages, and so come last."""
+    """Return a pipeline's state topics, followed by its ``regroup`` topics. The latter must be deleted last,
+    because the pipeline's stages are discovered from their names.
+    """
     stages = stages_in(topics, pipeline)
     names = [*map(state_topic_of, (pipeline, *stages)), *(each + REGROUPED_SUFFIX for each in stages)]
     return [name for name in names if name in topics]
 
 
 class PipelineRewind:
-    """The plan for rewinding a group to a point. Nothing changes until :meth:`run` is called."""
+    """The plan for rewinding a group to a restore point. Nothing changes until :meth:`run` is called."""
 
     def __init__(self, target: Target, point: Point, archived: ArchivedTopics, group: str) -> None:
         self._target = target
@@ -130,7 +134,9 @@ class PipelineRewind:
             )
 
     def _check_not_abandoned(self) -> None:
-        """Reject a point that a restore of the cluster has abandoned, unless the sources come from it too."""
+        """Raise ConfigError if the cluster has since been restored to a time before this restore point,
+        unless the pipeline's source topics were restored from this point too.
+        """
         sources = {place.topic for stage in self._stages for place in stage.offsets} - self._copies.keys()
         restored = {name for name, each in self._target.restores.items() if each.cut == self._point.cut}
         if self._point.is_abandoned and (others := sources - restored):
@@ -141,7 +147,9 @@ class PipelineRewind:
             )
 
     async def _find_earlier_rewind(self) -> None:
-        """Name the mark of a rewind that was killed when it had no closed topic to record that mark."""
+        """If an earlier rewind was interrupted, add a warning that names the restore point which undoes it.
+        This is needed only if no incomplete topic has that name stored.
+        """
         if self._undo is None and await self._target.holds(f"group {self._group}"):
             marks = (await self._target.admin.describe_points()).marks
             pattern = re.compile(re.escape(self._undo_prefix) + r"\d{8}-[-\d]+")
@@ -149,9 +157,13 @@ class PipelineRewind:
                 self._warnings.append(f"the point {earlier} has the group as it was before an earlier rewind")
 
     async def _find_lasting_effects(self) -> None:
-        """Find what the pipeline has done since the point, and the rewind does not take back."""
+        """Find the outputs and the retries of dead letters since the restore point, which a rewind does not
+        undo.
+        """
         sinks = {each.sink for each in self._stages[0].progress.values() if each.sink}
-        with suppress(DamagedData):  # a later version may have another sink
+        # The pipeline may have switched to another sink since the restore point, so also look at the newest
+        # cluster snapshot, if it is readable.
+        with suppress(DamagedData):
             sinks |= await sinks_of(self._target, await ArchivedTopics.read(self._target.bucket), self._group)
         for sink in sorted(sinks):
             self._outputs |= await self._written_since(sink)
@@ -170,7 +182,9 @@ class PipelineRewind:
                     )
 
     async def _written_since(self, name: str) -> dict[TopicPartition, tuple[int, int]]:
-        """Return the first and last offset that each partition of a topic has committed since the point."""
+        """Return the first and last offset that each partition of a topic has committed since the restore
+        point.
+        """
         if name not in self._target.topics:
             return {}
         cluster, topic = self._target.cluster, self._archived.topics.get(name)
@@ -180,7 +194,9 @@ class PipelineRewind:
             first, end = 0, await OffsetFinder(cluster, READ_UNCOMMITTED).find(view, OFFSET_LATEST)
             if topic is not None:
                 then = await self._archived.partition(topic, view.index, "read_committed")
-                with suppress(OffsetOutOfRange):  # the topic has been replaced, so all of it may be new
+                # If the topic was recreated since the restore point, the old offset cannot be translated, and
+                # all its records count as new.
+                with suppress(OffsetOutOfRange):
                     place, old = TopicPartition(name, view.index), then.undecided_from
                     first = (await lineage.translate(place, topic.topic_id, [old]))[old]
             if first < end:
@@ -191,7 +207,7 @@ class PipelineRewind:
         return dict(sorted(found.items()))
 
     def describe(self) -> RewoundGroup:
-        """Return what :meth:`run` does."""
+        """Return a description of the planned rewind, for showing to the user."""
         offsets: dict[TopicPartition, int] = {}
         for place, offset in sorted(each for stage in self._stages for each in stage.offsets.items()):
             if place.topic not in self._copies:
@@ -210,15 +226,15 @@ class PipelineRewind:
         )
 
     async def run(self, on_progress: OnProgress | None) -> None:
-        """Carry out the plan, or what an interrupted run has left of it."""
+        """Carry out the rewind, or resume it if an earlier run was interrupted."""
         target = self._target
         await target.hold(f"group {self._group}", self._point.cut)
         if not self._is_resumed:
             self._undo = self._undo or await self._mark_present()
             await self._check_stages()
             await self._begin(self._undo)
-        # A commit fails if its group has a member. Any later member gets the new offsets, and then waits for
-        # the closed topics.
+        # No worker can continue from the old offsets: if one is running, committing the new offsets fails,
+        # and one that starts later gets the new offsets and waits until the topics are restored.
         for stage in self._stages:
             await stage.run()
         await copy_records(target.cluster, list(self._copies.values()), on_progress)
@@ -238,8 +254,9 @@ class PipelineRewind:
         target, cut = self._target, self._point.cut
         command = target.command("raftlog groups rewind", self._group, to_point=cut)
         topics = [(each.creation(target.brokers), each.source.topic_id) for each in self._copies.values()]
-        # Topics that the point lacks stay closed and empty until the offsets have moved. Workers would
-        # otherwise create them again, and continue from the present offsets.
+        # Topics that did not exist at the restore point will be deleted. Until the offsets are rewound,
+        # replace them with empty topics that block clients, or workers would recreate them and continue from
+        # the present offsets.
         for row in (target.topics[name] for name in self._deleted):
             topics.append((CreateTopicRequest(row.name, len(row.partitions), 0, row.config), b""))
         await target.begin([(each, Restore(cut, source_id, command, undo)) for each, source_id in topics])

@@ -240,7 +240,8 @@ class Readers:
                 await progress_now(target, name),
             )
         except (StateMismatch, DataNotFound):
-            # The group's keyed state is damaged, or was being rewound at the time of the restore point.
+            # The group's state is damaged, or was being rewound when the restore point was taken. Its
+            # position is unknown, so it needs a rewind.
             return False
         if not any(copy.name in each.inputs for each in (*then.values(), *now.values())):
             return True  # The pipeline's state was not built from this topic, so it needs no rewind.

@@ -1,4 +1,4 @@
-"""The running cluster, as a restore sees and changes it."""
+"""Wraps the requests with which a restore inspects and changes the running cluster."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from raftlog.util.commands import shell_command
 R = TypeVar("R", bound=msgspec.Struct)
 
 _HOLD: Final = "7d"
-"""How long the point of an interrupted restore is kept."""
+"""How long a restore point is protected from expiry if the restore that uses it is interrupted."""
 _TRANSACTION_WAIT_S: Final = 120.0
 """How long to wait for the transaction of a worker that was killed."""
 _SEARCHED_OFFSETS: Final = 16
@@ -59,7 +59,7 @@ class Target:
 
     @classmethod
     async def open(cls, cluster: ClusterClient) -> Self:
-        """Look at the cluster, and open its archive.
+        """Fetch the cluster's metadata, and open its archive.
 
         Raises:
             NeedsUpgrade, PermissionDenied, ConfigError: The cluster or this user cannot restore anything.
@@ -85,27 +85,33 @@ class Target:
     async def _call_metadata(self, request: rpc.Request[RestoresResponse]) -> None:
         cluster = self.cluster
         response, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=CALL_TIMEOUT_S)
-        cluster.cache.version = max(cluster.cache.version, response.version)  # accept no older metadata
+        # Raise the cache's version, so that the lookup below rejects metadata from a broker that has not yet
+        # applied this request.
+        cluster.cache.version = max(cluster.cache.version, response.version)
         metadata = await cluster.metadata(None, timeout=CALL_TIMEOUT_S)
         self.topics = {row.name: row for row in metadata.topics}
         self.restores, self.brokers = response.restores, len(metadata.brokers)
         self.serves_kafka = any(each.kafka for each in metadata.brokers)
 
     def unfinished(self, name: str) -> Restore | None:
-        """Return the origin of a topic if it is incomplete, and otherwise None."""
+        """Return the details of a topic's restore if that restore is still incomplete, and otherwise None."""
         found = self.restores.get(name)
         return None if found is None or found.is_complete else found
 
     async def begin(self, topics: list[tuple[rpc.CreateTopicRequest, Restore]]) -> None:
-        """Create closed topics, which replace any existing topics of their names."""
+        """Create the topics to restore into, replacing any with the same names. Clients cannot use them until
+        :meth:`finish` is called.
+        """
         replaced = [self.topics[each.name].topic_id for each, _ in topics if each.name in self.topics]
         await self._call_metadata(BeginRestoreRequest(topics, replaced))
         for each, _ in topics:
-            if each.name not in self.topics:  # the lookup says why, for example that a permission is missing
+            # If a topic that was just created is not listed, describe it to raise the reason, such as a
+            # missing permission.
+            if each.name not in self.topics:
                 await self.admin.describe_topic(each.name)
 
     async def finish(self, names: Iterable[str]) -> None:
-        """Open these topics."""
+        """Mark the restores of these topics as complete, so that clients can use them."""
         await self._call_metadata(FinishRestoreRequest([self.topics[name].topic_id for name in names]))
 
     async def last_record_with(self, place: TopicPartition, key: bytes) -> Record | None:
@@ -124,16 +130,20 @@ class Target:
     # -- points ----------------------------------------------------------------------------------------------
 
     async def hold(self, user: str, cut: int) -> None:
-        """Keep a point until :meth:`release`. ``user`` says which topic or group needs it."""
+        """Protect a restore point from expiry until :meth:`release`. ``user`` names the topic or group that
+        needs it.
+        """
         await self.admin.mark_point(f"{_hold_prefix(user)}{cut}", at=cut, keep=_HOLD)
 
     async def holds(self, user: str) -> list[str]:
-        """Return the names under which this topic or group keeps points."""
+        """Return the names of the restore points that :meth:`hold` protects for this topic or group."""
         marks = (await self.admin.describe_points()).marks
         return [name for name in marks if name.startswith(_hold_prefix(user))]
 
     async def release(self, user: str) -> None:
-        """Give up the points that this topic or group keeps, including those of earlier attempts."""
+        """Stop protecting the restore points that are held for this topic or group, including those of
+        earlier attempts.
+        """
         for name in await self.holds(user):
             await self.admin.unmark_point(name, missing_ok=True)
 
@@ -170,11 +180,13 @@ class Target:
         return {} if row is None else {(each.topic_id, each.partition): each.offset for each in row.offsets}
 
     async def restore_offsets(self, group: str, offsets: list[rpc.GroupOffset], *, is_native: bool) -> None:
-        """Commit offsets in an incomplete topic."""
+        """Commit a group's offsets in a topic that is still being restored."""
         await self._call_group(group, RestoreOffsetsRequest, group, offsets, is_native)
 
     async def replace_offsets(self, group: str, offsets: list[rpc.GroupOffset]) -> None:
-        """Make these the group's only offsets in existing topics, or raise GroupNotEmpty."""
+        """Commit these offsets, and delete the group's other offsets in existing topics. Raise GroupNotEmpty
+        if the group has members.
+        """
         await self._call_group(group, rpc.OffsetCommitRequest, group, rpc.NO_MEMBER, rpc.LEAVE_EPOCH, offsets)
         existing, kept = (
             {row.topic_id for row in self.topics.values()},

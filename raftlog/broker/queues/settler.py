@@ -223,7 +223,9 @@ class Settler:
             self._table.move(extended.without(settlement.done), TaskState.DONE)
 
     def _begin_period_if_due(self) -> None:
-        """Log the time before tasks end, if the last time that was logged is too old."""
+        """Append the current time to the log if the last such entry is too old, so that the end times of
+        tasks are known approximately.
+        """
         replica, wall_ms = self._replica, self._replica.host.wall_ms()
         is_supported = replica.host.feature_level >= BeginQueuePeriod.needs_level
         if is_supported and self._queue.ends.needs_new_period(wall_ms):
@@ -361,7 +363,8 @@ class Settler:
         """
         queue, others = self._queue, self._table[TaskState.NO_TASK]
         candidates: Iterable[tuple[int, int]] = others
-        # Dead letters wait for ever, each with a marker after it, so start from the smaller of the two sets.
+        # Iterate over the smaller of the two sets of ranges. In a dead-letter topic, ``others`` can be huge,
+        # because each unfinished record is followed by a transaction marker.
         if len(queue.done) < len(others):
             candidates = (
                 (others.start_of(touched), others.end_of(touched))

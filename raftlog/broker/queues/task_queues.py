@@ -985,10 +985,13 @@ class TaskQueues:
         self._drop_queues([key for key, queue in self._queues.items() if queue.is_idle], spec.topic_id)
 
     def _drop_queues(self, keys: Sequence[tuple[bytes, str]], *topic_ids: bytes) -> None:
-        """Drop these queue objects. Also forget their topics and ``topic_ids``, where nothing is left."""
+        """Drop these queue objects. Also drop the entries of their topics and of ``topic_ids``, if those have
+        no queues or led replicas left.
+        """
         for key in keys:
             del self._queues[key]
-        # A queue object shares its topic's dict of replicas, so that dict must stay even if it is empty.
+        # Queue objects hold a reference to their topic's dict of replicas. Keep even an empty dict while the
+        # topic has a queue, or that queue would not see replicas that are added later.
         with_queues = {topic_id for topic_id, _ in self._queues}
         for topic_id in {*topic_ids, *(topic_id for topic_id, _ in keys)} - with_queues:
             if not self._led_replicas.get(topic_id):

@@ -42,8 +42,8 @@ def _empty_entry(start: int, end: int) -> bytes:
     """Return an empty log entry that spans these offsets, so that a reader can advance past records that were
     lost at the end of the log.
     """
-    # The term of the lost records is unknown. With term 0, and leader epoch -1 for Kafka clients, the
-    # reader's next fetch is not checked for truncation, as after a seek.
+    # The Raft term of the lost records is unknown. Send term 0 (leader epoch -1 for Kafka clients), which
+    # turns off the check for log truncation in the reader's next fetch.
     batch = batch_without_records(max(start, end - BATCH_OFFSETS_MAX), end, leader_epoch=-1)
     return encode_frame(prev_crc=0, kind=BATCH, term=0, index=0, leader_time_ms=0, payload=batch)
 

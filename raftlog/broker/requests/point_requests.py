@@ -39,7 +39,9 @@ from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 from raftlog.util.units import format_duration
 
 CUT_WAIT_S: Final = 3.0
-"""How long one request waits for a cut. A client closes a connection that is silent for ten seconds."""
+"""How long one request waits for a cut (cluster snapshot). A client closes a connection that is silent for
+ten seconds.
+"""
 KEEP_MS_MAX: Final = 3650 * 86_400_000
 MARKS_MAX: Final = 10_000
 
@@ -104,7 +106,8 @@ class PointRequests:
             await archive.check_owner()
             await replica.confirm_leadership()
             yield archive.bucket
-            # A later leader might have decided what to remove without seeing this change.
+            # Confirm leadership again after the write. If a new leader was elected meanwhile, it may be
+            # deleting restore points without having seen this change, so the request must fail.
             await replica.confirm_leadership()
 
     async def _describe(self, request: rpc.DescribePointsRequest) -> rpc.DescribePointsResponse:
@@ -173,7 +176,8 @@ class PointRequests:
     async def _expire(self, request: rpc.ExpirePointsRequest) -> Empty:
         async with self._changing() as bucket:
             policy, newest = await read_policy(bucket), await newest_cut(bucket)
-            # Never give up the newest cut, or those that have yet to be taken.
+            # Cap the time at that of the newest cluster snapshot, so that neither it nor any future snapshot
+            # is expired.
             before_ms = min(request.before_ms, 0 if newest is None else newest.wall_ms)
             limit_ms = max(request.before_ms, 0 if policy.expired_below else policy.expired_before_ms)
             below = max(await first_cut_since(bucket, limit_ms), policy.expired_below)
@@ -184,7 +188,9 @@ class PointRequests:
         return Empty()
 
     def _check_no_restore_needs(self, below: int) -> None:
-        """Reject giving up the point of an unfinished restore, which may be the only copy of a state."""
+        """Raise an error if an unfinished restore still needs a restore point below this number. That point
+        may have the only copy of a pipeline's state.
+        """
         for restore in self._broker.image.restores.values():
             if not restore.is_complete and restore.cut < below:
                 raise ConfigError(

@@ -281,7 +281,8 @@ class CutMaker:
         """Request a cut (cluster snapshot) and return it, or None if it takes longer than ``wait_s``.
 
         Args:
-            after: A value of :attr:`attempt`. The cut has everything that was acknowledged when it was read.
+            after: A value of :attr:`attempt`. The cut comes from a later attempt, and so has everything that
+                was acknowledged before the caller read that value.
         """
         self._waiting_callers += 1
         try:

@@ -147,7 +147,8 @@ class ArchiveClaim:
         if new is not None:
             await self._claim(new, now_ms, take_over=False)
         if new is not None and old is not None and (keep_ms := (await read_policy_or_default(old)).keep_ms):
-            # The new folder need not be a copy of the old one, and must keep points for just as long.
+            # The new archive may be empty instead of a copy of the old one, so carry over how long restore
+            # points are kept.
             await write_policy(new, replace(await read_policy_or_default(new), keep_ms=keep_ms))
         is_elsewhere = old is not None and (new is None or new.url != old.url)
         return Claim(command, old if is_elsewhere else None, (warning,) if warning else ())

@@ -79,7 +79,9 @@ _WRITE_RATE_FACTOR: Final = 8
 so it puts little load on the disk.
 """
 _FORGET_INTERVAL_MS: Final = 60_000
-"""The minimum interval at which the leader tries to forget aborted transactions."""
+"""The minimum interval between the leader's attempts to drop old aborted transactions from the partition's
+state.
+"""
 PAUSE_MS: Final = 1000
 PAUSE_MS_MAX: Final = 30_000
 """Maximum backoff while the archive is unavailable. The backoff doubles after each failure."""
@@ -182,10 +184,11 @@ class PartitionArchiving:
             middle = segments[(archived - 1) // 2]
             if await self._host.store.disk_used_fraction() > DISK_FULL_FRACTION:
                 spare = middle.last_index
-        # A replica that started from an old copy of its disk may have segments in which the state no longer
-        # knows the aborted records.
+        # A replica that started from an old copy of its disk may have segments whose aborted transactions the
+        # state machine has forgotten. Drop those segments, so that reads use the archived volumes.
         forgotten = last_index_below(self._log.segments, partition.machine.aborted_from)
-        # Nobody can copy a log past lost entries. Once they are dropped, a new replica gets a snapshot.
+        # A log with lost entries cannot be replicated beyond them. Drop the archived part that contains them,
+        # so that a new replica gets a snapshot instead.
         broken = last_index if any(part.last_index <= last_index for part in self._log.missing) else 0
         spare = max(spare, forgotten, broken, self._last_queue_compacted_index(volumes))
         self.archived_droppable_index = self.upkeep.confirmed(spare)
@@ -232,7 +235,9 @@ class PartitionArchiving:
             _UPLOADS_PER_PASS_MAX if self.is_wanted else 0
         ):  # bounded, so that other partitions get their turn
             if len(partition.check_leading().volumes) >= LISTED_VOLUMES_MAX:
-                break  # New records stay on the disks and in the cuts.
+                # The partition's list of volume files is full. Newer records stay on the brokers' disks, and
+                # the cluster's snapshots still back them up.
+                break
             if not await self._archive_segments(archive):
                 break
         if self.is_wanted:
