@@ -46,7 +46,8 @@ def start_when_ready(options: StartOptions) -> bool:
         False if the cluster already has a metadata actor, which is then left as it is.
     """
     spec, _ = launch.cluster_spec(msgspec.structs.replace(options, recover_only=True), wait_for_ray)
-    # A program may have begun a start of its own just before. That start must not restore the cluster either.
+    # Register the cluster as waiting for its disks, even if a program has just begun its own start. The entry
+    # keeps that start from restoring the cluster from the archive while disks are merely late.
     awaited_clusters.add(spec, overwrite=True)
     automatic = msgspec.structs.replace(spec, is_automatic=True)
     with waiting_for("Ray to start the metadata actor"):

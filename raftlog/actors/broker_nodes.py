@@ -52,7 +52,7 @@ class BrokerNodes:
             try:
                 launch = await asyncio.wait_for(actor.launch.remote(), PING_TIMEOUT_S)
             except (RayError, TimeoutError):
-                continue  # The controller deals with a broker that has ended.
+                continue  # Skip a broker that has died or does not respond. The controller restarts it.
             if names := differing_settings(self._processes.spec.config, launch.config):
                 return [f"broker {broker_id} lacks the requested settings: {why_overridden(names)}"]
         return []

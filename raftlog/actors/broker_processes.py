@@ -135,7 +135,9 @@ class ClusterSpec(GrowingStruct, frozen=True):
 
     @property
     def accepts_lost_disks(self) -> bool:
-        """Whether the user has asked for a cluster that does without the disks of the previous one."""
+        """Whether the user has asked for a new or restored cluster, and thus accepts that the old disks are
+        not used.
+        """
         return bool(self.new_id or self.restores)
 
     @property
@@ -292,7 +294,8 @@ class RayBrokerProcesses:
     def _start_failures_by_node(self) -> dict[str, str]:
         """Return why a broker keeps failing to start, by the id of each node that has its data."""
         return {
-            # Ray's errors contain a traceback, whose last line is the broker's own message.
+            # Ray's error text is a whole traceback. Show only its last line, which is the broker's own
+            # message.
             node_id: f"broker {broker_id} cannot start: {why.removesuffix(FAILED_AGAIN).splitlines()[-1]}"
             for broker_id, why in self.start_errors.items()
             if why.endswith(FAILED_AGAIN) and broker_id not in self.gone
@@ -325,10 +328,11 @@ class RayBrokerProcesses:
         for call in done:
             call.result()
         if done:
-            return  # The controller can work through a ready broker, and starts the missing ones.
-        # If a start was interrupted, these brokers may be a minority, and would wait for the others forever.
-        # Stopping them makes the next attempt begin with the disks. It also removes actors that Ray was
-        # creating when its head failed, which may never respond.
+            # One ready broker is enough, because the controller can connect to it and start the others.
+            return
+        # No broker became ready. After an interrupted start, the running brokers may be a minority that would
+        # wait forever, or actors that hung when Ray's head failed. Stop them all, so that the next attempt
+        # starts afresh from the disks.
         started = ", ".join(map(str, sorted(self.running)))
         failures = "".join(f"; broker {one}: {why}" for one, why in sorted(self.start_errors.items()))
         await self.stop()

@@ -100,7 +100,9 @@ class ClusterArchive:
             return
         takeover = Takeover(bucket, cluster_id, newest, spec.cut)
         await takeover.prepare()
-        if newest.cluster_id == cluster_id:  # An interrupted restore has already taken the archive over.
+        # If this cluster already owns the archive, an earlier restore was interrupted. Resume it without
+        # preparing the disks again.
+        if newest.cluster_id == cluster_id:
             await processes.found(where, is_restored=True)
         else:
             await site.prepare(cluster_id, where)

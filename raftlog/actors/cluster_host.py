@@ -286,7 +286,9 @@ class ClusterHost:
         await self._broker_nodes.after_shutdown()
         spec = self._processes.spec
         if self._controller is not None and not spec.ephemeral:
-            awaited_clusters.remove(spec.name)  # `raftlog autostart` may have run while the cluster was up.
+            # If `raftlog autostart` ran while the cluster was up, it has registered the cluster as waiting
+            # for its disks. That entry no longer applies after a deliberate shutdown.
+            awaited_clusters.remove(spec.name)
         if spec.ephemeral:
             removals = [
                 remove_data.options(**probe_options(node_id)).remote(spec.data_dir)
@@ -480,11 +482,14 @@ class ClusterHost:
     async def _plan_with_replaced_disks(
         self, nodes: dict[str, RayNode], probes: list[NodeProbe], known: list[Known]
     ) -> tuple[ClusterPlan, list[str]]:
-        """Plan the start. Also return the ids of the clusters whose folders a restore has to set aside."""
+        """Plan the start. Also return the ids of the old clusters whose folders must be renamed to make room
+        for a restore.
+        """
         if self._processes.spec.replaces_disks and self._allows_empty_disks():
             identities = [each for probe in probes for each in probe.identities.values()]
             await ClusterArchive(self._processes).check_may_replace(identities)
-            # This includes the folders of an interrupted restore, which therefore simply starts over.
+            # Set aside the folders of every cluster found on the disks. That includes those left by an
+            # interrupted restore, so such a restore starts again from the beginning.
             replaced = sorted({each.cluster_id for each in identities})
         else:
             try:
@@ -629,7 +634,8 @@ class ClusterHost:
         return running
 
     async def _check_may_set_aside_minority(self, lost: MajorityLost, known: list[Known]) -> None:
-        """Check that a restore from the archive may replace the minority of the disks that is present.
+        """Check that the cluster may be restored from the archive, although a minority of its disks still has
+        data.
 
         Raises:
             DataDirError: There is no usable archive, or the user has not asked for such a restore.
@@ -698,7 +704,7 @@ def _kill_current_actor() -> None:
 
 
 def _log_bug(task: asyncio.Task[None]) -> None:
-    """Log the unexpected end of a task without which the cluster still works."""
+    """Log the exception of a background task that has crashed, but is not essential to the cluster."""
     if not task.cancelled() and task.exception() is not None:
         logger.error("a background task of the metadata actor has failed", exc_info=task.exception())
 

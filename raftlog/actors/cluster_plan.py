@@ -158,7 +158,7 @@ def plan_cluster(
 
 
 def data_not_arrived(spec: ClusterSpec) -> DataNotFound:
-    """Return the error for a start that finds only empty disks, and may do nothing but recover."""
+    """Return the error for a start that may only recover existing data, but finds all disks empty."""
     return DataNotFound(
         f"no node of the Ray cluster has the data of cluster {spec.name!r} in {spec.data_dir}",
         path=spec.data_dir,

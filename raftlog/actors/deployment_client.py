@@ -66,7 +66,8 @@ class SupervisorClient:
         arguments = (name, program, package, timeout_s, stop_first, replace, uuid.uuid4().hex)
         ticket: DeployTicket | None = None
         if replace_groups:
-            # A supervisor of release 1.2 does not know this argument, and lets every version replace groups.
+            # A supervisor of release 1.2 raises TypeError for the extra argument. The call below then omits
+            # it, which is fine because that release always allows groups to be replaced.
             with suppress(TypeError):
                 ticket = self._call("deploy", *arguments, True, creates=True, timeout=_UPLOAD_TIMEOUT_S)
         return ticket or self._call("deploy", *arguments, creates=True, timeout=_UPLOAD_TIMEOUT_S)
@@ -146,7 +147,8 @@ class SupervisorClient:
                 cause = error.cause if isinstance(error, RayTaskError) else error
                 if isinstance(cause, RaftlogError):
                     raise for_cluster(cause, self.cluster) from None
-                # The metadata actor passes these errors on if a new supervisor dies or is slow to start.
+                # Retry only if the supervisor has died or timed out. Those errors can also arrive wrapped in
+                # a RayTaskError, if the metadata actor hit them while it was creating the supervisor.
                 if not isinstance(cause, RayActorError | TimeoutError):
                     raise
                 self._actor = None

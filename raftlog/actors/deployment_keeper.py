@@ -79,7 +79,9 @@ class DeploymentKeeper:
 
     async def problems(self) -> list[Problem]:
         """Return the problems of the deployments, for the periodic health check."""
-        actor = self._checked  # the watch creates the supervisor, which takes a moment after a start
+        # Just after the cluster has started, the background task has not created the supervisor yet. That is
+        # not a problem to report.
+        actor = self._checked
         if actor is None:
             return []
         try:

@@ -40,9 +40,11 @@ from raftlog.storage.real_disk import RealDisk
 logger = logging.getLogger("raftlog.actors")
 
 RECHECK_S: Final = 30.0
-"""How often a node with reported folders is checked, to notice that the operator has moved them away."""
+"""How often to scan a node that has leftover folders, to notice when the operator has removed them."""
 RANGES_MAX: Final = 1_000
-"""The number of partitions that are listed for one earlier cluster. Every poll of a broker carries them."""
+"""The maximum number of partitions to report for an earlier cluster's leftover data. It is limited because
+the controller sends the list with every poll of a broker.
+"""
 _POLL_S: Final = 2.0
 _CONCURRENT_NODES_MAX: Final = 16
 _FOLDER_NAME: Final = re.compile(r"broker-\d+(-of-[0-9a-f-]+)?")
@@ -61,12 +63,14 @@ class FormerFolder(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """The folders that a node has of earlier clusters, and its notes of this cluster's forced recoveries."""
+    """The result of scanning one node: leftover broker folders, and the notes that ``raftlog recover`` has
+    written.
+    """
 
     folders: list[FormerFolder]
     notes: list[RecoveryNote]
     removed: list[RemovedFolderRow]
-    """The folders of this cluster's removed brokers. The paths do not name the node yet."""
+    """The folders of this cluster's removed brokers, as local paths without a host name."""
 
 
 def find_folders(
@@ -89,9 +93,11 @@ def find_folders(
         try:
             identity = parse_identity((path / IDENTITY_PATH).read_bytes())
         except (OSError, RaftlogError):
-            continue  # Nothing shows that this folder belongs to an earlier cluster.
+            # Without a readable identity file, it is unknown which cluster owns the folder, so skip it.
+            continue
         if identity.recovering and not identity.incarnation:
-            continue  # An interrupted restore has left this folder, which has only data from the archive.
+            # Skip a folder that an interrupted restore has left. It has no records that the archive lacks.
+            continue
         if identity.cluster_name == name and (
             identity.cluster_id != cluster_id or identity.broker_id in given_up
         ):
@@ -111,7 +117,8 @@ def _disk_usage(folder: Path) -> int:
 
 
 async def _read_folder(path: Path, cluster_id: str) -> FormerFolder:
-    # The folder is not locked, because several nodes may share it, and no broker runs in it.
+    # Read the folder without taking its lock. No broker runs in it, and nodes that share a file system may be
+    # reading it at the same time.
     disk = RealDisk(path)
     try:
         store = await read_offline(disk)
@@ -134,7 +141,8 @@ async def _read_folder(path: Path, cluster_id: str) -> FormerFolder:
 def compare(
     folders: Iterable[tuple[str, FormerFolder]], restored: Mapping[Group, int], doubt: str = ""
 ) -> FormerDataRow | None:
-    """Return what the folders of one earlier cluster hold beyond the restored offsets, or None if nothing.
+    """Describe the records in an earlier cluster's folders that the restored cluster lacks. Return None if
+    there are none.
 
     Args:
         folders: Each folder, with the address of its node.
@@ -144,7 +152,8 @@ def compare(
     ends: dict[Group, tuple[str, int]] = {}
     places, cluster_id = set(), ""
     for host, folder in folders:
-        # All folders are listed, because a majority of them can be started without a forced recovery.
+        # List every folder of the earlier cluster, even one without extra records, because the user needs a
+        # majority of them to start that cluster again.
         places.add(f"{host}:{folder.path}")
         cluster_id = folder.cluster_id
         doubt = doubt or (folder.error and f"{folder.path} cannot be read: {folder.error}")
@@ -160,7 +169,9 @@ def compare(
 def compare_with_recoveries(
     folders: Iterable[tuple[str, FormerFolder]], notes: Mapping[int, RecoveryNote]
 ) -> FormerDataRow | None:
-    """Return what returned disks hold beyond what the recovery has kept. ``notes`` is keyed by broker id."""
+    """Describe the records that the cluster lacks on disks which came back after ``raftlog recover`` had
+    given them up. ``notes`` is keyed by broker id.
+    """
     starts: dict[Group, int] = {}
     reduced = []
     for host, folder in folders:
@@ -173,7 +184,7 @@ def compare_with_recoveries(
 
 
 class FormerData:
-    """Keeps ``processes.former_data`` and ``processes.removed_folders`` up to date.
+    """Scans the nodes for folders that earlier clusters and removed brokers have left, for the health check.
 
     Args:
         processes: The running cluster's broker processes.
@@ -196,31 +207,36 @@ class FormerData:
         self._removed_folders: dict[str, list[RemovedFolderRow]] = {}
         """The folders of removed brokers on each node, by node id."""
         self._folders: dict[str, list[FormerFolder]] = {}
-        """The folders on each node, by node id."""
+        """The leftover folders of earlier clusters on each node, by node id."""
         self._due: dict[str, float] = {}
-        """When each node is checked next. A node without reported folders is checked only once, because every
-        task resets the autoscaler's idle timer.
+        """When each node is scanned next. A node without leftover folders is scanned only once, because every
+        Ray task on it resets the autoscaler's idle timer.
         """
         self._restored: dict[str, dict[Group, int]] = {}
         """The offsets with which each earlier cluster was restored, by that cluster's id."""
         self._taken_back: set[str] = set()
-        """The earlier clusters whose newer records the user has left behind by going back to a point."""
+        """The ids of the earlier clusters whose newer records the user has discarded on purpose, by restoring
+        an older restore point.
+        """
         self._notes: dict[int, RecoveryNote] = {}
-        """The forced recovery that has given up each broker, by broker id."""
+        """For each broker that ``raftlog recover`` has removed, the note about that recovery, by broker
+        id.
+        """
         self._slots = asyncio.Semaphore(_CONCURRENT_NODES_MAX)
 
     async def run(self) -> None:
-        """Check new nodes, and those with reported folders, until cancelled."""
+        """Keep scanning new nodes, and nodes with leftover folders, until cancelled."""
         while True:
             await self.update()
             await asyncio.sleep(_POLL_S)
 
     async def update(self) -> None:
-        """Check the nodes that are due."""
+        """Scan the nodes that are due, and update the reports of leftover folders."""
         url, hosts = self._archive_url(), self._processes.nodes.probed_hosts()
         clock = asyncio.get_running_loop().time
         if (removed_count := len(self._removed_ids())) != self._removed_count:
-            # A node may return, and be checked, shortly before its broker is removed.
+            # A broker has been removed since the last pass, so its folder is now a leftover. Check all nodes
+            # again, including those that were checked just before the removal.
             self._removed_count, self._due = removed_count, dict.fromkeys(self._due, 0.0)
         due = [node_id for node_id in hosts if self._due.get(node_id, 0.0) <= clock()]
         if url is None or not (due or self._due.keys() - hosts.keys()):
@@ -246,16 +262,19 @@ class FormerData:
             is_watched = is_watched or bool(self._removed_folders[node_id])
             if node_id in due or (is_watched and self._due[node_id] == math.inf):
                 self._due[node_id] = clock() + RECHECK_S if is_watched else math.inf
-        if len(self._notes) > given_up:  # Any node may have the disks that a new note names.
+        # This pass has learnt of further brokers that a forced recovery gave up. Their disks may be on any
+        # node, so check all nodes again.
+        if len(self._notes) > given_up:
             self._due.clear()
         else:
             self._report_removed_folders(hosts)
 
     def _report_removed_folders(self, hosts: Mapping[str, str]) -> None:
-        # A broker that a recovery has given up counts as removed too. If its folder has records that the
-        # cluster lacks, the health check must not advise deleting it.
+        # A broker that a forced recovery gave up also counts as removed, but its folder may have records that
+        # the cluster lacks. Leave such folders out, or the health check would advise deleting them.
         needed = {folder for row in self._processes.former_data for folder in row.folders}
-        rows = {  # Nodes that share a file system find the same folders.
+        # Nodes that share a file system report the same folders, so remove duplicates by host and path.
+        rows = {
             place: RemovedFolderRow(row.broker_id, place, row.size_bytes)
             for node_id, found in self._removed_folders.items()
             for row in found
@@ -278,14 +297,16 @@ class FormerData:
                     set(self._notes),
                     set(self._removed_ids()),
                 )
-        except (RayError, OSError) as error:  # A timeout is an OSError too.
+        except (RayError, OSError) as error:  # OSError also covers TimeoutError, which is its subclass.
             logger.warning("cannot look for data of earlier clusters on node %s: %r", node_id, error)
             return False
         self._notes |= {broker_id: note for note in notes for broker_id in note.lost}
         return True
 
     async def _restored_offsets(self, url: str, cluster_id: str) -> tuple[dict[Group, int], str]:
-        """Return the offsets with which an earlier cluster was restored, and why they are unknown, if so."""
+        """Return the end offsets with which an earlier cluster was restored, and a message that is non-empty
+        if they could not be determined.
+        """
         if url and cluster_id not in self._restored:
             try:
                 bucket = open_bucket(f"{url.rstrip('/')}/{self._processes.spec.name}")
@@ -306,7 +327,8 @@ async def _find_on_node(
     given_up: set[int],
     removed: set[int],
 ) -> Findings:
-    if node_id == ray.get_runtime_context().get_node_id():  # A task would need a new process.
+    # On the local node, use a thread instead of a Ray task, which would have to start a worker process.
+    if node_id == ray.get_runtime_context().get_node_id():
         return await asyncio.to_thread(find_folders, data_dir, name, cluster_id, known, given_up, removed)
     task = _find_folders_task.options(**probe_options(node_id)).remote(
         data_dir, name, cluster_id, known, given_up, removed

@@ -1,4 +1,4 @@
-"""Keeps a restore from the archive from replacing disks that are only late.
+"""Stops a restore from the archive if the cluster's own disks turn up while the restore is being prepared.
 
 A restore may spend minutes on the archive before it takes it over. Nodes can join and disks can be mounted
 during that time, and their data is newer than the archive.
@@ -45,7 +45,8 @@ class RestoreSite:
         self._replaced = replaced
 
     async def prepare(self, cluster_id: str, where: Mapping[int, RayNode]) -> None:
-        """Give the restored cluster's brokers their folders. Take the archive over right afterwards.
+        """Create the folders for the restored cluster's brokers. The caller should take ownership of the
+        archive right afterwards.
 
         Raises:
             DataDirError: A further disk with data has arrived. The disks are then left as they were.
@@ -58,7 +59,8 @@ class RestoreSite:
             renamed = {node_id: [*renamed.get(node_id, ()), *paths] for node_id, paths in found.items()}
         try:
             await processes.found(where, is_restored=True)
-            # Starting the brokers' processes has taken seconds, so look once more.
+            # Starting the brokers' processes took seconds, in which a node with the cluster's old disk may
+            # have joined. Check again before restoring from the archive.
             await self._check_no_disk_arrived(cluster_id)
         except RaftlogError:
             await processes.stop()
@@ -80,7 +82,8 @@ class RestoreSite:
         self, cluster_id: str, where: Mapping[int, RayNode], renamed: Mapping[str, list[str]]
     ) -> None:
         data_dir = self._processes.spec.data_dir
-        # All new folders go first, because nodes that share a file system see each other's folders.
+        # Remove the new folders on all nodes before renaming any old folder back. On a shared file system,
+        # another node's new folder could otherwise still occupy the name.
         await _on_nodes(
             (node.node_id, remove_unused_folder, (data_dir, broker_id, cluster_id))
             for broker_id, node in where.items()
@@ -126,6 +129,6 @@ def remove_unused_folder(data_dir: str, broker_id: int, cluster_id: str) -> None
 
 
 def put_back(paths: Iterable[str]) -> None:
-    """Give folders that were set aside their previous names."""
+    """Rename the folders that were moved aside for a restore back to their original names."""
     for path in map(Path, paths):
         path.rename(path.with_name(path.name.partition("-of-")[0]))

@@ -109,7 +109,7 @@ class NodeSurvey(NamedTuple):
     unprobed: set[str]
     """The nodes for which the caller should run :meth:`NodeInventory.probe_new_node`."""
     reasons: dict[str, str]
-    """Why no new broker may join, for each node on which none may."""
+    """For each node that cannot take a new broker, the reason why."""
     is_uncertain: bool
     """True until it is known which nodes the autoscaler may remove."""
 
@@ -320,7 +320,8 @@ class NodeInventory:
         if cluster_id in clusters:
             return
         if self.predecessor in clusters:
-            # Hide the node from the controller, so that no broker joins before the folders are renamed.
+            # This node has folders of the previous cluster. Hide it from the controller while they are
+            # renamed, so that no new broker starts there in the meantime.
             disks = self._brokers_on_node.pop(probe.node_id)
             await self.set_aside([probe.node_id], self.predecessor)
             self._brokers_on_node[probe.node_id] = disks

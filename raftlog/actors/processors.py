@@ -211,7 +211,7 @@ class ActorProcessing(Processing):
         function: The user's function or class. It is pickled and sent to each worker.
         workers: The minimum and maximum number of workers.
         reserves_cpu: Whether each actor reserves a CPU by default, so that Ray's autoscaler adds nodes.
-        checked: The stages to check before the gate of a deployment.
+        checked: The stages to validate during a deploy, before the old version is stopped.
     """
 
     def __init__(

@@ -144,7 +144,9 @@ class RayJobs:
         client = self._connected()
         details = client.get_job_info(job.id)
         if job.error == HEAD_RESTARTED and not details.status.is_terminal():
-            return  # Ray rejects the deletion until the job has timed out. A later pass tries again.
+            # Ray still considers this job active, and rejects its deletion until it has timed out. The
+            # supervisor tries again later.
+            return
         driver_id = details.job_id
         # A program that has connected to Ray may have left workers' log files on any node. Any other program
         # has log files only on its own node.
@@ -326,8 +328,8 @@ def _connect() -> Any:
 
     class Client(JobSubmissionClient):
         def _do_request(self, *args: Any, **kwargs: Any) -> Any:
-            # Ray's client has no timeout, so a dashboard that hangs would block the supervisor for ever.
-            # The empty proxies take precedence over those in the environment.
+            # Add a timeout, because Ray's client has none, and a hanging dashboard would block the supervisor
+            # for ever. Also disable any HTTP proxy that is set in the environment.
             defaults: dict[str, Any] = {
                 "timeout": _HTTP_TIMEOUT_S,
                 "proxies": dict.fromkeys(("http", "https", "all"), ""),

@@ -38,7 +38,9 @@ def last_start_options(name: str) -> StartOptions:
     for ref in refs:
         try:
             found.append(ray.get(ref))
-        except RayError:  # raftlog need not be installed on the nodes that a label selector excludes.
+        except RayError:
+            # Ignore a node on which the task fails. A node that runs no broker may not have raftlog
+            # installed.
             continue
     place = max((each for each, _ in found if each), key=lambda each: each.used_ms, default=None)
     record = max((each for _, each in found if each), key=lambda each: each.sequence, default=None)
@@ -48,7 +50,8 @@ def last_start_options(name: str) -> StartOptions:
         others = (record.options.keys() - config.keys()) & set(StartOptions.__struct_fields__)
         options = replace(options, **{key: record.options[key] for key in others})
     if record is not None and place is not None and data_dir is None:
-        # A start would not choose this directory by itself after an interrupted restore has emptied it.
+        # Pass the last data directory explicitly. If an interrupted restore has emptied it, a start would
+        # otherwise not choose it again.
         options = replace(options, data_dir=place.data_dir)
     return replace(options, config=config | BrokerConfig.given_in(options.config))
 

@@ -140,7 +140,7 @@ def send_offsets(
     """Add offset commits to the producer's open transaction, for a pipeline's group, which has no members.
 
     Args:
-        tombstones: Provides the notes that the commits carry.
+        tombstones: Tracks which tombstones the group still needs, which the commits store.
     """
     client = client_of(log)
     client.io.call(check_topics(client.cluster, offsets, LOOKUP_TIMEOUT_S))

@@ -63,7 +63,9 @@ _SHELL_REWRITES: Final = (
 
 
 def remember_cluster(name: str) -> str:
-    """Record the value of ``--cluster`` for later advice. This is the option's callback, so it returns it."""
+    """The callback of ``--cluster``. Store the value for use in suggested commands, and return it
+    unchanged.
+    """
     global _cluster
     _cluster = name
     return name
@@ -75,7 +77,8 @@ def suggest(command: str, /, *arguments: object, **options: object) -> str:
 
 
 def _addressed_cluster() -> str:
-    # The root command exports --servers as this variable, and the addresses take precedence over a name.
+    # If the user passed --servers, it is in this environment variable, and takes precedence over the
+    # cluster's name.
     return redact_address(os.environ.get("RAFTLOG_SERVERS", "")) or _cluster
 
 

@@ -216,7 +216,8 @@ def restore(
     if point is not None:
         plan = _show_plan(bucket, point)
         lines = _describe_undo(plan)
-        # Otherwise the cluster may be running on another Ray, and the start watches the archive for its cuts.
+        # Take the archive over at once only if its cluster is known to have stopped. Otherwise that cluster
+        # may be running elsewhere, so the start first watches the archive for new cluster snapshots.
         take_over = plan.was_shut_down or bool(running_id) or cut is not None
         cut = plan.point.cut
     say("\n".join(lines))
@@ -234,7 +235,9 @@ def restore(
 
 
 def _await_earlier_restore(ctx: typer.Context, earlier: StartOptions, point: str | int) -> None:
-    """Wait for the restore of an interrupted command, which the metadata actor has carried on with."""
+    """Wait for a restore that an interrupted command has started, and that is still running in the metadata
+    actor.
+    """
     import asyncio
 
     from msgspec.structs import replace
@@ -254,7 +257,9 @@ def _await_earlier_restore(ctx: typer.Context, earlier: StartOptions, point: str
 
 
 def _with_archive(ctx: typer.Context, options: StartOptions) -> StartOptions:
-    """Return options that name the archive. A cluster remembers it, so its last start may not have."""
+    """Return the options with the archive's URL filled in. The last start may have omitted it, because a
+    cluster remembers its archive.
+    """
     return options if dict(options.config or {}).get("archive") else session(ctx).last_options(options.name)
 
 
@@ -297,7 +302,9 @@ def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str | None:
     try:
         with connected(ctx, cluster, explain=False) as log:
             described = log.describe_cluster()
-    except DataDirError:  # Ray has restarted the metadata actor, which has not found enough disks.
+    except DataDirError:
+        # The cluster is not running: Ray has restarted its metadata actor, which found too few disks to
+        # recover it.
         return ""
     except (NotRunning, ConnectionLost, RequestTimeout) as error:
         return "" if error.details.get("is_waiting") else None

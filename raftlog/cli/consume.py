@@ -319,7 +319,8 @@ def _seek_offset(log: Log, consumer: Consumer, place: TopicPartition, offset: in
 
 def _only_look(consumer: Consumer) -> None:
     """Turn off the warning about removed tombstones, because the command does not resume an earlier read."""
-    from raftlog.api.extension import ignore_missed_tombstones  # imported lazily, because it is slow
+    # Imported here, because importing the client would slow down the start of every command.
+    from raftlog.api.extension import ignore_missed_tombstones
 
     ignore_missed_tombstones(consumer)
 

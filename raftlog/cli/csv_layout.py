@@ -189,8 +189,8 @@ def find_layout(
         return [Layout(each, first_line, trims) for each in (separator or SEPARATORS.values())]
 
     if trims_spaces is None:
-        # If the input is unclear without its spaces, it is read as standard CSV below, which either
-        # succeeds or raises an error of its own.
+        # First try to read the input as cells that are padded with spaces. If that fails, ignore the error,
+        # and read it as standard CSV below.
         with contextlib.suppress(BadLine, ConfigError):
             trimmed = _choose_reading(read_lines, layouts(True), is_header_known)
             if trimmed is not None and _is_padded(trimmed, read_lines(), first_line):

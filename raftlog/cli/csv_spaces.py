@@ -46,5 +46,6 @@ def trim_cells(lines: Iterable[str], separator: str) -> Iterator[str]:
         return (cell["quoted"] or "") + cell["rest"].rstrip(" ")
 
     for line in lines:
-        # A line that continues a quoted cell is parsed as if the cell began with that line.
+        # If a quoted cell continues from the previous line, prepend a quote so that the pattern recognizes
+        # the cell, and remove that quote afterwards.
         yield pattern.sub(trim, f'"{line}')[1:] if is_in_quotes else pattern.sub(trim, line)

@@ -25,7 +25,8 @@ _KINDS: Final = re.compile(
 )
 _NUMBERS: Final = frozenset({"integer", "float", "thousands"})
 _PARSERS: Final[dict[str, Callable[[str], Any]]] = {
-    # pandas saves integers as 7.0 if their column has an empty cell. As floats, they could not be keys.
+    # pandas writes integers as "7.0" if their column has an empty cell. Parse them as integers, because a
+    # float cannot be used as a key.
     "integer": lambda cell: int(cell.removesuffix(".0")),
     "float": float,
     "boolean": lambda cell: cell.lower() == "true",
@@ -49,7 +50,9 @@ class ColumnTypes:
         examples: defaultdict[str, dict[str, str]] = defaultdict(dict)
         for number, row in rows:
             for name, cell in row.items():
-                kinds = examples[name]  # an empty cell also gives the column its place in the order
+                # Create the column's entry even if this cell is empty, so that the columns keep the file's
+                # order.
+                kinds = examples[name]
                 if (text := cell.strip()) and (kind := _kind_of(text)) not in kinds:
                     kinds[kind] = f"line {number} has {text!r:.40}"
         self._types = {name: _type_of(name, kinds, warn) for name, kinds in examples.items()}

@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from raftlog.errors import ConfigError
 
 Order: TypeAlias = Literal["day", "month"]
-"""Which of the two comes first in a date."""
+"""Whether the day or the month comes first in a date."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MONTHS: Final = (
@@ -47,7 +47,9 @@ class NumericDate(NamedTuple):
 
     match: re.Match[str]
     readings: dict[Order, int]
-    """The milliseconds since 1970 for each order that gives a valid date. There is at least one."""
+    """The date in milliseconds since 1970, for each order of day and month in which it is valid. There is at
+    least one.
+    """
 
     @property
     def separator(self) -> str:
@@ -55,7 +57,7 @@ class NumericDate(NamedTuple):
 
     @property
     def only_order(self) -> Order | None:
-        """The order that the date proves, or None if both orders give a valid date."""
+        """The only order of day and month in which this date is valid, or None if it is ambiguous."""
         return next(iter(self.readings)) if len(self.readings) == 1 else None
 
     @property
@@ -68,7 +70,9 @@ class NumericDate(NamedTuple):
         codes = {"left": left, "right": right, "year": "%Y", "hour": "%I" if self.match["half"] else "%H"}
         codes |= {"minute": "%M", "second": "%S", "fraction": "%f", "half": "%p", "offset": "%z"}
         text = self.match.string
-        for group, code in reversed(codes.items()):  # From the right, so that the positions stay valid.
+        # Replace the fields from right to left, so that a replacement does not shift the positions of the
+        # remaining ones.
+        for group, code in reversed(codes.items()):
             if self.match[group]:
                 text = text[: self.match.start(group)] + code + text[self.match.end(group) :]
         return text
@@ -134,7 +138,8 @@ def check_time_format(time_format: str) -> None:
 
 
 def _keeps_leading_fields(time_format: str) -> bool:
-    """Return whether a time that is written and read in this format loses only its smallest units.
+    """Return whether the format has the year, and omits only the smallest units. For example, it may omit the
+    seconds, but not just the month.
 
     Raises:
         ConfigError: ``strptime`` does not accept the format.
@@ -143,7 +148,8 @@ def _keeps_leading_fields(time_format: str) -> bool:
     try:
         written = datetime(*fields, tzinfo=UTC).strftime(time_format)
         found = datetime.strptime(written, time_format).timetuple()[:6]
-    except (ValueError, re.error) as error:  # A code that occurs twice causes re.error.
+    except (ValueError, re.error) as error:
+        # ``strptime`` raises re.error if a directive such as %d occurs twice in the format.
         raise ConfigError(f"--time-format {time_format!r} is not a valid format: {error}") from None
     return any(found == fields[:kept] + defaults[kept:] for kept in range(1, len(fields) + 1))
 

@@ -95,7 +95,8 @@ def describe(
     with connected(ctx, cluster) as log:
         described = [log.describe_group(group)]
         for stage in [] if as_json else stages_in(log.topics(), group):
-            with suppress(UnknownGroup):  # the stage has not started yet
+            # A stage that has not started yet has no consumer group to describe.
+            with suppress(UnknownGroup):
                 described.append(log.describe_group(stage))
     if as_json:
         print_json(described[0])

@@ -1,4 +1,6 @@
-"""``raftlog health`` reports a cluster's health, and ``raftlog acknowledge`` clears the losses in it."""
+"""``raftlog health`` reports a cluster's health, and ``raftlog acknowledge`` clears its reports of lost
+data.
+"""
 
 from __future__ import annotations
 

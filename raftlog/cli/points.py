@@ -61,7 +61,8 @@ def keep(
     """
     shown = format_duration((keep_ms := _parse_duration(duration)) / 1000)
     with connected(ctx, cluster) as log:
-        with contextlib.suppress(DamagedData):  # This command is how a damaged policy is replaced.
+        # Continue if the stored retention policy is damaged, because users run this command to replace it.
+        with contextlib.suppress(DamagedData):
             before = log.describe_points()
             if before.keeps_points and keep_ms < before.keep_ms:
                 kept = f"points are now kept for {format_duration(before.keep_ms / 1000)}"
@@ -225,7 +226,7 @@ def verify(
 
 
 def summarize_points(log: Log, cluster: ClusterDescription) -> tuple[dict[str, int | None], str]:
-    """Return what ``archive status`` says about the points, as JSON fields and as a line."""
+    """Return what ``archive status`` says about the restore points, as JSON fields and as a line."""
     from raftlog.util.times import format_time
 
     oldest_ms = max((each.archive_oldest_time_ms for each in cluster.brokers), default=0) or None

@@ -193,7 +193,8 @@ def produce(
     and stops reading once its buffer is full. If the brokers reject a record, the command stops with an error
     that says which lines were written.
     """
-    from raftlog.client.cluster.outages import ENDLESS_DELIVERY  # The client is slow to import.
+    # Imported here, because importing the client would slow down the start of every command.
+    from raftlog.client.cluster.outages import ENDLESS_DELIVERY
 
     if key is not None and key_separator is not None:
         raise typer.BadParameter("--key and --key-separator are mutually exclusive")
@@ -270,7 +271,9 @@ def produce(
         if names_partitions and stream.seekable():
             _check_partitions(log, topic, partitions_needed(stream))
         if typed:
-            # The last row can change a column's type. A pipe cannot be read twice, and a file may still grow.
+            # Inferring the columns' types takes a pass over all rows. Check that the topic exists, and then
+            # copy the input to a temporary file, because a pipe cannot be read twice and a file may still
+            # grow.
             log.describe_topic(topic)
             stream = files.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(sys.stdin.buffer, stream)
@@ -289,7 +292,9 @@ def produce(
             if not quiet:
                 say("each line that you type becomes a record; press Ctrl-D to finish")
         lines: Iterable[Line]
-        source: Rows | JsonLines | TextLines  # Its ``number`` is the line of the latest record.
+        # Keep a reference to the reader, because ``source.number`` gives the line number of the latest
+        # record.
+        source: Rows | JsonLines | TextLines
         if csv or jsonl:
             lines = source = read_rows(say)
         elif json:
@@ -299,7 +304,9 @@ def produce(
         sent, has_failures = SentLines(), producer._core.sender.failed.has_unreported
         try:
             for line in lines:
-                if has_failures():  # A pipe may never end, so report the failure now.
+                # If a record has failed, flush now to raise its error. Input from a pipe may never end, so
+                # the final flush may never come.
+                if has_failures():
                     producer.flush()
                 to = line.partition if partition is None and not by_key else partition
                 progress.is_sending = True

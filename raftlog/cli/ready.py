@@ -84,8 +84,11 @@ def _was_shut_down(cluster: str, error: NotRunning) -> bool:
     """Return whether a cluster that is not running was shut down on purpose."""
     data_dir = configured_data_dir(cluster)
     if not error.details.get("is_absent") or data_dir is None:
-        return bool(error.details.get("is_shut_down"))  # An automatic start has compared all nodes' records.
-    from raftlog.actors.start_records import read_here  # This imports Ray.
+        # Rely on the error's flag, which an automatic start sets after reading from all nodes how the cluster
+        # last stopped.
+        return bool(error.details.get("is_shut_down"))
+    # Imported here, because this module imports Ray, which is slow.
+    from raftlog.actors.start_records import read_here
 
     record = read_here(data_dir)
     return record is not None and record.is_shut_down

@@ -1,4 +1,6 @@
-"""The dialogues of ``topics restore`` and ``groups rewind --to-point``, and what deletions say about them."""
+"""Prints the plans and prompts of ``topics restore`` and ``groups rewind --to-point``, and tells users
+whether a deletion can be undone.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +60,8 @@ def restore_topic(log: Log, topic: str, point: str | None, name: str | None, *, 
     _show(_topic_plan(shown), shown.warnings)
     if not yes:
         ask(f"Restore topic {shown.name}?")
-        with waiting_for(_PLANNING):  # the cluster may have changed while the user was reading
+        # Plan again, because the cluster may have changed while the prompt was waiting for the user.
+        with waiting_for(_PLANNING):
             plan = client.io.call(TopicRestore.plan(client.cluster, topic, shown.cut, name))
     client.io.call(plan.run(CopyProgress()))
     done = plan.describe()
@@ -79,7 +82,7 @@ def _topic_plan(plan: RestoredTopic) -> Iterator[str]:
 
 
 def rewind_group(log: Log, group: str, point: str, *, yes: bool) -> None:
-    """Show the plan for taking a group back to a point, ask unless ``yes`` is set, and rewind it."""
+    """Show the plan for taking a group back to a restore point, ask unless ``yes`` is set, and rewind it."""
     from raftlog.restoring.pipeline import PipelineRewind
 
     client = log._connected()
@@ -89,7 +92,8 @@ def rewind_group(log: Log, group: str, point: str, *, yes: bool) -> None:
     _show([*_group_plan(shown), *_outputs(shown)], shown.warnings)
     if not yes:
         ask(f"Mark the present, and take group {visible(group)} back to this point?")
-        with waiting_for(_PLANNING):  # the cluster may have changed while the user was reading
+        # Plan again, because the cluster may have changed while the prompt was waiting for the user.
+        with waiting_for(_PLANNING):
             plan = client.io.call(PipelineRewind.plan(client.cluster, group, shown.cut))
     client.io.call(plan.run(CopyProgress()))
     done = plan.describe()
@@ -124,7 +128,9 @@ def _outputs(plan: RewoundGroup) -> Iterator[str]:
 
 
 def confirm_deletion(question: str, note: str, *, yes: bool) -> None:
-    """Print the note of :func:`restorable_until`, and ask. Scripts stay quiet if there is no archive."""
+    """Print whether the deletion can be undone, and ask for confirmation unless ``yes`` is set. With ``yes``
+    and no archive, print nothing.
+    """
     if not yes or note != _NO_ARCHIVE:
         say(note)
     if not yes:
@@ -132,12 +138,14 @@ def confirm_deletion(question: str, note: str, *, yes: bool) -> None:
 
 
 def is_at_terminal() -> bool:
-    """Return whether a command that scripts run without ``--yes`` can ask the user."""
+    """Return whether the command runs in a terminal, where it can prompt the user."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def with_restore_point(change: Callable[..., T], *, asks: bool) -> T:
-    """Make a change that takes ``require_point``. If no point can be taken, ask again or else only warn."""
+    """Call a destructive method, and require a restore point before it. If none can be taken, ask the user
+    whether to continue, or only warn if ``asks`` is False.
+    """
     try:
         return change(require_point=asks)
     except NoRestorePoint as error:

@@ -54,9 +54,11 @@ class Rewind:
         own = {name_with_suffix(each, STATE_SUFFIX) for each in (group, *self._stages)}
         own.update(each + REGROUPED_SUFFIX for each in self._stages)
         self._is_incomplete = any(log.describe_topic(name).restoring for name in own & existing)
-        """Whether a rewind to a point was interrupted, so that the pipeline's topics cannot be read."""
+        """Whether a rewind to a restore point was interrupted, so that the pipeline's topics cannot be
+        read.
+        """
         self._running: dict[str, list[str]] = {}
-        """The members of each stage that has any."""
+        """The ids of the running workers, for each stage that has any."""
         self._offsets: dict[str, dict[TopicPartition, int]] = {}
         for each in (group, *self._stages):
             offsets = self._committed_offsets(each) or self._stored_offsets(each)
@@ -76,7 +78,9 @@ class Rewind:
         }
 
     def _progress_of(self, group: str) -> Iterator[tuple[int, Progress]]:
-        """Yield the progress records in a stage's state, from old to new, each with its partition."""
+        """Yield the records in which a stage has stored its input positions, oldest first, each with its
+        partition.
+        """
         if (name := name_with_suffix(group, STATE_SUFFIX)) not in self._existing or self._is_incomplete:
             return
         with self._log.consumer(name) as consumer:
@@ -95,7 +99,8 @@ class Rewind:
         ids = {
             self._log.describe_topic(name).topic_id for name in {name for name, _ in inputs} & self._existing
         }
-        # The offsets of a deleted topic would skip records of its successor.
+        # If a topic was deleted and recreated, start at 0, because the stored offset would skip records of
+        # the new topic.
         return {place: each.offset if each.topic_id in ids else 0 for place, each in inputs.items()}
 
     def run(
@@ -111,7 +116,8 @@ class Rewind:
                 f"group {self._group!r} has no current position, because its rewind to a point is unfinished",
                 hint="rewind it to any point, to a time, or to earliest",
             )
-        if self._stages and self._running:  # check all stages before the first one is changed
+        # Fail now if any stage has running workers, so that the pipeline is not left half rewound.
+        if self._stages and self._running:
             group, members = next(iter(self._running.items()))
             raise GroupNotEmpty(f"group {group!r} has members: stop all workers first", members=members)
         emptied = [
@@ -140,8 +146,8 @@ class Rewind:
     def _is_due(self, stage: str) -> bool:
         """Return whether a stage has written records that the next one still has to process.
 
-        Old watermarks alone are not worth keeping, and those of a drain would drain the next stage again. A
-        table is read again from its original topic.
+        Watermark records do not count, and those from ``until="drain"`` would even close the next stage's
+        windows again. A join's table does not count either, because it is read again from its original topic.
         """
         topic = stage + REGROUPED_SUFFIX
         with self._log.consumer(topic) as consumer:
@@ -164,7 +170,9 @@ class Rewind:
         return pipeline_of(topic) == self._group
 
     def _empty(self, name: str, partitions: int | None) -> None:
-        """Recreate a topic. That keeps settings such as max_message_bytes, and workers may lack the right."""
+        """Empty a topic by deleting and recreating it. Leaving the creation to the workers would lose its
+        settings, and they may lack the permission.
+        """
         topic = self._log.describe_topic(name)
         replicas = len(topic.partitions[0].replicas)
         self._log.delete_topic(name)

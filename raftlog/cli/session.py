@@ -40,7 +40,9 @@ slow. A second check follows after the same delay.
 EXPLAIN_TIMEOUT_S: Final = 3.0
 """How long the health check that explains a slow command waits for brokers to respond."""
 HEAD_OUTAGE_MAX_S: Final = 7 * 86_400
-"""How long ``console`` and ``status --watch`` outlive Ray's head. The Helm chart's brokers do the same."""
+"""How long ``console`` and ``status --watch`` keep running while Ray's head is down. The Helm chart gives
+brokers the same limit.
+"""
 PIPE_WIDTH = 200
 """The width of tables written to pipes and files. It is large so that nothing is wrapped or truncated."""
 MUTATING_COMMANDS: Final = frozenset(
@@ -305,7 +307,9 @@ def _restoring(name: str) -> StartOptions | None:
 def _last_options(name: str) -> StartOptions:
     try:
         _attach()
-    except NotRunning:  # The archive can be inspected without Ray.
+    except NotRunning:
+        # Ray is not running. Use the default options, because commands that only read the archive work
+        # without Ray.
         return _default_options(name)
     from raftlog.actors.stopped_cluster import last_start_options
 
@@ -374,14 +378,16 @@ def _explain_if_slow(log: Log, ended: threading.Event, progress: Callable[[], in
             found = check(log, timeout=EXPLAIN_TIMEOUT_S)
         except RaftlogError:
             return  # Print nothing. The running command will hit the same error and report it.
-        # A repair that waits for a broker only needs attention, but it blocks reads of the damaged records.
+        # A pending repair does not make the cluster's health "failing", but it does block reads of the
+        # damaged records, so it also explains a stalled command.
         is_blocked = found.state == "failing" or any(each.kind == "repair" for each in found.problems)
         if is_blocked and was_blocked and not ended.is_set():
             say(f"still waiting: {found}")
             return
         if not is_blocked and progress is None:
             return
-        # Back off while the cluster is healthy, because a pager can hold up the command for hours.
+        # Check less and less often while the cluster is healthy. The command may just be blocked on its
+        # output for hours, for example in `less`.
         wait_s, was_blocked = LATE_S if is_blocked else 2 * wait_s, is_blocked
 
 

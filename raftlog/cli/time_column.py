@@ -27,8 +27,8 @@ from raftlog.cli.lines import BadLine, Line, parse_timestamp_ms
 from raftlog.util.visible import shell_word
 
 LOOK_AHEAD_ROWS: Final = 50
-"""How many further rows of a pipe are searched for the order. The number is small because records of a live
-source wait meanwhile.
+"""How many rows to read ahead in a pipe, to find a date that shows whether the day or the month comes first.
+The number is small, because it delays live records.
 """
 
 
@@ -70,7 +70,7 @@ class TimeColumn:
         self._format = time_format
         self._warn = warn
         self._proofs: dict[str, _Proof] = {}
-        """The first date that has proved the order, for each separator."""
+        """For each date separator, the first date that has shown whether the day or the month comes first."""
         self._has_inferred = False
 
     def scan(self, rows: Iterable[UntimedRow]) -> None:
@@ -91,7 +91,9 @@ class TimeColumn:
         except MixedOrders:
             raise
         except BadLine:
-            return  # The pass that writes the records stops at the same line, and reports it.
+            # Ignore a malformed line during this preliminary scan. The later pass that sends the records
+            # reports it.
+            return
 
     def add_timestamps(self, rows: Iterable[UntimedRow]) -> Iterator[tuple[int, Line]]:
         """Yield each record with its timestamp, together with the number of its last line.
@@ -134,7 +136,8 @@ class TimeColumn:
         )
 
     def _learn_from(self, row: UntimedRow) -> NumericDate | None:
-        """Note the order that a row's date proves. Return the date, or None if it is of another kind.
+        """Record whether a row's date shows that the day or the month comes first. Return the date, or None
+        if it does not begin with those two numbers.
 
         Raises:
             MixedOrders: Another date has proved the opposite order.

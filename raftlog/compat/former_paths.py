@@ -34,7 +34,7 @@ MOVED: Final = {
     "raftlog.client.queue.blocking": "raftlog.queues.sync_queue",
     "raftlog.client.sync.table": "raftlog.client.consumer.sync_table",
     "raftlog.client.transaction_admin": "raftlog.client.admin.transactions",
-    # The paths of release 1.2.
+    # The following modules have moved since release 1.2.
     **_moved_between("raftlog.client", "raftlog.api", "connect extension log"),
     **_moved_between(
         "raftlog.client.processing", "raftlog.client.work", "dead_letters retries retry_later runner work"
@@ -69,7 +69,7 @@ MOVED: Final = {
     ),
     **_moved_between("raftlog.deployment", "raftlog.client.work", "gate protocol"),
     **_moved_between("raftlog.telemetry", "raftlog.util", "visible"),
-    # The paths of release 1.3.
+    # The following modules have moved since release 1.3.
     "raftlog.client.admin.client_mistakes": "raftlog.client.admin.health.topics",
     "raftlog.client.admin.deployment_problems": "raftlog.client.admin.health.deployments",
     "raftlog.client.admin.incomplete_topics": "raftlog.client.admin.health.topics",
@@ -113,7 +113,8 @@ def pickled_under(path: str) -> Callable[[T], T]:
         first_line = vars(target).get("__firstlineno__")
         target.__module__ = path
         if first_line is not None:
-            # Python 3.13 and later delete this attribute when the module changes, and ``inspect`` needs it.
+            # From Python 3.13 on, setting ``__module__`` deletes ``__firstlineno__``. Put it back, because
+            # ``inspect.getsource`` needs it.
             target.__firstlineno__ = first_line  # type: ignore[attr-defined]
         return target
 

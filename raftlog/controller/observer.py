@@ -83,7 +83,7 @@ class Observer:
         self._round_robin_offset = 0
         self._nodes_without_brokers: dict[str, list[str]] = {}
         self.gone_brokers: list[int] = []
-        """The brokers whose data is known to be lost. The polls pass this to the other brokers."""
+        """The brokers whose data is known to be lost. The controller sends this list to the other brokers."""
         self.former_data: list[FormerDataRow] = []
         """The data of earlier clusters that is still on the nodes. The controller sends this list to the
         brokers, which report it to clients.

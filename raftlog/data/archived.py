@@ -168,7 +168,9 @@ async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
         OffsetOutOfRange, UnknownTopic: The archive no longer has the whole span.
         ArchiveUnavailable, ArchiveRefused, DamagedData.
     """
-    if (cut := getattr(span, "cut", None)) is not None:  # Drivers of older releases do not send ``cut``.
+    # If the user asked for a specific restore point, do not fall back to the newest one. ``getattr`` is
+    # needed because drivers of older releases do not set ``cut``.
+    if (cut := getattr(span, "cut", None)) is not None:
         raise OffsetOutOfRange(
             f"the archive no longer has {span.topic}[{span.partition}] as of restore point {cut}",
             hint="that point has expired or is damaged; see "

@@ -118,7 +118,7 @@ class Watcher:
         """Update the groups' progress from the jobs' latest reports and the groups' lags.
 
         Args:
-            number: The version that may work now.
+            number: The version that is allowed to process records now.
             lags: The lag of each loop, as the supervisor has measured it.
         """
         runs = [declaration.job_id(run) for run in declaration.runs if run.version == number]

@@ -37,7 +37,7 @@ PASS_INTERVAL_S: Final = 1.0
 _HANDOVER_INTERVAL_S: Final = 0.2
 """The interval between passes, and between a program's reports, while processing pauses for a handover."""
 _REST_FACTOR: Final = 2.0
-"""The pause after a pass is at least this many times as long as listing the jobs took, so that the
+"""The pause after a reconcile pass is at least this many times as long as listing the jobs took, so that the
 supervisor does not keep a slow head node busy.
 """
 _CONCURRENT_SUBMISSIONS: Final = 4

@@ -32,7 +32,7 @@ class AioProcessing:
         function: the user's function or class. It may be asynchronous. Unless ``threads`` is above 1, a
             regular function runs on the event loop, and should return quickly.
         make_source: creates the source of the records.
-        checked: the stages to check before the gate of a deployment.
+        checked: the stages to validate during a deploy, before the old version is stopped.
     """
 
     def __init__(

@@ -71,7 +71,9 @@ _WARNING_S: Final = 60.0
 
 @dataclass(slots=True)
 class _Survey:
-    """The stored pipeline. Two surveys differ if a worker has changed its shape between them."""
+    """The pipeline's stages and topics as the cluster stores them. Comparing two surveys shows whether
+    another worker has added or removed a stage in between.
+    """
 
     topics: dict[str, TopicRow] = field(compare=False)
     removed: list[str]
@@ -79,7 +81,7 @@ class _Survey:
     read: dict[str, set[str]] = field(default_factory=dict)
     """The topics in which each present or removed stage has offsets."""
     running: set[str] = field(default_factory=set, compare=False)
-    """The stages that have members."""
+    """The stages whose consumer groups have running workers."""
 
 
 @dataclass(slots=True)
@@ -87,18 +89,24 @@ class _Plan:
     """What has to change, so that the stored pipeline fits the program."""
 
     moved: list[tuple[str, str]]
-    """The (group, topic) pairs in which a stage stays, but another one now reads the topic."""
+    """The (group, topic) pairs in which the group's stage still exists, but another stage now reads the
+    topic.
+    """
     positions: dict[str, Offsets] = field(default_factory=dict)
     """Where to continue in each topic that gets a new reader, or loses its reader."""
     obsolete: list[str] = field(default_factory=list)
-    """The dead-letter topics whose records are all dealt with, or will be read again from their source."""
+    """The dead-letter topics to delete, because their records are all resolved or will be read again from
+    their source.
+    """
     warnings: list[str] = field(default_factory=list)
     kept: set[str] = field(default_factory=set)
     removed: list[str] = field(default_factory=list)
-    """The removed stages, each before those that it has read."""
+    """The stages to remove, ordered from the end of the pipeline towards its sources."""
 
     def hand_over(self, topic: str, offsets: Offsets) -> None:
-        """Note where a reader has stopped. If a topic had several, the one that is behind counts."""
+        """Record the offsets at which a topic's former reader stopped. If there were several readers, keep
+        the lowest offset of each partition.
+        """
         known = self.positions.get(topic, offsets)
         self.positions[topic] = {
             place: min(at, known[place]) for place, at in offsets.items() if place in known
@@ -106,7 +114,8 @@ class _Plan:
 
 
 async def prepare_pipeline(cluster: ClusterClient, work: Work, is_stopped: Callable[[], bool]) -> bool:
-    """Bring the pipeline's groups and internal topics into shape. Return False if the worker stops first.
+    """Adapt the pipeline's groups and internal topics to the stages that the program has now. Return False if
+    the worker is stopped before that is done.
 
     Raises:
         StateMismatch: state would be lost, or would be used for other records than it was built from.
@@ -120,7 +129,8 @@ async def prepare_pipeline(cluster: ClusterClient, work: Work, is_stopped: Calla
         survey = await reshaper.survey()
         try:
             plan = await reshaper.plan(survey)
-            # The plan may be wrong if another worker has deleted offsets or topics while it was being made.
+            # Another worker may have deleted offsets or topics while the plan was being made. Apply changes
+            # only if a second look at the cluster shows the same pipeline.
             if not (plan.positions or plan.removed) or await reshaper.survey() == survey:
                 await reshaper.apply(survey, plan)
                 return True
@@ -130,7 +140,8 @@ async def prepare_pipeline(cluster: ClusterClient, work: Work, is_stopped: Calla
                 log.warning("group %s: waiting to add or remove a stage: %s", work.pipeline, error)
             await asyncio.sleep(_RETRY_S)
         except (StateMismatch, UnknownGroup, UnknownTopic):
-            # Another worker may have made the change in the meantime, and begun to work.
+            # The error may only mean that another worker has changed the pipeline in the meantime. Raise it
+            # if the pipeline is unchanged, and otherwise plan again.
             if await reshaper.survey() == survey:
                 raise
     return False
@@ -148,7 +159,9 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
         survey = await reshaper.survey() if has_stages else None
         try:
             if survey is not None:
-                survey.running.clear()  # the old version will have stopped before the plan is applied
+                # This is only a preview, so ignore the old version's workers. They will have stopped before
+                # the plan is applied.
+                survey.running.clear()
                 await reshaper.plan(survey)
             return [
                 warning
@@ -157,7 +170,8 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
                 for warning in await StateTopic(cluster, work, operator_for(work, function)).preview()
             ]
         except (StateMismatch, UnknownGroup, UnknownTopic):
-            # If the gate is already open, another stage or replica may be changing the pipeline's shape.
+            # Other workers of the new version may already be adding or removing stages, which can cause this
+            # error. Raise it only if the pipeline is unchanged, and otherwise check again.
             if survey is None or await reshaper.survey() == survey:
                 raise
 
@@ -181,8 +195,11 @@ class _Reshaper:
         return next(iter(response.groups), None)
 
     async def has_other_offsets(self) -> bool:
-        """Return whether the group has read a topic that is not a source now. Only then has it had stages."""
-        # The worker of a queue needs no coordinator, and a request to one would create the groups' topic.
+        """Return whether the group has offsets in a topic that it no longer reads. If it has none, the
+        pipeline cannot have had ``regroup`` stages before.
+        """
+        # A worker that reads through a task queue needs no group coordinator. If the internal topic for
+        # groups does not exist yet, skip the lookup, which would create that topic.
         if self._work.config.order != "partition" and not await is_listed(self._cluster, GROUPS_TOPIC):
             return False
         row = await self._describe(self._work.group)
@@ -224,7 +241,8 @@ class _Reshaper:
             if topic in self._wanted or self._is_internal(topic)
         ]
         plan = _Plan([(group, topic) for group, topic in left if topic in self._wanted])
-        # The stage of a kept topic has no offsets, and the group that holds its position may keep running.
+        # Find the groups that must be stopped for the change. A group that only remembers its position in the
+        # leftover topic of a stage that was removed earlier may keep running.
         changed = {group for group, topic in left if topic in self._wanted or survey.read[stage_of(topic)]}
         if busy := sorted({*changed, *survey.removed} & survey.running):
             raise GroupNotEmpty(f"group {busy[0]!r} still has workers of the former program", members=[])
@@ -246,7 +264,9 @@ class _Reshaper:
         return plan
 
     async def _check_order(self, survey: _Survey) -> None:
-        """Reject a change between stages and a task queue, which would not know each other's positions."""
+        """Reject a program that changes ``order`` and adds or removes a ``regroup`` at the same time. A task
+        queue and a stage cannot take over each other's positions.
+        """
         pipeline = self._work.pipeline
         problem = f"group {pipeline} cannot change its order and its stages in one step"
         advice = "first run it once with order='partition' and without regroup"
@@ -262,7 +282,9 @@ class _Reshaper:
                 raise ConfigError(problem, hint=f"{advice}, and then run {delete}")
 
     async def _plan_removal(self, survey: _Survey, plan: _Plan, stage: str) -> None:
-        """Decide what becomes of a removed stage. The plan already has the position of its reader."""
+        """Decide whether a removed stage's topic is deleted or kept, and where its sources are read from
+        next. The plan must already have the position of the stage that read this topic.
+        """
         cluster, topic = self._cluster, stage + REGROUPED_SUFFIX
         position = await offsets_at(cluster, topic, OFFSET_EARLIEST) | plan.positions.pop(topic, {})
         in_state = await sources_of_state(cluster, stage)
@@ -285,7 +307,9 @@ class _Reshaper:
             raise self._lost_state(stage, min(in_state))
         if is_unfinished:
             if not any(position.values()) and await read_start(cluster, topic):
-                position[TopicPartition(topic, 0)] = 1  # drop the start record, so that the decision is final
+                # The record at offset 0 says where the stage began to read. Move past it, so that it is
+                # deleted and a later attempt cannot decide to read the stage's input again.
+                position[TopicPartition(topic, 0)] = 1
             plan.kept.add(stage)
             plan.positions[topic] = position
             plan.warnings.append(": ".join(describe_kept(topic, self._cluster.name)))
@@ -314,10 +338,13 @@ class _Reshaper:
         return False
 
     async def _way_back(self, survey: _Survey, topic: str, position: Offsets) -> Start | None:
-        """Return a stage's start record, if reading from there again neither repeats nor loses a record."""
+        """Return the source offsets at which a removed stage began, if the pipeline can read from there again
+        without repeating or losing a record. Otherwise return None.
+        """
         if (start := await read_start(self._cluster, topic)) is None:
             return None
-        # A dead letter is not a success, unless it has been retried.
+        # Dead-lettered records have produced no output, so reading them again repeats nothing. That no longer
+        # holds once a user has retried any of them.
         is_retried = any(retry_topic_for(group, topic) in survey.topics for group in survey.read)
         failed = (
             () if is_retried or start.has_older_dead_letters else await dead_lettered(self._cluster, topic)
@@ -331,23 +358,31 @@ class _Reshaper:
                 first = await offsets_at(self._cluster, name, OFFSET_EARLIEST)
                 if any(first.get(place, 0) > at for place, at in start.offsets_in(name).items()):
                     return None
-            elif not self._is_internal(name):  # an internal one was deleted by an interrupted attempt
+            elif not self._is_internal(name):
+                # A user's topic that was deleted cannot be read again. A missing internal topic is fine,
+                # because an interrupted attempt at this same change has deleted it.
                 return None
         return start
 
     async def _plan_addition(self, survey: _Survey, plan: _Plan, stage: Stage) -> None:
-        """Let a new stage begin where the pipeline is, if another stage keeps reading the same topic."""
+        """If a new stage reads a topic that an existing stage also reads, start it at that stage's
+        offsets.
+        """
         for topic in [each for each in stage.source if each not in plan.positions]:
             for group in [each for each in self._sources if topic in survey.read[each]]:
                 plan.hand_over(topic, await committed_in(self._cluster, group, topic))
 
     async def _check_origins(self, survey: _Survey, stage: Stage) -> None:
-        """Reject a stage that would feed state from other topics than before, or with the same records."""
+        """Raise StateMismatch if a stage has no position in its sources although a later stage has state from
+        it. That state would mix records of different topics, or count records twice.
+        """
         cluster, origins = self._cluster, self._origins(stage.group, self._sources)
         if origins & self._origins(stage.group, survey.read):
             return
         if origins & {name for each in await stored_progress(cluster, stage.group) for name in each.inputs}:
-            return  # the offsets have expired, and the stage continues from its progress
+            # The group's offsets have expired, but the stage's state also stores its position, so the stage
+            # can continue from there.
+            return
         topic = str(stage.sink)
         for later in self._stages:
             if topic in later.source:
@@ -391,19 +426,23 @@ class _Reshaper:
     # -- the change ------------------------------------------------------------------------------------------
 
     async def apply(self, survey: _Survey, plan: _Plan) -> None:
-        """Store all new positions, and only then delete what they were derived from."""
+        """Carry out the plan. New offsets are committed before old offsets and topics are deleted, so that an
+        interrupted attempt can be repeated.
+        """
         await self._delete_unfit_state(survey, plan)
         new_stages = {each.group for each in self._stages[:-1] if each.sink not in survey.topics}
         newly_kept = {each + REGROUPED_SUFFIX for each in plan.kept if survey.read[each]}
         for topic, offsets in sorted(plan.positions.items()):
-            # The pipeline's own group remembers a topic that no stage reads, in case a later program does.
+            # If no stage reads the topic any more, store its position in the pipeline's main group, so that a
+            # later version of the program can continue there.
             readers = [group for group, sources in self._sources.items() if topic in sources]
             for group in readers or [self._work.pipeline]:
                 if offsets and (
                     topic not in survey.read[group] or group in new_stages or topic in newly_kept
                 ):
                     await self._groups._commit(group, dict(offsets.items()), CALL_TIMEOUT_S)
-        # This follows the offsets, because other workers start a new stage as soon as its topic exists.
+        # Create the topics only after committing the offsets, because other workers start a new stage as soon
+        # as its topic exists.
         await self._create_topics(survey)
         kept = sorted(each + REGROUPED_SUFFIX for each in plan.kept)
         former = [(each.group, topic) for each in self._stages[:-1] for topic in kept]
@@ -416,7 +455,8 @@ class _Reshaper:
                 )
         for topic in kept:
             await Admin(self._cluster).delete_records(topic, dict(plan.positions[topic].items()))
-        # A reader goes last, because a repeated attempt needs its position in the topics before it.
+        # Delete upstream stages first. If this loop is interrupted, the next attempt needs the downstream
+        # stages' offsets in the topics that are left.
         for stage in reversed(plan.removed):
             await self._groups._delete_stage(stage, CALL_TIMEOUT_S, keeps_records=stage in plan.kept)
         for topic in filter(survey.topics.__contains__, plan.obsolete):
@@ -435,7 +475,8 @@ class _Reshaper:
         for stage in reversed(self._stages):
             for topic in filter(self._is_internal, stage.source):
                 if topic not in already_read:
-                    with suppress(GroupNotEmpty):  # a member has done this before it joined
+                    # If the group already has a member, that worker has set the offsets before it joined.
+                    with suppress(GroupNotEmpty):
                         await self._groups.reset_offsets(stage.group, topic, "earliest", create=True)
 
     async def _delete_unfit_state(self, survey: _Survey, plan: _Plan) -> None:
@@ -444,7 +485,8 @@ class _Reshaper:
             name = name_with_suffix(stage.group, STATE_SUFFIX)
             if name in survey.topics and not survey.read[stage.group].issuperset(stage.source):
                 count = partitions_for(self._work, stage, survey.topics)
-                # Look again, because another worker may have replaced the topic since the survey.
+                # Fetch the metadata again, because another worker may already have recreated the topic with
+                # the right number of partitions.
                 rows = (await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)).topics
                 is_unfit = any(len(row.partitions) != count for row in rows)
                 if is_unfit and not await sources_of_state(self._cluster, stage.group):

@@ -37,7 +37,7 @@ class ThreadProcessing(Processing):
         make_source: creates the source of the records.
         is_in_pool: whether a supervisor runs this worker. The supervisor then measures the group's lag, and
             waits at the gate of a deployment.
-        checked: the stages to check before the gate of a deployment.
+        checked: the stages to validate during a deploy, before the old version is stopped.
     """
 
     def __init__(

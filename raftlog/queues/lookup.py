@@ -273,7 +273,9 @@ class TaskLookup:
         deadline = math.inf if seconds is None else _now() + seconds
         try:
             async with asyncio.timeout(None if seconds is None else max(seconds, MIN_LOOKUP_TIMEOUT_S)):
-                with no_deadline():  # The line above has the only limit.
+                # Disable the requests' own timeouts, so that only the caller's ``timeout`` ends the wait
+                # during an outage.
+                with no_deadline():
                     outcome = await self._wait_for_outcome(await self.find(task_id), deadline)
                     with errors_for_cluster(self._cluster.name):
                         return outcome.get()
@@ -284,7 +286,9 @@ class TaskLookup:
                 f"task {task_id!r} has not ended within {timeout} s", indeterminate=False
             ) from None
 
-    @inherits_deadline  # The tasks that read results and states serve many callers, and so do time out.
+    # The background tasks that read results are shared by many callers, so they time out in an outage. This
+    # decorator retries for a caller that has no deadline.
+    @inherits_deadline
     async def _wait_for_outcome(self, task: TaskId, deadline: float) -> Result:
         while True:
             queue, trusted_until = self._queues.get(task.partition, (None, -math.inf))

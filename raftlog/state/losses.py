@@ -1,4 +1,6 @@
-"""The part of the metadata that keeps losses until they are acknowledged (see ``record/losses.py``)."""
+"""The part of the metadata that keeps reports of lost or skipped data until they are acknowledged (see
+``record/losses.py``).
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from raftlog.record.losses import OTHER_GROUPS, Loss
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 LOSSES_MAX: Final = 1_000
-"""The number of entries beyond which the losses of further groups share one entry for each cause.
+"""The maximum number of separate loss reports. Beyond it, further groups share one report for each cause.
 
 The limit is part of the state machine, so changing it needs a new feature level.
 """
@@ -19,13 +21,15 @@ TOTAL_MAX: Final = 2**63 - 1
 
 
 class Losses(NamedTuple):
-    """The unacknowledged losses, from the oldest to the newest. The value is immutable."""
+    """An immutable list of the unacknowledged reports of lost or skipped data, oldest first."""
 
     entries: tuple[Loss, ...] = ()
     next_number: int = 1
 
     def find(self, cause: str, group: str) -> Loss | None:
-        """Return the entry to which a further loss would be added, or None if it needs a new entry."""
+        """Return the existing report to which a loss with this cause and group is added, or None if a new
+        report is needed.
+        """
         by_group = {each.group: each for each in self.entries if each.cause == cause}
         if group not in by_group and len(self.entries) >= LOSSES_MAX:
             group = OTHER_GROUPS
@@ -41,10 +45,13 @@ class Losses(NamedTuple):
         return Losses((*self.entries, new), self.next_number + 1)
 
     def check_seen(self, seen: dict[int, int]) -> ConfigError | None:
-        """Return an error if ``seen``, which maps numbers to totals, names a loss that never existed."""
+        """Validate an acknowledgement, which maps report numbers to counts. Return an error if it names a
+        report or a count that never existed.
+        """
         totals = {each.number: each.total for each in self.entries}
         for number, total in seen.items():
-            # An entry that is gone has been acknowledged, and repeating an acknowledgement is harmless.
+            # Accept the number of a loss that is no longer listed. It has already been acknowledged, and
+            # doing so again is harmless.
             if not (0 < number < self.next_number and 0 < total <= totals.get(number, TOTAL_MAX)):
                 return ConfigError(
                     f"there is no loss with the id {number}-{total}",
@@ -54,7 +61,9 @@ class Losses(NamedTuple):
         return None
 
     def acknowledged(self, seen: dict[int, int]) -> Losses:
-        """Return a copy without the losses that were seen. What an entry has gained since then remains."""
+        """Return a copy with these reports acknowledged up to the given counts. A report that has grown
+        beyond its count remains.
+        """
         marked = (
             replace(each, acknowledged=max(each.acknowledged, seen.get(each.number, 0)))
             for each in self.entries

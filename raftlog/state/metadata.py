@@ -113,7 +113,9 @@ from reusing offsets.
 _DEPLOYMENTS_SNAPSHOT_VERSION: Final = 7
 """The snapshot version that adds the declarations of deployments, which need feature level 9."""
 _LOSSES_SNAPSHOT_VERSION: Final = 8
-"""The snapshot version that adds unacknowledged losses and restores, which need feature level 10."""
+"""The version of the metadata's snapshot format that adds reports of lost data and restored topics. It needs
+feature level 10.
+"""
 GAPS_LEVEL: Final = 7
 
 

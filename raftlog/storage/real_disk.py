@@ -156,8 +156,8 @@ class RealFile:
             buffer = uninitialized_buffer(size)
             count = os.preadv(self.fd, [buffer], position, _NOWAIT)
         except (OSError, MemoryError):
-            # Usually the data is not cached, or the file system does not support RWF_NOWAIT. The caller then
-            # reads in a thread, which also handles every other error.
+            # The non-blocking read has failed, usually because the data is not cached or RWF_NOWAIT is
+            # unsupported. Return None, so that the caller reads in a thread, where any real error is handled.
             return None
         if count < size and position + count < os.fstat(self.fd).st_size:
             return None  # Only the first part of the range is in the page cache.
@@ -232,7 +232,8 @@ class RealDisk:
         return self._closed
 
     async def open(self, path: str, *, create: bool = False, allocate: int = 0) -> DiskFile:
-        # Opening an existing file reads its inode, which can hang like any other read.
+        # Opening an existing file reads its inode, which can hang on a failing disk, so run it like a read,
+        # under the watchdog.
         run = self._run if create else partial(self.run_read, [])
         return RealFile(self, path, await run(system_calls.open_file, self.root, path, create, allocate))
 

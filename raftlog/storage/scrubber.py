@@ -69,7 +69,7 @@ class _Progress(msgspec.Struct, array_like=True):
     finished_ms: int
     """When the last full scrub ended, or when the first one began if none has ended yet."""
     checked: _Place | None = (-1, 0, 0)
-    """The last file that the current pass has checked, or None if no pass is running."""
+    """The last file that the current scrub has checked, or None if no scrub is running."""
 
 
 class _File(NamedTuple):
@@ -108,7 +108,9 @@ class Scrubber:
 
     @property
     def age_s(self) -> int:
-        """The seconds since the last full pass ended, or since the first one began if none has ended."""
+        """The seconds since the last full scrub of the disk ended, or since the first one began if none has
+        ended.
+        """
         return max(self._wall_ms() - self._progress.finished_ms, 0) // 1000
 
     async def run(self) -> None:

@@ -45,7 +45,8 @@ def shell_command(command: str, /, *arguments: object, cluster: str, **options: 
             flag, and None and False are omitted.
     """
     named = [("--" + name.rstrip("_").replace("_", "-"), value) for name, value in options.items()]
-    # A client outside Ray has the brokers' addresses in place of the cluster's name. A name has no colon.
+    # For a client outside Ray, ``cluster`` is a list of host:port addresses instead of a name. Real names
+    # never contain a colon.
     if ":" not in cluster:
         named.append(("--cluster", None if is_implied(cluster) else cluster))
     elif _NEEDS_RAY.match(command):

@@ -24,7 +24,8 @@ def shield(inner: asyncio.Future[T]) -> asyncio.Future[T]:
             outer.cancel()
             return
         error = inner.exception()
-        if outer.done():  # The waiter was cancelled in the same iteration of the event loop.
+        # The waiter was cancelled just before this callback ran, so there is nobody to pass the result to.
+        if outer.done():
             return
         if error is None:
             outer.set_result(inner.result())

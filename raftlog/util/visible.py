@@ -88,7 +88,7 @@ def redact_secrets(text: str) -> str:
     a path that are not plain words, because the URLs of webhooks have their tokens there.
     """
     if len(text) > _REDACTED_CHARS_MAX:
-        # Cut at a space, because half of a URL might not be recognized.
+        # Truncate at a space, because a URL that is cut in half might not be recognized and redacted.
         space = text.rfind(" ", _REDACTED_CHARS_MAX // 2, _REDACTED_CHARS_MAX)
         text = text[: space if space > 0 else _REDACTED_CHARS_MAX]
     if "/" not in text:
@@ -97,7 +97,8 @@ def redact_secrets(text: str) -> str:
     def shown(segment: re.Match[str]) -> str:
         return segment[0] if _PLAIN_WORDS.fullmatch(segment[0]) else "…"
 
-    # An unencoded space or quote ends the match of a query, but further parameters may follow it.
+    # The pattern for a URL's query stops at an unencoded space or quote, so also redact any "&name=value"
+    # that follows.
     before, mark, after = _BARE_QUERY.sub("?…", redact_error(text)).partition("?")
     text = before + mark + _LATER_PARAMETER.sub("&…", after)
     return _WEB_PATH.sub(lambda found: found[1] + _LONG_SEGMENT.sub(shown, found[2]), text)

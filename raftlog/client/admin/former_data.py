@@ -14,9 +14,9 @@ class FormerDataDescription(Description, frozen=True):
     cluster_id: str
     """The id of the earlier cluster, or this cluster's id if ``raftlog recover`` gave the disks up."""
     folders: list[str]
-    """The folders of its brokers, each as "HOST:PATH"."""
+    """The folders of the earlier cluster's brokers, each as "HOST:PATH"."""
     partitions: int
-    """The number of partitions that have such records."""
+    """The number of partitions in which the old disks have records that this cluster lacks."""
     ranges: list[tuple[str, int, int, int]]
     """The (topic, partition, first offset, end offset) of the records, for up to 1,000 partitions."""
     doubt: str

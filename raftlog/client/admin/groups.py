@@ -108,7 +108,7 @@ class EmptyGroupCommitter:
     cluster: ClusterClient
     group: str
     tombstones: TombstoneWatch | None = None
-    """Provides the notes that the commits carry."""
+    """Tracks which tombstones the consumer still needs, so that commits can store that in their metadata."""
 
     async def call(self, make: CommitRequest, *, timeout: float) -> None:
         """Build a request with ``make`` and send it to the group's coordinator.
@@ -275,7 +275,9 @@ class GroupMethods(ClusterMethods):
         stages, has_used_stages = stages_in(names, group), False
         for stage in stages:
             described = await self._describe_consumer_group(stage)
-            has_used_stages |= described is not None  # a removed stage leaves at most its topic
+            # A stage that was removed from the program may still have a topic, but has no group, and does not
+            # count as used.
+            has_used_stages |= described is not None
             if described is not None and described.members:
                 raise GroupNotEmpty(
                     f"cannot delete group {group!r} while its stage {stage!r} has members: stop its workers",
@@ -284,10 +286,14 @@ class GroupMethods(ClusterMethods):
         try:
             await self._delete_group(group, timeout, point)
         except UnknownGroup:
-            if not stages:  # otherwise an earlier call was interrupted, or the last stage has never started
+            # If the pipeline has stages, delete them even though its main group is missing. An earlier
+            # deletion may have been interrupted, or the last stage may never have started.
+            if not stages:
                 raise
         if has_used_stages and (state := name_with_suffix(group, STATE_SUFFIX)) in names:
-            try:  # the state cannot continue without the internal topics
+            # Delete the state topic too, because its positions refer to the internal topics that are deleted
+            # below.
+            try:
                 await remove_topic(self._cluster, state, timeout, point)
             except PermissionDenied as error:
                 log.warning("delete %r before you use the group %r again: %s", state, group, error)
@@ -297,7 +303,9 @@ class GroupMethods(ClusterMethods):
     async def _delete_stage(
         self, stage: str, timeout: float, point: PointWanted = NO_POINT, *, keeps_records: bool = False
     ) -> None:
-        """Delete an earlier stage of a pipeline. Its internal topic identifies it, and so goes last."""
+        """Delete one ``regroup`` stage of a pipeline. Its internal topic is deleted last, because a repeated
+        call finds the stage through that topic.
+        """
         with suppress(UnknownGroup):
             await self._delete_group(stage, timeout, point)
         for suffix in (STATE_SUFFIX,) if keeps_records else (STATE_SUFFIX, REGROUPED_SUFFIX):
@@ -369,7 +377,9 @@ class GroupMethods(ClusterMethods):
         )
 
     async def _check_no_stage_reads(self, group: str, places: list[TopicPartition], timeout: float) -> None:
-        """Reject a reset that would move one stage of a pipeline alone, or that the stages would ignore."""
+        """Reject an offset reset in a pipeline with ``regroup``, if it would move only one stage or would
+        have no effect.
+        """
         reject_stage(group, "raftlog groups rewind", self._cluster.name)
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
         for stage in stages_in((row.name for row in topics), group):
@@ -413,7 +423,9 @@ class GroupMethods(ClusterMethods):
         """
         check_timeout(timeout)
         offsets = await self._targets(topic, to)
-        if not create:  # a rewind and the workers pass create=True, and keep the stages consistent
+        # Reject a reset that would make a pipeline's stages inconsistent. raftlog's own rewinds and workers
+        # skip this check by passing create=True.
+        if not create:
             await self._check_no_stage_reads(group, list(offsets), timeout)
         if not create and await self._is_missing(group, timeout):
             unknown = await self._unknown_group_error(group)

@@ -31,11 +31,11 @@ INTERVAL_MAX_S: Final = 240.0
 fires, so that no alert rests on a single check.
 """
 _ITEMS_PER_S: Final = 100
-"""The number of partitions and committed offsets for which the pause lasts one second."""
+"""The pause between health checks is one second for every this many partitions and committed offsets."""
 _STEP_TIMEOUT_S: Final = 25.0
 _REQUEST_TIMEOUT_S: Final = 30.0
-"""A survey omits what it does not receive in time. This timeout is longer than that of the whole step, so
-that a slow response fails the check instead.
+"""The timeout of each request of a health check. It exceeds the timeout of the whole step, so that a slow
+response fails the check instead of silently being left out.
 """
 
 
@@ -67,7 +67,9 @@ class HealthMonitor:
                 await self._check()
             except (RaftlogError, TimeoutError) as error:
                 log.warning("the periodic health check has failed: %r", error)
-            except Exception:  # a bug in one check must neither end the checks nor stop the controller
+            except Exception:
+                # Catch everything, so that a bug in one health check does not end the periodic checks or stop
+                # the controller.
                 log.exception("the periodic health check has failed")
             await asyncio.sleep(self._interval_s)
 
@@ -85,13 +87,15 @@ class HealthMonitor:
         partitions = [each for topic in (*topics, *cluster.internal) for each in topic.partitions]
         internal = [cluster.metadata, *(each for topic in cluster.internal for each in topic.partitions)]
         if any(each is None or each.leader is None for each in internal):
-            # Groups and losses cannot be read now. Keep their problems, or their alerts would fire twice.
+            # An internal log has no leader, so groups and data losses cannot be checked. Keep the problems
+            # found earlier, or their alerts would resolve now and fire again later.
             health = judge(cluster, topics)
             self._counts = Counter(each.kind for each in health.problems) | (self._counts or Counter())
             self._is_failing = health.state == "failing"
             return
         groups: list[GroupDescription] = []
-        if any(topic.name == GROUPS_TOPIC for topic in cluster.internal):  # listing would create the topic
+        # List the groups only if their internal topic exists, because the request would otherwise create it.
+        if any(topic.name == GROUPS_TOPIC for topic in cluster.internal):
             async with asyncio.timeout(_STEP_TIMEOUT_S):
                 groups = await GroupAdmin(self._client).describe_all(topics, self._empty_span_cache)
         async with asyncio.timeout(_STEP_TIMEOUT_S):

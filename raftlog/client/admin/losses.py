@@ -30,7 +30,9 @@ class LossDescription(Description, frozen=True):
     id: str
     """The id to pass to ``log.acknowledge``. It changes whenever further losses are added to this report."""
     cause: str
-    """Either "skipped", or the field of ``WriteResult`` that has reported the finding."""
+    """Either "skipped" for skipped records, or the name of the ``WriteResult`` field that has warned of wrong
+    values.
+    """
     group: str
     """The group's name. It is empty in the report that combines further groups once the limit on reports is
     reached.

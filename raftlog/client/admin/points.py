@@ -29,13 +29,13 @@ class PointsDescription(Description, frozen=True):
     archive: str
     """The URL of the cluster's folder in its archive, or an empty string if it has no archive."""
     keep_ms: int
-    """How long points are kept. The default is an hour, and the value is 0 without an archive."""
+    """How long restore points are kept. The default is an hour, and the value is 0 without an archive."""
     marks: dict[str, int]
     """The number of the restore point that each name stands for."""
 
     @property
     def keeps_points(self) -> bool:
-        """Whether the archive keeps points for longer than the default."""
+        """Whether the archive keeps restore points for longer than the default."""
         from raftlog.archive.cut_retention import KEPT_MS
 
         return self.keep_ms > KEPT_MS
@@ -45,11 +45,11 @@ class MarkedPoint(Description, frozen=True):
     """Describes a restore point that has just been given a name."""
 
     name: str
-    """The point's name."""
+    """The restore point's name."""
     cut: int
     """The number of the restore point."""
     time_ms: int
-    """The point has everything that was acknowledged before this time."""
+    """The restore point has everything that was acknowledged before this time."""
     expires_ms: int
     """When the name expires."""
 
@@ -153,14 +153,16 @@ class PointMethods(ClusterMethods):
         await _call(self._cluster, rpc.UnmarkPointRequest(name), timeout)
 
     async def expire_points(self, before: str | datetime, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Give up all restore points before a time, including those with names. This cannot be undone.
+        """Expire all restore points before a time, including those with names. This cannot be undone.
 
         Args:
             before: A time, such as "2026-12-28 09:00Z", "3d ago" or "now".
             timeout: The timeout in seconds.
         """
         before_ms = parse_past_time(before, self._cluster.runtime.wall_ms())
-        await _take_cut(self._cluster, timeout)  # The newest cut always stays, so it must not be an old one.
+        # Expiry never removes the newest cluster snapshot. Take a new one first, or a quiet cluster would
+        # keep the snapshot that the user wants to expire.
+        await _take_cut(self._cluster, timeout)
         await _call(self._cluster, rpc.ExpirePointsRequest(before_ms), timeout)
 
 
@@ -181,7 +183,7 @@ async def open_archive(cluster: ClusterClient) -> Bucket:
 
 
 def duration_ms(given: Span, name: str) -> int:
-    """Convert the time for which points are kept to milliseconds. Raises ConfigError."""
+    """Convert the time for which restore points are kept to milliseconds. Raises ConfigError."""
     seconds = seconds_of(given, name)
     if not isinstance(seconds, int | float) or not 0 < seconds < _SECONDS_MAX:
         raise ConfigError(f"{name} must be a positive, finite duration such as '7d', got {given!r}")

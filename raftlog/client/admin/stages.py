@@ -20,12 +20,16 @@ _TROUBLE: Final = (FAILED, LOST, STUCK, WAITING)
 
 
 def stages_in(topics: Iterable[str], pipeline: str) -> list[str]:
-    """Return the groups of a pipeline's earlier stages, given the names of all topics."""
+    """Return the consumer groups of a pipeline's ``regroup`` stages, which are derived from the names of all
+    topics.
+    """
     return sorted(stage_of(name) for name in topics if pipeline_of(name) == pipeline)
 
 
 def reject_stage(group: object, command: str, cluster: str) -> None:
-    """Raise ConfigError if the group is an earlier stage, and suggest the command for its pipeline."""
+    """Raise ConfigError if the group is an internal stage of a pipeline, and suggest running the command on
+    the whole pipeline.
+    """
     if isinstance(group, str) and (pipeline := pipeline_of_stage(group)):
         raise ConfigError(
             f"group {group!r} is a stage of the pipeline {pipeline!r}, and cannot be changed by itself",
@@ -34,7 +38,9 @@ def reject_stage(group: object, command: str, cluster: str) -> None:
 
 
 def by_pipeline(groups: Sequence[GroupDescription]) -> list[list[GroupDescription]]:
-    """Return a list for each pipeline: the group that the user has named, and then its earlier stages."""
+    """Group the descriptions by pipeline. Each list has the pipeline's main group first, and then its
+    ``regroup`` stages.
+    """
     read = {each.topic for group in groups for each in group.offsets}
     found = {group.name: [group] for group in groups}
     for group in groups:
@@ -51,7 +57,9 @@ def processor_state(stages: Sequence[GroupDescription]) -> str | None:
 
 
 def describe_kept(topic: str, cluster: str) -> tuple[str, str]:
-    """Return the problem and the remedy for an internal topic that has outlived its stage."""
+    """Return the problem and the remedy for an internal topic that still has records, although its stage was
+    removed from the program.
+    """
     return (
         f"group {pipeline_of(topic)} has unprocessed records in {topic}, whose stage was removed before "
         "they were finished",

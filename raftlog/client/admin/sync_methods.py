@@ -251,7 +251,8 @@ class BlockingMethods(ABC):
         self._call(self._admin().drain(brokers, undo, timeout))
 
     def acknowledge(self, losses: str | Sequence[str], timeout: float = CALL_TIMEOUT_S) -> None:
-        """Acknowledge skipped records or findings of tables, so that the health check stops reporting them.
+        """Acknowledge reports of skipped records or of wrong values in tables, so that the health check stops
+        listing them.
 
         An id stands for a loss as it was when the id was read. If the loss has grown since then, the rest is
         still reported. Acknowledging an id twice changes nothing.
@@ -775,7 +776,7 @@ class BlockingMethods(ABC):
         self._call(self._admin().unmark_point(name, missing_ok=missing_ok, timeout=timeout))
 
     def expire_points(self, before: str | datetime, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Give up all restore points before a time, including those with names. This cannot be undone.
+        """Expire all restore points before a time, including those with names. This cannot be undone.
 
         Args:
             before: A time, such as "2026-12-28 09:00Z", "3d ago" or "now".

@@ -468,7 +468,8 @@ class TopicMethods(ClusterMethods):
         await self._cluster.call_leader(self._cluster.metadata_view, request, timeout=timeout)
 
     async def acknowledge(self, losses: str | Sequence[str], timeout: float = CALL_TIMEOUT_S) -> None:
-        """Acknowledge skipped records or findings of tables, so that the health check stops reporting them.
+        """Acknowledge reports of skipped records or of wrong values in tables, so that the health check stops
+        listing them.
 
         An id stands for a loss as it was when the id was read. If the loss has grown since then, the rest is
         still reported. Acknowledging an id twice changes nothing.
@@ -571,7 +572,8 @@ class TopicMethods(ClusterMethods):
         answers = await asyncio.gather(*(self._status(each.id, topics, timeout) for each in brokers))
         statuses = [answer for answer in answers if answer is not None]
         if find_unreachable(statuses):
-            # The broker may have failed just before the others responded. By now they have noticed that.
+            # A broker did not respond, although the others report it as alive. It may have died a moment ago,
+            # so ask the others again before concluding that only this client cannot reach it.
             answers = await asyncio.gather(
                 *(self._status(each.broker.id, topics, timeout) for each in statuses)
             )

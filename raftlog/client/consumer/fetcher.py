@@ -389,7 +389,9 @@ class Fetcher:
         if row.tombstones is not None and self._tombstones is not None:
             is_new_read = buffer.is_new_read and buffer.fetch_offset == buffer.start
             missed = self._tombstones.check(each.view, buffer.fetch_offset, row, is_new_read=is_new_read)
-            if missed is not None:  # the consumer must learn of the gap before it gets the records after it
+            # Compaction has removed tombstones that this consumer had not read. Report that before delivering
+            # any later records.
+            if missed is not None:
                 self._fail(each, buffer, missed)
                 return
         try:

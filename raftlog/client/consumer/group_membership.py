@@ -147,7 +147,7 @@ class Membership:
         loop: The client's event loop.
         arrived: Called when there may be something new for the consumer.
         call_soon: The loop's ``call_soon``, or ``call_soon_threadsafe`` if another thread uses the consumer.
-        tombstones: Provides the notes that commits carry, and receives those of the committed offsets.
+        tombstones: Tracks which tombstones the group still needs, which is stored with its offsets.
     """
 
     def __init__(

@@ -359,7 +359,9 @@ class Sender:
         """
         now_ms = self._cluster.runtime.wall_ms()
         if not (self._transactional or batch.in_doubt):
-            batch.wall_ms = now_ms  # No earlier attempt can have written the batch.
+            # No earlier attempt can have written this batch, so sending it cannot create a duplicate. Measure
+            # its age from now.
+            batch.wall_ms = now_ms
         return now_ms - batch.wall_ms > 1000 * min(self._delivery_timeout_s, IDLE_S)
 
     def _target(self, queue: PartitionQueue) -> ProducePartition:
@@ -528,7 +530,8 @@ class Sender:
     def forget_deleted_partitions(self) -> None:
         """Drop the idle queues of deleted topics."""
         for view, queue in list(self._by_view.items()):
-            # The open transaction must still find out if it has lost records with the topic.
+            # Keep the queue if the open transaction has written to this partition, so that the commit can
+            # detect that those records were deleted with the topic.
             is_needed = queue in self._active or (self._transactional and queue.window.has_acknowledged)
             if view.deleted and not is_needed:
                 del self._by_view[view]
@@ -604,7 +607,9 @@ class Sender:
     # -- identity --------------------------------------------------------------------------------------------
 
     def _end_idle_window(self, queue: PartitionQueue) -> None:
-        """Make a partition that may have forgotten this producer continue under the next epoch."""
+        """Switch an idle partition to the next producer epoch, because its broker may have forgotten this
+        producer.
+        """
         window, identities = queue.window, self._identities
         assert identities is not None, "with acks=0 there is no window"
         if not (self._transactional or window.identity is None or window.broken or window.unresolved()):

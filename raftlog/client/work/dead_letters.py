@@ -39,7 +39,9 @@ PROCESSOR_HEADER: Final = "dead.kind", b"processor"
 TIMER_OFFSET: Final = -1
 """The offset of the record that stands for a timer, in an item and in a dead letter."""
 TIMER_HEADER: Final = "dead.timer"
-"""Says in the dead letter of a timer whether it is that of a "function", a "window" or a "join"."""
+"""The header in a failed timer's dead letter that says what had set the timer: "function", "window" or
+"join".
+"""
 _FIRST_ADDED_HEADER: Final = "dead.topic"
 _LEFT_OUT: Final = "dead.left_out"
 _AUTO_REPLICAS: Final = 3

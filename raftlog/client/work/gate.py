@@ -96,7 +96,7 @@ class GatedLoop:
         self.was_stopped = False
         """Whether the supervisor has stopped the loop."""
         self.warnings: tuple[str, ...] = ()
-        """See :attr:`LoopReport.warnings`."""
+        """Warnings for the user of ``raftlog deploy``. See :attr:`LoopReport.warnings`."""
         self._gate = gate
         self._stop = stop
         self._progress = progress
@@ -332,7 +332,7 @@ class Reporter:
             self.has_finished.set()
 
     def wait_for_step(self) -> None:
-        """Block until :meth:`step` may have something to send."""
+        """Block until the next status report to the deployment supervisor may be due."""
         with suppress(queue.Empty):
             self._gate.wakeups.get(timeout=max(self._due - self._gate.clock(), 0.0))
 

@@ -17,8 +17,8 @@ async def look_up_topics(
 ) -> None:
     """Check that the topics exist, and wait for the brokers if they are unreachable.
 
-    Before the gate, a loop must not change anything. Opening its source would join the group or replace the
-    queue's settings, and so disturb the version that is still running.
+    During a deploy, the old version is still running at this time, so the check must change nothing. Opening
+    the source instead would join the group or replace the queue's settings.
 
     Raises:
         UnknownTopic, PermissionDenied, Closed.

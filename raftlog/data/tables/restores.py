@@ -39,12 +39,16 @@ class RestoreCheck:
         self._log, self._table, self._group, self._progress = log, table, group, progress
         digest = digest_of(table)
         self._known = {name: each.tables[digest] for name, each in progress.items() if digest in each.tables}
-        """The table's ranges according to the group. A reset of the group removes them."""
+        """The table's offset ranges as stored in the group's commit metadata. Resetting the group's offsets
+        erases them.
+        """
 
     def replace_abandoned(self, stored: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-        """Return the positions that the user has chosen for the offsets that a cluster restore has abandoned.
+        """Find the table's offsets that a restore of the cluster has invalidated, and return the offsets to
+        which the user has reset the group in their place.
 
-        Such an offset lies above records that the table may never have seen, and does not reveal which.
+        The user has to choose, because an invalidated offset does not show which records the table already
+        has.
 
         Raises:
             StaleOffsets: An offset is abandoned, and the group has not been reset since.
@@ -75,8 +79,12 @@ class RestoreCheck:
         return {name: self._progress[name].offset for name in firsts}
 
     def _find_abandoned(self, stored: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-        """Return the first offset of each partition that has skipped the block of the table's offset."""
-        # The group goes back with the cluster, so its position always lies in a block of the present history.
+        """Find the partitions in which a restore of the cluster has invalidated the table's offset, and
+        return the first offset of each.
+        """
+        # Each restore of the cluster moves the log to a new block of offsets. The group's position is
+        # restored with the cluster and is always valid, so check only table offsets that lie in another
+        # block.
         blocks = {
             name: at // GAP_OFFSETS
             for name, at in stored.items()
@@ -97,7 +105,8 @@ class RestoreCheck:
     def translate_former(
         self, stored: Mapping[TopicPartition, int], read: Callable[[Step], Positions]
     ) -> dict[TopicPartition, int]:
-        """Return the table's offsets in topics that have been restored, and so renumbered, since it wrote.
+        """Translate the table's offsets for topics that were restored, and thus renumbered, after its last
+        write.
 
         Args:
             stored: The table's offsets in the present topics, which need no translation.
@@ -117,8 +126,8 @@ class RestoreCheck:
         for name, ids in former_ids.items():
             known = self._known[name]
             if name.topic in unrelated and known.before_restore:
-                # A producer had recreated the deleted topic. By writing that topic's records, the table has
-                # replaced its offsets in the original.
+                # Before the restore, a producer recreated the deleted topic, and the table's offsets now
+                # refer to that other topic. Use the position that the restore stored in the group instead.
                 found[name] = known.position
                 continue
             candidates = (*ids, unrelated.get(name.topic, "")) if ids else ()
@@ -126,7 +135,9 @@ class RestoreCheck:
             former = next(((each, at) for each, at in offsets if at is not None), None)
             if former is not None and former == known.before_restore:
                 found[name] = known.position
-            elif former is not None:  # The table was rolled back, or the group has missed its last commit.
+            elif former is not None:
+                # The table's offset is not the one that the restore translated, for example because the table
+                # was rolled back. Translate it with the help of the archive.
                 untranslated[name] = former
         return found | (self._translate_in_archive(untranslated) if untranslated else {})
 

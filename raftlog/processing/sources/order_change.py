@@ -48,7 +48,9 @@ CHECK_S: Final = 10.0
 LEAVING_S: Final = 10.0
 """How long a starting worker waits for workers of the other kind, which may have just been stopped."""
 _DEAD_LETTERS_READ: Final = 20_000
-"""How many offsets at the end of each partition of the dead-letter topic are searched for the group's."""
+"""How many offsets to read at the end of each dead-letter partition when looking for this group's dead
+letters.
+"""
 _LEAVING_POLL_S: Final = 0.5
 _CHECK_TIMEOUT_S: Final = 1.0
 
@@ -126,7 +128,7 @@ class OrderGuard:
         return {index: offset for (_, index), offset in found.items()}
 
     async def _not_dead(self, view: PartitionView, offsets: list[int]) -> list[int]:
-        """Return the offsets, of records that the other order has finished, which are not dead letters."""
+        """Return those of these offsets whose records the group has not dead-lettered."""
         if offsets and view.topic not in self._dead:
             self._dead[view.topic] = {
                 place
@@ -143,7 +145,9 @@ class OrderGuard:
         return others
 
     async def _dead_letter_topics(self, source: str) -> list[str]:
-        """Return where the group may have dead letters. The other order may have used another topic."""
+        """Return the topics that may have this group's dead letters, including any that it used before
+        ``order`` changed.
+        """
         default, survey = dead_letter_topic_for(source), await count_dead_letters(self._cluster)
         counted = (each.dead_letter_topic for each in survey.of_group(self._group) if each.topic == source)
         return sorted({default, self._work.config.dead_letters or default, *counted})
@@ -151,7 +155,9 @@ class OrderGuard:
     async def _read_dead_letters(self, source: str, name: str) -> set[tuple[int, int]]:
         cluster, found = self._cluster, set[tuple[int, int]]()
         wanted = self._group.encode(), source.encode()
-        with suppress(PermissionDenied):  # The caller then reports the two positions.
+        # If this user may not read the dead letters, assume that there are none. The caller then reports that
+        # the group's and the queue's positions differ.
+        with suppress(PermissionDenied):
             views = (
                 (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).partitions
                 if await exists(cluster, name)

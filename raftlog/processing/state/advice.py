@@ -79,14 +79,16 @@ class Advice:
         )
 
     def other_key_function(self, former: str, name: str) -> str:
-        """Return the warning for state that continues although its keys may have changed."""
+        """Return the warning that a ``regroup`` has a different key function than the one with which the
+        state was built.
+        """
         return (
             f"the keys of its state came from the function {former}, and now come from {name}. If the two "
             f"give different keys, the results will mix both kinds: {self._start_afresh()}"
         )
 
     def no_room(self, size: int, bytes_max: int) -> StateMismatch:
-        """Build the error for an entry that would be too large with the new aggregates."""
+        """Build the error for a window's state that would be too large with the new aggregates."""
         return StateMismatch(
             f"with the new aggregates, the open windows of a key in group {self._group} would have {size} "
             f"bytes, but the limit is {bytes_max}",
@@ -127,7 +129,9 @@ class Advice:
 
     def drained(self, record: Record) -> StateMismatch:
         """Build the error for a record that follows a drain."""
-        time = None if self._work.stages else self._work.config.event_time  # one rewind covers all stages
+        # The extra advice below is for stages that the user has chained by hand. A pipeline with ``regroup``
+        # does not need it, because one rewind covers all its stages.
+        time = None if self._work.stages else self._work.config.event_time
         resume, replay = f"run {self._rewind('current')}", f"run {self._rewind('earliest')}"
         if time is not None and time.lateness_ms is None:
             # The source holds the previous stage's final watermarks, so a replay would drain the group again.
@@ -181,7 +185,9 @@ class Advice:
         """Build the error for a join whose sources have different numbers of partitions."""
         most = max(counts.values())
         problem = f"the sources of a join must have the same number of partitions, got {counts}"
-        if self._work.regrouped:  # the internal topics exist, and have the number that fitted before
+        # The pipeline's internal topics already exist with the old number of partitions, so the user also has
+        # to start the pipeline afresh.
+        if self._work.regrouped:
             return ConfigError(problem, hint=f"{self._regroup(counts)}, and {self._start_afresh()}")
         return ConfigError(problem, hint=self._regroup(name for name in counts if counts[name] < most))
 

@@ -51,7 +51,9 @@ class AggregateChange:
         return cls(old, operator.aggregates.definitions)
 
     def describe(self) -> list[str]:
-        """Return clauses that name the aggregates which will be null, and those which are dropped."""
+        """Return phrases for a warning, which name the new aggregates that are null in open windows, and the
+        removed ones.
+        """
         effects = {
             "windows that are already open will have null for": _only_in(self.new, self.old),
             "open windows drop": _only_in(self.old, self.new),

@@ -1,7 +1,7 @@
-"""Gives many records their new keys at once, which is a shortcut for a ``regroup`` by fields.
+"""A fast path for a ``regroup`` by fields, which computes the new keys of many records at once.
 
-As in ``folding``, a *run* has exactly the outputs that one call for each record would have. It therefore
-ends before any record that might fail or be an outlier.
+The outputs must be the same as with one call for each record. The fast path therefore stops before any record
+that might fail, or whose timestamp might be an outlier.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The evidence on which a watermark may advance without records. This module does no I/O.
+"""Decides when an input partition is really idle, so that the watermark may advance without records. This
+module does no I/O.
 
 A worker *looks up* the end offsets of its inputs at intervals. A partition's leader responds only after it
 has reached a quorum, so a punctual response also shows that producers could have written to the partition.
@@ -18,15 +19,17 @@ from raftlog.util.commands import shell_command
 log = logging.getLogger("raftlog.client")
 
 QUIET_LOOKUP_MS: Final = 5000
-"""The longest interval between lookups. A window may need two of them to close through ``idle``."""
+"""The longest interval between checks of the inputs' end offsets. Closing a window through ``idle`` may take
+two checks.
+"""
 _QUIET_SHARE: Final = 10
 OVERDUE_MS_MIN: Final = 1000
-"""A lookup may always take this long, however short ``lateness`` and ``idle`` are."""
+"""A request for the inputs' end offsets may take at least this long before the delay counts as an outage."""
 IN_FLIGHT_MS: Final = 500
 """The batches that a producer sends together may reach their partitions this far apart."""
 BUFFERED_MS_MAX: Final = 15 * 60_000
-"""Older records advance the watermark even while a worker waits for producers' buffers. Otherwise all windows
-of a long backlog would be open at once.
+"""After an outage, the watermark waits for records that producers have buffered, but only for those up to
+this old. Otherwise all windows of a long backlog would be open at once.
 """
 _OVERDUE_LOOKUPS_MAX: Final = 10
 _GRAIN_MS: Final = 100
@@ -34,7 +37,7 @@ _SIGHTINGS_MAX: Final = 64
 
 
 class Lookup(NamedTuple):
-    """The time at which a lookup began."""
+    """The time at which a request for the inputs' end offsets began, on two clocks."""
 
     steady_ms: int
     """The time by a clock that does not jump while the worker runs, for measuring silence."""
@@ -43,7 +46,8 @@ class Lookup(NamedTuple):
 
 
 def lookup_interval_ms(work: Work, quiet_ms: int, *, owns_all: bool) -> int:
-    """Return how rarely a worker may look up its inputs, or 0 if it must keep the usual interval.
+    """Return the longer interval at which a quiet worker may check its inputs' end offsets, or 0 to keep the
+    usual interval.
 
     A lookup wakes the replicas of quiet partitions. It also advances idle watermarks, which then cost a
     transaction in every stage.
@@ -57,60 +61,68 @@ def lookup_interval_ms(work: Work, quiet_ms: int, *, owns_all: bool) -> int:
         return 0
     if time is None or time.idle_ms is None:
         return interval_ms
-    # A later stage passes idle inputs only as often as they are looked up. That would delay its results if it
-    # also receives records that this worker cannot see: from another worker, source or program.
+    # The next stage can advance past an idle partition only after this worker has checked that partition
+    # again. If that stage also gets records from elsewhere, rare checks would delay its results, so do not
+    # slow them down.
     sources = {name for stage in work.stages for name in stage.source}.difference(work.internal_topics)
     if time.forward and not (owns_all and work.ends_watermarks and sources <= set(work.source)):
         return 0
-    # A partition's outage between two lookups goes unnoticed, so the lateness must cover it.
+    # An outage between two checks of a partition goes unnoticed. Keep the interval well below the allowed
+    # lateness, so that records delayed by such an outage are not late.
     return min(interval_ms, (time.lateness_ms or 0) // 2)
 
 
 class Observation:
-    """Tracks since when a worker's lookups have all succeeded in time."""
+    """Detects outages from failed or slow requests for end offsets, so that an outage is not mistaken for
+    idle inputs.
+    """
 
     def __init__(self, work: Work, cluster: str) -> None:
         self._cluster = cluster
         self.since_ms = NEVER
-        """When lookups resumed after the latest break, by the steady clock."""
+        """When the latest outage ended, by the monotonic clock."""
         time = work.config.event_time
         self._group = work.group
         self._idle_ms = (time and time.idle_ms) or 0
-        # A lookup retries by itself, so a short outage shows only as a delay. A delay that the lateness
-        # easily covers is ignored, or a long `idle` might never pass on a busy machine.
+        # Requests for end offsets are retried internally, so a short outage shows only as a slow response.
+        # Ignore delays well below the lateness, or a busy machine might never declare a partition idle.
         self._patience_ms = max(OVERDUE_MS_MIN, min((time and time.lateness_ms) or 0, self._idle_ms) // 5)
         self._due_ms = FOREVER
-        """When the first lookup since the latest successful one was scheduled to begin."""
+        """When the oldest request for end offsets that has not succeeded yet was due to begin."""
         self._grace_until_ms = NEVER
         self._has_failed = False
         self._breaks = 0
-        """The number of breaks since the observation last lasted for a full ``idle``."""
+        """The number of outages since the inputs were last watched for a full ``idle`` without one."""
 
     def note_scheduled(self, due_ms: int) -> None:
-        """Note when the next lookup is to begin."""
+        """Record when the next request for end offsets is due."""
         self._due_ms = min(self._due_ms, due_ms)
 
     def _is_broken(self, now_ms: int) -> bool:
         return self._has_failed or now_ms - self._due_ms > self._patience_ms
 
     def grace_ms(self, break_ms: int) -> int:
-        """Return how long producers get to deliver what they have buffered during a break of this length."""
-        # A producer's backoff grows with the outage, so it returns soon after a short one.
+        """Return how long producers get to deliver what they have buffered during an outage of this
+        length.
+        """
+        # Wait as long as the outage lasted, up to ``idle``. A producer's backoff grows with the outage, so it
+        # reconnects quickly after a short one.
         return min(break_ms, self._idle_ms)
 
     def grace_until_ms(self, now_ms: int) -> int:
-        """Return until when producers may still deliver records from the latest break."""
-        # The first producer's records can arrive before the response to the lookup that the outage delayed.
+        """Return until when to wait for records that producers have buffered during the latest outage."""
+        # After an outage, one producer's records can arrive before this worker has noticed that the outage is
+        # over. Start the grace period already, so that the other producers' records are not late.
         if self._is_broken(now_ms):
             return max(self._grace_until_ms, now_ms + self.grace_ms(now_ms - self._due_ms))
         return self._grace_until_ms
 
     def note_failure(self) -> None:
-        """Note that a lookup has failed."""
+        """Record that a request for the inputs' end offsets has failed."""
         self._has_failed = True
 
     def note_response(self, now_ms: int) -> None:
-        """Note the success of the scheduled lookup."""
+        """Record that the scheduled request for the inputs' end offsets has succeeded."""
         if self._is_broken(now_ms):
             self._grace_until_ms = self.grace_until_ms(now_ms)
             self.since_ms, self._has_failed = now_ms, False
@@ -140,18 +152,23 @@ class Sightings:
     watermarks: Mapping[int, int] = field(default_factory=dict)
 
     def confirmed(self, checked_ms: int) -> int:
-        """Return the highest watermark that inputs confirm if they were found empty at this time."""
+        """Return the highest watermark that was seen before ``checked_ms``. Inputs that were still empty at
+        that time need not hold it back.
+        """
         marks = (mark for at, mark in self.watermarks.items() if at + IN_FLIGHT_MS <= checked_ms)
         return max(marks, default=NEVER)
 
     def plus(self, watermark: int, seen_ms: int, checked_ms: int) -> Sightings:
-        """Return the sightings with a new one, and without those below the confirmed watermark."""
+        """Return a copy that also records this watermark and when it was seen, without the watermarks that
+        are no longer needed.
+        """
         seen_ms += -seen_ms % _GRAIN_MS
         if any(at <= seen_ms and mark >= watermark for at, mark in self.watermarks.items()):
             return self
         confirmed = self.confirmed(checked_ms)
         kept = {at: mark for at, mark in self.watermarks.items() if mark >= confirmed}
-        # While an earlier stage is stopped, nothing is confirmed. The oldest sightings are needed first.
+        # Unconfirmed watermarks pile up while an earlier stage is stopped. At the limit, drop the newest,
+        # because the oldest will be confirmed first.
         if len(kept) >= _SIGHTINGS_MAX:
             del kept[max(kept)]
         return Sightings(kept | {seen_ms: watermark})

@@ -95,7 +95,7 @@ class Scene:
 
     part: PartitionState
     event_time: int | None = None
-    """The time of the trial's record, once its call has extracted it."""
+    """The event time of the record that is being tried, or None until it has been extracted."""
 
 
 def _copy_of(part: PartitionState, store: _StoreView) -> PartitionState:
@@ -139,7 +139,7 @@ class _Scratch:
         self._stored_timers = _timers_of(real.store) if has_timers else iter(())
         self._next_stored = next(self._stored_timers, None)
         self._new_timers: list[tuple[int, bytes]] = []
-        """A heap of the timers that trials have set."""
+        """A heap of the timers that trial calls have set in the scratch state."""
 
     def next_call(self, now_ms: int) -> Record | None:
         """Return the next timer or record, or None if there is none for now."""

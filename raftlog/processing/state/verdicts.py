@@ -20,10 +20,10 @@ def call_id(record: Record) -> CallId:
 
 
 class Verdicts:
-    """The outcomes of retried calls, and the calls whose outputs the producer has rejected.
+    """Remembers the outcomes of retried calls, and the calls whose outputs the producer has rejected.
 
-    An outcome is *provisional* until its step uses it, and is forgotten if its key changes before then. A
-    dead letter that a step has used is *final*, so that it is not judged again after a rollback.
+    An outcome is *provisional* until it is applied, and is forgotten if its key's state changes before then.
+    Once applied, a dead letter is *final*, so that the call is not retried again after a rollback.
     """
 
     def __init__(self) -> None:

@@ -48,7 +48,9 @@ class BundleContent(msgspec.Struct, frozen=True, array_like=True):
 
 
 def encode_bundle(volumes: Sequence[Volume], term: int, index: int) -> tuple[Volume, bytes]:
-    """Return the list entry and the file content of a bundle of these consecutive archived volumes."""
+    """Return the list entry and the file content of a bundle (a file that lists many volumes) of these
+    consecutive archived volumes.
+    """
     body = msgspec.msgpack.encode(BundleContent(term, index, tuple(volumes)))
     data = encode_checked(_MAGIC, _VERSION, body)
     bundle = msgspec.structs.replace(
@@ -85,6 +87,8 @@ def position_of(volumes: Sequence[Volume], offset: int) -> int:
 
 
 def entry_at(volumes: Sequence[Volume], offset: int) -> Volume | None:
-    """Return the volume or bundle that covers ``offset``, or None if there is none."""
+    """Return the volume or bundle (a file that lists many volumes) that covers ``offset``, or None if there
+    is none.
+    """
     position = position_of(volumes, offset)
     return volumes[position] if position < len(volumes) and volumes[position].base_offset <= offset else None

@@ -91,7 +91,9 @@ class VolumeReader:
         """Called with the replica id and the volume when damage is found in a volume file in the archive."""
         self._open_volumes: OrderedDict[str, OpenVolume] = OrderedDict()
         self._bundles: OrderedDict[bytes, tuple[Volume, ...]] = OrderedDict()
-        """The volumes of the most recently used bundles, by the SHA-256 of the bundle."""
+        """The volumes of the most recently used bundles (files that each list many volumes), by the SHA-256
+        of the bundle.
+        """
 
     def try_read_bundle(self, bundle: Volume) -> tuple[Volume, ...] | None:
         """Return the volumes in a bundle (a file that lists many volumes), or None if they are not in

@@ -224,7 +224,9 @@ class ReplicaVolumes:
         return self.try_find(self.listed, present.end_offset)
 
     def is_listed(self, entry: Volume) -> bool:
-        """Return whether this volume or bundle is an entry of the replica's list."""
+        """Return whether this volume or bundle (a file that lists many volumes) is an entry of the replica's
+        list.
+        """
         return entry_at(self.listed, entry.base_offset) == entry
 
     def _entry_at(self, offset: int) -> Volume:
@@ -481,7 +483,9 @@ class ReplicaVolumes:
         return True
 
     async def salvage(self, volume: Volume, sources: Sequence[ReadPart], now_ms: int) -> list[Volume]:
-        """See :func:`~raftlog.storage.volumes.salvage.salvage_volume`."""
+        """Write replacements for a volume file that is damaged on all replicas. See
+        :func:`~raftlog.storage.volumes.salvage.salvage_volume`.
+        """
         return await salvage_volume(self._disk, self._config, self._spec, volume, sources, now_ms)
 
     async def read_chunk(self, volume: Volume, position: int, size: int) -> bytes:

@@ -76,7 +76,8 @@ async def salvage_volume(
 
 
 def _count_tombstones(frame: Buffer, header: BatchHeader) -> int:
-    from raftlog.record.codec import decode_keys  # The codec is slow to import, and brokers rarely need it.
+    # Imported here, because the codec is slow to import, and brokers rarely need it.
+    from raftlog.record.codec import decode_keys
 
     try:
         records = decode_keys(frame[FRAME_HEADER_BYTES:], header)

@@ -62,7 +62,8 @@ def unresponsive_brokers(survey: Survey) -> Iterator[Problem]:
             f"check that Ray is running on {nodes_phrase(lost)}; a permanently lost broker is replaced "
             "automatically"
         )
-        # Ray may be running on the node, while its disk or another release keeps the broker down.
+        # The default advice is to check Ray. If the node has reported a more specific cause, such as an
+        # inaccessible disk or another raftlog version, show that instead.
         causes = (
             "same raftlog version",
             "is not accessible",

@@ -69,7 +69,8 @@ RULES: Final[tuple[Rule, ...]] = (
     topics.mixed_partitioners,
     queues.dead_letters,
     disks.removed_folders,
-    # A cluster of two nodes always has this problem. It comes last, so that the summary names any other.
+    # A cluster of two nodes always has this problem. List it last, so that the summary shows any other
+    # problem first.
     brokers.single_node_risks,
 )
 """All rules. Problems of equal severity are reported in this order, and the summary describes the first."""

@@ -48,7 +48,9 @@ _SKIPPED_ADVICE: Final = (
 
 
 def stored_losses(survey: Survey) -> Iterator[Problem]:
-    """Report the losses that the cluster has stored, and that no user has acknowledged yet."""
+    """Report the lost or skipped data that is recorded in the cluster's metadata, until a user acknowledges
+    it.
+    """
     for loss in survey.cluster.losses or ():
         found, acknowledge = explain_loss(loss), acknowledge_command([loss], survey.cluster.name)
         yield Problem(found.kind, found.severity, found.what, f"{found.do}; then run {acknowledge}")
@@ -61,7 +63,7 @@ def explain_loss(loss: LossDescription) -> Problem:
     if loss.records is not None:
         what = f"{group} has skipped up to {loss.records:,} records that were deleted unread ({since})"
         return Problem("skipped", "attention", what, _SKIPPED_ADVICE)
-    # A newer release may know further causes.
+    # Use a generic message for an unknown cause, which a newer release may have reported.
     what, do = _TABLE_FINDINGS.get(loss.cause, (f"has reported {visible(loss.cause)}", "see its log"))
     return Problem("table", "attention", f"the table pipeline of {group} {what} ({since})", do)
 
@@ -72,13 +74,16 @@ def acknowledge_command(losses: Sequence[LossDescription], cluster: str) -> str:
 
 
 def unstored_skipped_records(survey: Survey) -> Iterator[Problem]:
-    """Report skipped records that the cluster has not stored as a loss, for example before an upgrade."""
+    """Report skipped records that are not recorded in the cluster's metadata, for example because its feature
+    level is too low.
+    """
     counts = [
         (each.name, each.processor.skipped - each.processor.skipped_stored)
         for each in survey.groups
         if each.processor is not None
     ]
-    # If the cluster can store losses, it has stored all those of queues, and `stored_losses` reports them.
+    # If the cluster stores reports of data loss, ``stored_losses`` already covers the records that queues
+    # have skipped. Check the queues directly only on older clusters.
     queues = survey.queues if survey.cluster.losses is None else ()
     processors = {each.name for each in survey.groups if each.protocol == QUEUE_PROTOCOL}
     # A plain queue that is protected from retention loses tasks only if a user deletes them on purpose.
@@ -90,7 +95,9 @@ def unstored_skipped_records(survey: Survey) -> Iterator[Problem]:
 
 
 def unstored_table_findings(survey: Survey) -> Iterator[Problem]:
-    """Report possibly wrong values in tables that are noted only in a group's offsets, and not as a loss."""
+    """Report possibly wrong values in tables, if the warning is stored only with a group's offsets and not in
+    the cluster's metadata.
+    """
     for group in survey.groups:
         for kind, at in parse_findings((each.metadata for each in group.offsets), only_unstored=True).items():
             if time.time() - at < REMEMBERED_S:
@@ -103,7 +110,8 @@ def unstored_table_findings(survey: Survey) -> Iterator[Problem]:
 def long_table_histories(survey: Survey) -> Iterator[Problem]:
     """Report pipelines whose writes are slow because their table has too many versions."""
     for group in survey.groups:
-        # An old report is ignored, because the pipeline has stopped or has moved on to another table.
+        # Only a recent report of a long table history counts. An old one means that the pipeline has stopped,
+        # or now writes to another table.
         reports = filter(None, (parse_long_history(each.metadata) for each in group.offsets))
         if any(time.time() - each.seen_s < REMEMBERED_S for each in reports):
             yield Problem(
