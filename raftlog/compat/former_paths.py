@@ -106,7 +106,7 @@ def pickled_under_original_path(target: T) -> T:
 def pickled_under(path: str) -> Callable[[T], T]:
     """Return a decorator that makes a class or function pickle under the module ``path``.
 
-    Use it when a released module is split. That module must still import the decorated name.
+    Use it when a released module is split. That module must still export the decorated name.
     """
 
     def decorate(target: T) -> T:
@@ -119,12 +119,6 @@ def pickled_under(path: str) -> Callable[[T], T]:
         return target
 
     return decorate
-
-
-def pickled_under_top_level(function: T) -> T:
-    """Make a function pickle as ``raftlog.<name>``, the only path under which all releases can find it."""
-    function.__module__ = "raftlog"
-    return function
 
 
 def register_original_path(path: str) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from raftlog.compat.former_paths import pickled_under_top_level
+from raftlog.compat.former_paths import pickled_under
 from raftlog.util.units import Size, Span, seconds_of
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from raftlog.environment import Transport
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def start(
     name: str = "default",
     brokers: int | None = None,
@@ -124,7 +124,7 @@ def start(
     return clusters.start(options)
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def connect(
     name: str | None = None,
     timeout: float = 30.0,
@@ -172,7 +172,7 @@ def connect(
     return clusters.connect(name, timeout, transport, servers, user, password, token, ca_file)
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def shutdown(name: str = "default", force: bool = False) -> None:
     """Stop a cluster's brokers. The data is kept, unless the cluster was started as ephemeral.
 
@@ -189,7 +189,7 @@ def shutdown(name: str = "default", force: bool = False) -> None:
     clusters.shutdown(name, force)
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def health(log: Log | None = None, lag_max: int = 100_000, timeout: float = 10.0) -> Health:
     """Check whether a cluster is healthy and, if it is not, report what is wrong and what to do.
 

@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftlog.compat.former_paths import pickled_under_top_level
+from raftlog.compat.former_paths import pickled_under
 from raftlog.util.units import Size, Span
 
 if TYPE_CHECKING:
     from raftlog.deployment.api import Deployment
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def deploy(
     name: str,
     command: Sequence[str],
@@ -73,7 +73,7 @@ def deploy(
     return deployment
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def deployments(cluster: str | None = None) -> dict[str, Deployment]:
     """Return the cluster's deployments by name.
 
@@ -89,7 +89,7 @@ def deployments(cluster: str | None = None) -> dict[str, Deployment]:
     return {each.name: api.Deployment(each.name, client) for each in client.statuses()}
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def ready() -> None:
     """In a deployed program, report that it has started, and block until the previous version has stopped.
 

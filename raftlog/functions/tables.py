@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-from raftlog.compat.former_paths import pickled_under_top_level
+from raftlog.compat.former_paths import pickled_under
 from raftlog.util.extras import importing
 from raftlog.util.units import Span
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftlog.schemas.schema_arguments import ArrowSchema
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def write_iceberg(
     ds: Dataset,
     table: str,
@@ -100,7 +100,7 @@ def write_iceberg(
     )
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def write_delta(
     ds: Dataset,
     table: str | os.PathLike[str],
@@ -145,7 +145,7 @@ def write_delta(
     return delta_files.write_delta(ds, uri, storage_options, creation, keyed, keep_s, commit, log, options)
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def write_parquet(
     ds: Dataset,
     folder: str | os.PathLike[str],
@@ -181,7 +181,7 @@ def write_parquet(
     return files.write_parquet(ds, os.fspath(folder), create=create, commit=commit, log=log, **options)
 
 
-@pickled_under_top_level
+@pickled_under("raftlog")
 def parquet_files(folder: str | os.PathLike[str]) -> list[str]:
     """Return the paths or URLs of the files that :func:`write_parquet` has committed to a folder.
 
