@@ -85,6 +85,7 @@ nav:
       - docs/UPSERTS.md
       - docs/SERVE.md
   - Coming from Kafka:
+      - docs/MIRROR.md
       - docs/KAFKA_CLIENTS.md
       - docs/FROM_KAFKA.md
       - docs/MIGRATE.md

@@ -23,6 +23,7 @@ import os
 import sys
 import weakref
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from datetime import datetime
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, Self, Unpack
@@ -58,6 +59,8 @@ from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
 from raftlog.processing.aio_processing import AioProcessing as Processing
 from raftlog.processing.arguments import warn_if_actor_options
+from raftlog.processing.mirror.arguments import plan_mirror
+from raftlog.processing.mirror.destination import prepare_destination
 from raftlog.processing.pipeline import AioPipelineProcessing
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.stages import PlannedStage, plan_stages
@@ -303,11 +306,7 @@ class Log(
         ``fn`` may be asynchronous. A synchronous ``fn`` blocks the loop, so it should be fast, unless
         ``threads`` is above 1. Only the blocking Log can start Ray actors.
         """
-        if workers != 1:
-            raise ConfigError(
-                f"raftlog.aio runs one worker on the caller's event loop, got workers={workers}: use "
-                "raftlog.Log for more"
-            )
+        _check_single_worker(workers)
         stages = plan_stages(source, sink, group, fn, until, settings)
         warn_if_actor_options(stages[-1].work)
 
@@ -317,6 +316,28 @@ class Log(
         processing = (
             start(stages[0]) if len(stages) == 1 else AioPipelineProcessing(self._connected(), stages, start)
         )
+        self._loop_state().handles.append(processing)
+        return processing
+
+    async def mirror(
+        self,
+        topic: str,
+        kafka: Mapping[str, Any] | Callable[[], Mapping[str, Any]],
+        *,
+        source: str | None = None,
+        start: Literal["earliest", "latest"] | datetime | int = "earliest",
+        accept: str | None = None,
+        workers: int = 1,
+        until: Literal["end"] | None = None,
+    ) -> Processing:
+        """Copy a Kafka topic on the running event loop, like :meth:`raftlog.Log.mirror`.
+
+        Unlike :meth:`process`, this method must be awaited, because it may create the topic.
+        """
+        _check_single_worker(workers)
+        work, mirror = plan_mirror(topic, kafka, source, start, accept, workers, until)
+        await prepare_destination(self._connected(), mirror)
+        processing = Processing(self._connected(), work, mirror, source_for)
         self._loop_state().handles.append(processing)
         return processing
 
@@ -456,6 +477,14 @@ class _LoopState:
         self.handles: list[Consumer | Processing | Run | Table] = []
         if sys.get_asyncgen_hooks().finalizer is not None:
             cluster.ending = _close_on_loop_shutdown(cluster)
+
+
+def _check_single_worker(workers: object) -> None:
+    if workers != 1:
+        raise ConfigError(
+            f"raftlog.aio runs one worker on the caller's event loop, got workers={workers}: use "
+            "raftlog.Log for more"
+        )
 
 
 def _close_on_loop_shutdown(cluster: ClusterClient) -> AsyncGenerator[None]:

@@ -196,9 +196,10 @@ class ProcessingFailed(RaftlogError):
 
 class StateMismatch(RaftlogError):
     """The stored state of a ``log.process`` pipeline does not fit its source or its group's offsets, so
-    continuing would give wrong results.
+    continuing would give wrong results. ``log.mirror`` stops with this error if Kafka's topic was recreated
+    or truncated.
 
-    Remedy: Run the commands that the message names.
+    Remedy: Run the commands that the message names, or pass the value that it gives for ``accept``.
     """
 
 

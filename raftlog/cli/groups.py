@@ -110,8 +110,15 @@ def describe(
 def _print_group(group: GroupDescription, cluster: str = "default") -> None:
     from rich.markup import escape
 
+    from raftlog.record.mirror_notes import decode_note, mirrored_topic
+
     out = console()
-    doubt = group.doubt and f"{group.doubt}: lag counts from the first record"
+    basis = (
+        "the table has the last known lag"
+        if mirrored_topic(group.name)
+        else "lag counts from the first record"
+    )
+    doubt = group.doubt and f"{group.doubt}: {basis}"
     facts = [group.state, f"epoch {group.epoch}", escape(group.assignor)]
     if group.protocol == "classic":
         facts.append("classic protocol")
@@ -170,7 +177,7 @@ def _print_group(group: GroupDescription, cluster: str = "default") -> None:
             str(each.end),
             str(each.lag),
             _shorten_member_id(each.member_id or "-"),
-            each.metadata,
+            f"Kafka offset {note.position.offset}" if (note := decode_note(each.metadata)) else each.metadata,
         )
     out.print(rows, markup=False)
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from raftlog.client.admin.descriptions import GroupDescription, ProcessorDescription
+from raftlog.client.admin.descriptions import LAG_UNKNOWN, GroupDescription, ProcessorDescription
 from raftlog.client.admin.group_status import with_all_statuses
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.queues import QueueAdmin
@@ -58,7 +58,8 @@ async def measure_progress(client: ClusterClient, loops: Collection[LoopId]) -> 
         if loop.kind == "queue":
             found[loop] = Progress(next((due.get((topic, loop.group)) for topic in loop.topics), None))
         elif (group := groups.get(loop.group)) is not None:
-            found[loop] = Progress(group.lag if group.offsets else None, group.processor)
+            is_known = group.offsets and group.doubt != LAG_UNKNOWN
+            found[loop] = Progress(group.lag if is_known else None, group.processor)
     return found
 
 

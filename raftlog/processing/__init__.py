@@ -10,7 +10,8 @@ actors.
 With ``regroup``, ``stages`` plans one such loop for each stage, and ``pipeline`` gives them one handle. Their
 workers prepare the groups and topics in ``reshaping`` and ``internal_topics``.
 
-For keyed state and event time, continue with the package ``state``.
+For keyed state and event time, continue with the package ``state``. The package ``mirror`` runs the same
+loop for ``log.mirror``.
 
 This package may import ``queues``, ``client`` and the foundations.
 """

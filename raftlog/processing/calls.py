@@ -110,6 +110,8 @@ class Calls:
         elif (waiting_since := self.policy.waiting_since(now)) is not None and self.is_waiting:
             oldest = next((item.record for item in self.policy.suspects), self.outcomes.postponed)
             self.report.note_waiting(oldest, waiting_since, now, has_tried_all=self.policy.has_tried_all(now))
+        elif (down_at := self.report.mirror_failing_since) is not None and now - down_at >= WAITING_AFTER_S:
+            self.report.note_waiting(None, down_at, now)
         else:
             return False
         return True
@@ -145,6 +147,12 @@ class Calls:
         """Count records for which there will be no call, because they were deleted before they were read."""
         self._stats.skipped += count
         self.report.skipped = self.report.skipped.plus(count, asyncio.get_running_loop().time())
+
+    def note_copied(self, count: int) -> None:
+        """Count records that a mirror has committed, which need no call."""
+        self._stats.records_in += count
+        self._stats.records_out += count
+        self._stats.succeeded += count
 
     def close(self) -> None:
         """Cancel all calls. A call that is running in a thread continues, but its result is ignored."""

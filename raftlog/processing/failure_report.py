@@ -63,6 +63,8 @@ class FailureReport:
         """Returns the number of entries in the worker's keyed state, and their size in bytes."""
         self.doubt: Callable[[], str | None] = lambda: None
         """Returns why the worker's results may be wrong although nothing has failed."""
+        self.mirror_failing_since: float | None = None
+        """Since when a mirror has been unable to copy at least one of its partitions."""
         self._has_scattered_keys = False
         self._last_error_at = 0.0
         self._current = Activity()
@@ -172,12 +174,13 @@ class FailureReport:
         place = None if record is None else place_of(record)
         if self._enter(Activity("waiting", record=place, has_tried_all=has_tried_all), since, now):
             message, frames = self._last_error or ("", "")
+            work = "writing its results" if self.mirror_failing_since is None else "copying from Kafka"
             doubt = f" The records themselves may be bad: in that case, {PASS_BAD_RECORDS}."
             log.warning(
                 "group %s: the worker is waiting, because %s has been failing for %.0f s. It keeps "
                 "retrying, and continues when the cause is fixed.%s The last error: %s%s",
                 self._group,
-                "writing its results" if place is None else f"the call for {place}",
+                work if place is None else f"the call for {place}",
                 now - since,
                 doubt if has_tried_all else "",
                 message,

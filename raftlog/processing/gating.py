@@ -21,6 +21,7 @@ from raftlog.processing.meter import Meter
 from raftlog.processing.outcome import outcome
 from raftlog.processing.reshaping import preview_pipeline
 from raftlog.processing.stages import PlannedStage
+from raftlog.record.mirror_notes import mirrored_topic
 
 log = logging.getLogger("raftlog.client")
 
@@ -49,6 +50,10 @@ def join_gate(
         # The workers do not count a failed call until they have repeated it or given up on it.
         failed_calls = max(stats.retries + stats.dead_letters, int(error is not None))
         idle_checks = None if meter.backlog is None else meter.idle_samples
+        if mirrored_topic(work.group) in work.source:
+            # Without idle checks, the deployment would go by the last known lag while Kafka is unreachable.
+            # A failure that is over must not count, because a quiet topic has no success to outweigh it.
+            idle_checks, failed_calls = meter.idle_samples, failed_calls if meter.backlog is None else 0
         counts = stats.succeeded, failed_calls, stats.dead_letters
         only_regroups = work.group != work.pipeline and work.config.state is None and not stats.routed
         return Progress(

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.kept_offsets import keep_offsets
+from raftlog.client.admin.mirrors import fetch_notes
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, Offset, OffsetFinder, PartitionName
@@ -19,6 +20,7 @@ from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import RaftlogError, UnknownGroup, UnknownQueue, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.gap import offsets_between
+from raftlog.record.mirror_notes import mirrored_topic
 
 log = logging.getLogger("raftlog.client")
 
@@ -36,10 +38,14 @@ class Backlog(NamedTuple):
     """The group's committed offsets, with their metadata."""
     skipped: int = 0
     """The tasks that the group's queue has lost. The workers of a consumer group count for themselves."""
+    complete_ms: int | None = None
+    """For a mirror, the earliest complete time of its partitions."""
 
 
 async def measure_backlog(cluster: ClusterClient, work: Work) -> Backlog:
     """Look up how many records and retried dead letters the group has not finished."""
+    if mirrored_topic(work.group) in work.source:
+        return await _measure_mirror(cluster, work.source[0])
     backlog = await _measure_sources(cluster, work)
     for source in work.source:
         if (view := await find_retry_topic(cluster, work.group, source)) is not None:
@@ -47,6 +53,15 @@ async def measure_backlog(cluster: ClusterClient, work: Work) -> Backlog:
                 retries = await QueueAdmin(cluster).describe_queue(view.name, work.group)
                 backlog = backlog._replace(lag=backlog.lag + retries.size)
     return backlog
+
+
+async def _measure_mirror(cluster: ClusterClient, name: str) -> Backlog:
+    topic = await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
+    notes = (await fetch_notes(cluster, topic) or {}).values()
+    if len(notes) < len(topic.partitions) or any(each.is_waiting for each in notes):
+        raise RaftlogError("the mirror is not reading all of Kafka's partitions")
+    complete_ms = min(each.complete_ms for each in notes)
+    return Backlog(sum(each.lag for each in notes), None, {}, complete_ms=complete_ms)
 
 
 async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
@@ -92,7 +107,8 @@ class Meter:
         self.total: int | None = None
         """The number of records that there were to process at the first measurement."""
         self.idle_samples = 0
-        """How many measurements have found no lag."""
+        """How many measurements have found no lag or, for a mirror, a later complete time."""
+        self._complete_ms = 0
         self._stats = stats
         self._group = group
         self._measure = measure
@@ -127,7 +143,11 @@ class Meter:
             self.backlog = None
         self._stats.lag = None if self.backlog is None else self.backlog.lag
         if self.backlog is not None:
-            self.idle_samples += not self.backlog.lag
+            if (complete_ms := self.backlog.complete_ms) is None:
+                self.idle_samples += not self.backlog.lag
+            else:  # the notes of a mirror that hangs keep their last lag, which may be 0
+                self.idle_samples += complete_ms > self._complete_ms
+                self._complete_ms = complete_ms
             self._stats.skipped = max(self._stats.skipped, self.backlog.skipped)
 
     async def finish(self, *, has_reached_end: bool) -> None:

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from raftlog.record.mirror_notes import mirror_group, mirrored_topic
 from raftlog.record.state_records import STAGE_TOPIC_SUFFIXES, pipeline_of, pipeline_of_stage
 from raftlog.security.users import ANYONE, Client
 
@@ -143,7 +144,8 @@ class Authorizer:
 
     DENY takes precedence over ALLOW, and anything that is not allowed is denied. If there are no ACLs at all,
     everything is permitted. The groups and topics of the stages of ``regroup`` also follow the ACLs of their
-    pipeline's group.
+    pipeline's group. The readers of a topic may describe its mirror's group, and the workers of a mirror may
+    use its transactional ids.
 
     Args:
         acls: the rules.
@@ -212,6 +214,9 @@ class Authorizer:
         """
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         for (kind, name), acls in chain(self._literal_acls.items(), self._prefixed_acls.items()):
+            if resource is Resource.TRANSACTIONAL_ID and kind in (Resource.GROUP, Resource.TOPIC):
+                # The workers of a mirror have transactional ids without an ACL that names them.
+                yield f"{name if kind is Resource.GROUP else mirror_group(name)}/\0"
             if kind is not resource:
                 continue
             for acl in acls:
@@ -237,6 +242,8 @@ class Authorizer:
         Super users and trusted clients get no special treatment here.
         """
         found = [self._find(client, operation, resource, name)]
+        if (implied := self._find_for_mirror(client, operation, resource, name)) is not None:
+            return found[0] or implied
         if resource is Resource.GROUP and (pipeline := pipeline_of_stage(name)):
             found.append(self._find(client, operation, resource, pipeline))
         elif resource is Resource.TOPIC and (pipeline := pipeline_of(name, STAGE_TOPIC_SUFFIXES)):
@@ -249,6 +256,25 @@ class Authorizer:
         if operation in _OF_WORKERS:
             found.append(self._find_for_worker(client, pipeline))
         return min(filter(None, found), key=_is_allowing, default=None)
+
+    def _find_for_mirror(
+        self, client: Client, operation: Operation, resource: Resource, name: str
+    ) -> Acl | None:
+        """Return an ACL that implies this operation on a mirror's group or transactional id, or None."""
+        group, slash, _ = name.partition("/")
+        if (topic := mirrored_topic(group)) is None:
+            return None
+        if resource is Resource.GROUP and operation is Operation.DESCRIBE and not slash:
+            needed = [self._find(client, Operation.READ, Resource.TOPIC, topic)]
+        elif resource is Resource.TRANSACTIONAL_ID and slash:
+            # Many users have an ACL for all groups, and must not gain the use of transactions through it.
+            needed = [
+                self._find(client, Operation.READ, Resource.GROUP, group, allows_by_wildcard=False),
+                self._find(client, Operation.WRITE, Resource.TOPIC, topic),
+            ]
+        else:
+            return None
+        return needed[0] if all(map(_is_allowing, needed)) else None
 
     def _find_for_worker(self, client: Client, pipeline: str) -> Acl | None:
         """Return the ACL that lets the client run this pipeline, or None if it is not one of its workers.

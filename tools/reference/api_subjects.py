@@ -32,7 +32,8 @@ SUBJECTS: Final = {
     "api-processing.md": Subject(
         "API for processors and deployments",
         "`log.process`, and the deployments that keep programs running",
-        "Log.process Processing ProcessStats Output RetryLater deploy deployments ready Deployment",
+        "Log.process Log.mirror "
+        "Processing ProcessStats Output RetryLater deploy deployments ready Deployment",
     ),
     "api-state.md": Subject(
         "API for state, windows and joins",

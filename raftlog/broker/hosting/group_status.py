@@ -13,7 +13,7 @@ Nothing runs in the background. The status is computed when a client or the metr
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, TypeAlias, TypeVar
@@ -34,8 +34,9 @@ from raftlog.net.rpc_processors import (
     ProcessorRow,
     UnreadRow,
 )
+from raftlog.record.mirror_notes import decode_note, mirrored_topic
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
-from raftlog.record.worker_status import FAILED, FINISHED, LOST, RUNNING, STOPPED
+from raftlog.record.worker_status import FAILED, FINISHED, LOST, REPORT_EXPIRY_S, RUNNING, STOPPED
 from raftlog.state.groups import GroupsState
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
@@ -156,6 +157,8 @@ class GroupStatus:
         """Return the group's position in each partition, reusing what is known if it has not moved."""
         if name.endswith(DEAD_LETTER_GROUP_SUFFIX):
             return {}  # older releases used such a group to record which dead letters were retried
+        if mirrored_topic(name):
+            return {}  # a mirror's unread records are in Kafka
         now = _now()
         processor = self.reports.find(name, now)
         offsets, before = replica.machine.offsets.get(name, {}), self._known[replica].get(name, {})
@@ -220,7 +223,7 @@ class GroupStatus:
             presence, since = _presence_of_consumers(replica, name)
         else:
             presence, since = _presence_of_processor(processor, described, now)
-        unread = []
+        unread = list(_uncopied(replica, name, image, now - since))
         for place, each in positions.items():
             if each.appended_at is not None:
                 # A queue's oldest task says nothing about its progress, since workers finish tasks in any
@@ -244,6 +247,21 @@ async def _for_each(names: Iterable[str], compute: Callable[[str], T]) -> dict[s
         if len(found) % _GROUPS_PER_YIELD == 0:
             await asyncio.sleep(0)
     return found
+
+
+def _uncopied(
+    replica: GroupReplica, name: str, image: MetadataState, stall_s_max: float
+) -> Iterator[UnreadRow]:
+    """For a mirror's group, yield the partitions in which Kafka has, or may have, records to copy."""
+    if (topic := image.topics.get(mirrored_topic(name) or "")) is None:
+        return
+    for place, commit in replica.machine.offsets.get(name, {}).items():
+        if place[0] == topic.topic_id and (note := decode_note(commit.metadata)) is not None:
+            silent_s = max(replica.leader_time_ms() - commit.time_ms, 0) / 1000
+            if note.lag or note.is_waiting or silent_s > REPORT_EXPIRY_S:
+                behind_ms = note.checked_ms - note.complete_ms if note.complete_ms else note.stalled_ms
+                behind_s, stalled_s = max(behind_ms, 0) / 1000, note.stalled_ms / 1000
+                yield UnreadRow(*place, silent_s + behind_s, min(silent_s + stalled_s, stall_s_max))
 
 
 def _presence_of_consumers(replica: GroupReplica, name: str) -> tuple[str, float]:

@@ -23,6 +23,7 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import BrokerStatusRequest, BrokerStatusResponse
 from raftlog.record.gap import offsets_between
+from raftlog.record.mirror_notes import Note, decode_note, mirrored_topic
 from raftlog.state.groups import GroupsState
 from raftlog.state.metadata import MetadataState
 
@@ -41,6 +42,8 @@ class _ConsumedPartition(NamedTuple):
     partition_name: PartitionName
     committed: int | None
     """The group's committed offset (the next record to read), or None if it has not committed one."""
+    note: Note | None
+    """The note of a mirror, whose lag is in Kafka."""
 
 
 class GroupLag:
@@ -75,8 +78,12 @@ class GroupLag:
         spans = self._local_offset_ranges({each.partition_name for each in reads})
         await self._ask_leaders({each.partition_name for each in reads} - spans.keys(), spans)
         self.lag = {}
-        for group, partition_name, committed in reads:
-            if partition_name in spans:
+        for group, partition_name, committed, note in reads:
+            if mirrored_topic(group) == partition_name[0]:
+                # A mirror that cannot reach Kafka must not look as if it had caught up.
+                if note is not None and (note.lag or not note.is_waiting):
+                    self.lag[group, *partition_name] = note.lag
+            elif partition_name in spans:
                 start, end = spans[partition_name]
                 self.lag[group, *partition_name] = offsets_between(max(committed or 0, start), end)
         self._count_consumed_records(reads)
@@ -101,8 +108,10 @@ class GroupLag:
                     for index in range(0 if topic is None else len(topic.partitions)):
                         assert topic is not None
                         known = offsets.get((topic_id, index))
+                        is_mirror = mirrored_topic(group) == topic.name
+                        note = decode_note(known.metadata, topic_id) if known and is_mirror else None
                         yield _ConsumedPartition(
-                            group, (topic.name, index), None if known is None else known.offset
+                            group, (topic.name, index), None if known is None else known.offset, note
                         )
 
     def _local_offset_ranges(self, wanted: set[PartitionName]) -> dict[PartitionName, Span]:

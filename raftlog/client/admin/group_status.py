@@ -26,6 +26,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import IncompatibleVersion, RaftlogError
 from raftlog.net.rpc import TopicRow
 from raftlog.net.rpc_processors import GroupStatusRequest, GroupStatusRow, ProcessorRow
+from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.worker_status import RUNNING, WorkerReport
 
 
@@ -114,7 +115,9 @@ def with_status(
         if each.topic_id in topics
     }
     for each in group.offsets:
-        if not each.lag:  # the coordinator may not have noticed yet that the records were deleted
+        # The coordinator may not have noticed yet that the records were deleted. A mirror that is not reading
+        # Kafka is stalled even if its last known lag is 0.
+        if not each.lag and not mirrored_topic(group.name):
             unread.pop((each.topic, each.partition), None)
     offsets = [
         replace(each, oldest_s=row.age_s) if (row := unread.get((each.topic, each.partition))) else each

@@ -202,7 +202,7 @@ class GroupMethods(ClusterMethods):
         ]
         nothing_left = await asyncio.gather(*(self._has_no_readable_records(*each[1:]) for each in behind))
         read = {name for (name, *_), is_empty in zip(behind, nothing_left, strict=True) if is_empty}
-        return _group_description(row, members, describe_offsets(places, members, spans, read))
+        return _group_description(row, members, describe_offsets(group, places, members, spans, read))
 
     async def _is_fully_read(self, name: TopicPartition, start: int, end: int) -> bool:
         """Return whether the offsets from ``start`` to ``end`` hold no record that a consumer could read.
@@ -587,7 +587,9 @@ class GroupAdmin(GroupMethods, OfCluster):
         for row, members, committed, spans in read_by:
             read = {name for name, span in spans.items() if answers.get((name, *span), False)}
             described.append(
-                _group_description(row, members, describe_offsets(committed, members, spans, read))
+                _group_description(
+                    row, members, describe_offsets(row.group_id, committed, members, spans, read)
+                )
             )
         return sorted(described, key=lambda group: group.name)
 

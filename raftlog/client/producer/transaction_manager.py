@@ -478,7 +478,9 @@ class TransactionManager:
 
     # -- offsets of a group ----------------------------------------------------------------------------------
 
-    def stage(self, member: OffsetsOwner, positions: Positions) -> asyncio.Task[None]:
+    def stage(
+        self, member: OffsetsOwner, positions: Positions, metadata: Mapping[TopicPartition, str] | None = None
+    ) -> asyncio.Task[None]:
         """Start adding a group's offsets to the transaction.
 
         ``commit`` waits until the offsets are added. If adding them fails, the transaction fails.
@@ -487,10 +489,11 @@ class TransactionManager:
             member: The group member (or other committer) that commits the offsets.
             positions: For each partition, the next offset and the leader epoch of the preceding record. The
                 member must have owned these partitions continuously since it read those records.
+            metadata: The strings to store with the offsets.
         """
         if self.state is not State.OPEN:
             raise self._refusal()
-        task = self._cluster.spawn(self._stage(member, positions))
+        task = self._cluster.spawn(self._stage(member, positions, metadata or {}))
         self._staging.add(task)
         task.add_done_callback(self._staged)
         return task
@@ -509,12 +512,15 @@ class TransactionManager:
         await asyncio.wait([self.stage(member, positions)])
         self.raise_failure()
 
-    async def _stage(self, member: OffsetsOwner, positions: Positions) -> None:
+    async def _stage(
+        self, member: OffsetsOwner, positions: Positions, metadata: Mapping[TopicPartition, str]
+    ) -> None:
         identity, before, timeout = self._identity, self.before, self._request_timeout_s
         offsets = []
         for (topic, partition), (offset, leader_epoch) in positions.items():
             view = await self._cluster.partition(topic, partition, timeout=timeout)
-            offsets.append(GroupOffset(view.topic_id, partition, offset, leader_epoch))
+            text = metadata.get(TopicPartition(topic, partition), "")
+            offsets.append(GroupOffset(view.topic_id, partition, offset, leader_epoch, text))
         self._forget_old_enlistments()
         if member.group not in self._groups:
             await self._cluster.topic(GROUPS_TOPIC, timeout=timeout)  # the lookup creates the topic if needed

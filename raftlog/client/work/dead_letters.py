@@ -23,6 +23,7 @@ from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.client.work.work import Output
 from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
 from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.mirror_notes import MIRROR_HEADER
 from raftlog.record.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER
 from raftlog.record.types import Headers, Record
 from raftlog.util.names import name_with_suffix
@@ -247,11 +248,11 @@ def revived(letter: Record) -> Output:
     """Rebuild the original record from a dead letter, for writing back to its source topic.
 
     In a queue the record is a new task: it is due immediately, and a caller-supplied id still refers to the
-    old task.
+    old task. A mirror's header is removed, or the mirror could take the record for its latest copy.
     """
     headers = tuple(
         each
         for each in letter.headers
-        if not each[0].startswith("dead.") and each[0] not in (DUE_HEADER, ID_HEADER)
+        if not each[0].startswith("dead.") and each[0] not in (DUE_HEADER, ID_HEADER, MIRROR_HEADER)
     )
     return Output(letter.value, letter.key, headers=headers, timestamp_ms=letter.timestamp_ms)

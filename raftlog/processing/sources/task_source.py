@@ -23,6 +23,8 @@ from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
 from raftlog.processing.calls import Calls
 from raftlog.processing.item import Item
+from raftlog.processing.mirror.arguments import Mirror
+from raftlog.processing.mirror.source import MirrorSource
 from raftlog.processing.source import POLL_S, WITNESS_RECORDS_MAX, RejectedOutput, Source
 from raftlog.processing.sources.partition_source import PartitionSource
 from raftlog.processing.sources.retrying_source import RetryingSource
@@ -43,6 +45,8 @@ _PEEK_AFTER_S: Final = 0.02
 
 def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:
     """Return the record source that provides the state and the ordering which ``work`` requests."""
+    if isinstance(mirror := calls.caller.function, Mirror):
+        return MirrorSource(cluster, work, calls, mirror)
     if work.config.is_stateful:
         return RetryingStateSource(cluster, work, calls)
     source = (PartitionSource if work.config.order == "partition" else TaskSource)(cluster, work, calls)

@@ -45,6 +45,11 @@ class Lookup(NamedTuple):
     """The time by the wall clock, for comparing with event times and with the times of other workers."""
 
 
+def quiet_interval_ms(quiet_ms: int) -> int:
+    """Return the interval to which periodic work backs off after this long without a record."""
+    return min(quiet_ms // _QUIET_SHARE, QUIET_LOOKUP_MS)
+
+
 def lookup_interval_ms(work: Work, quiet_ms: int, *, owns_all: bool) -> int:
     """Return the longer interval at which a quiet worker may check its inputs' end offsets, or 0 to keep the
     usual interval.
@@ -56,7 +61,7 @@ def lookup_interval_ms(work: Work, quiet_ms: int, *, owns_all: bool) -> int:
         quiet_ms: for how long the worker has observed all its inputs without finding a record.
         owns_all: whether the worker has all partitions of its stage.
     """
-    time, interval_ms = work.config.event_time, min(quiet_ms // _QUIET_SHARE, QUIET_LOOKUP_MS)
+    time, interval_ms = work.config.event_time, quiet_interval_ms(quiet_ms)
     if work.until_end:
         return 0
     if time is None or time.idle_ms is None:
@@ -86,7 +91,7 @@ class Observation:
         self._idle_ms = (time and time.idle_ms) or 0
         # Requests for end offsets are retried internally, so a short outage shows only as a slow response.
         # Ignore delays well below the lateness, or a busy machine might never declare a partition idle.
-        self._patience_ms = max(OVERDUE_MS_MIN, min((time and time.lateness_ms) or 0, self._idle_ms) // 5)
+        self.patience_ms = max(OVERDUE_MS_MIN, min((time and time.lateness_ms) or 0, self._idle_ms) // 5)
         self._due_ms = FOREVER
         """When the oldest request for end offsets that has not succeeded yet was due to begin."""
         self._grace_until_ms = NEVER
@@ -99,7 +104,7 @@ class Observation:
         self._due_ms = min(self._due_ms, due_ms)
 
     def _is_broken(self, now_ms: int) -> bool:
-        return self._has_failed or now_ms - self._due_ms > self._patience_ms
+        return self._has_failed or now_ms - self._due_ms > self.patience_ms
 
     def grace_ms(self, break_ms: int) -> int:
         """Return how long producers get to deliver what they have buffered during an outage of this
@@ -132,7 +137,7 @@ class Observation:
                     "group %s: quiet partitions cannot become idle, so their windows stay open, because the "
                     "worker's checks for new records keep failing or taking more than %g s: run %s, "
                     "and check whether the worker is overloaded",
-                    *(self._group, self._patience_ms / 1000),
+                    *(self._group, self.patience_ms / 1000),
                     shell_command("raftlog health", cluster=self._cluster),
                 )
         elif now_ms - self.since_ms >= self._idle_ms:

@@ -12,6 +12,7 @@ from raftlog.client.admin.health.phrases import format_names, in_brackets
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.stages import by_pipeline, describe_kept
+from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.state_records import REPLAY_EFFECTS, pipeline_of, stage_of
 from raftlog.record.worker_status import FAILED, LOST, PASS_BAD_RECORDS, RUNNING, STOPPED, STUCK, WAITING
 from raftlog.util.units import format_rounded_duration
@@ -61,13 +62,16 @@ def stalled_groups(survey: Survey) -> Iterator[Problem]:
             yield Problem("processor", "attention", f"the processor of group {name} {what}", do)
         elif group.stalled_s >= _STALL_MAX_S.get(group.presence, math.inf):
             cause, do = _cause_of_stall(group, survey)
-            what = f"group {name} has left records unread for {format_rounded_duration(group.stalled_s)}"
+            lapse = "has not copied from Kafka" if mirrored_topic(group.name) else "has left records unread"
+            what = f"group {name} {lapse} for {format_rounded_duration(group.stalled_s)}"
             yield Problem("stalled", "attention", f"{what}, {cause}", f"{do}; see {inspect}")
 
 
 def _cause_of_stall(group: GroupDescription, survey: Survey) -> tuple[str, str]:
     """Return a clause that says why a group is stalled, and the remedy."""
     processor = group.processor
+    if group.presence == RUNNING and mirrored_topic(group.name):
+        return "although it is running", "look for a transaction that has stayed open in Kafka's topic"
     if group.presence == RUNNING:
         return "although it is running", "check whether its consumers hang, or do not commit their offsets"
     if group.protocol == QUEUE_PROTOCOL and group.offsets:
@@ -173,7 +177,9 @@ def lagging_groups(survey: Survey) -> Iterator[Problem]:
     elif not worst.members:
         what += " and has no members"
     do = f"start more consumers, or see {inspect_command}"
-    if worst.uncommitted:
+    if mirrored_topic(worst.name):
+        do = f"if the mirror is running but does not catch up with Kafka, add workers; see {inspect_command}"
+    elif worst.uncommitted:
         what += f" ({worst.doubt})"
         do = (
             "make its consumers commit their offsets, or the next consumers will start at the first "

@@ -57,6 +57,7 @@ export function open(view) {
 export const fact = (value, what, href) => h(href ? "a" : "div", { class: "fact", href }, h("strong", {}, value), h("span", {}, what));
 
 function trendFact({ lag, trend, doubt }) {
+  if (doubt === "lag unknown") return [doubt, "the mirror is not reading Kafka"];
   if (doubt) return [doubt, "lag is counted from the first record"];
   if (!lag) return ["up to date", "trend"];
   if (trend === null || Math.abs(trend) < SLOW) return ["not catching up", "trend"];

@@ -1,0 +1,30 @@
+"""Fetches the notes of a mirror, which ``raftlog.record.mirror_notes`` defines."""
+
+from __future__ import annotations
+
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
+from raftlog.net.rpc import DescribeGroupsRequest
+from raftlog.record.mirror_notes import Note, decode_note, mirror_group
+
+
+async def fetch_notes(
+    cluster: ClusterClient, topic: TopicView, *, includes_inherited: bool = False
+) -> dict[int, Note] | None:
+    """Return the committed notes by partition, or None if the topic has no mirror.
+
+    Args:
+        includes_inherited: Whether to include the notes that a restored topic has from its original.
+    """
+    group = mirror_group(topic.name)
+    view = await coordinator(cluster, GROUPS_TOPIC, group, timeout=LOOKUP_TIMEOUT_S)
+    # A busy mirror almost always has an open transaction, for which a request for the offsets would wait.
+    request = DescribeGroupsRequest(view.topic_id, view.index, [group])
+    response, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
+    if not response.groups:
+        return None
+    rows = [row for row in response.groups[0].offsets if row.topic_id == topic.topic_id]
+    wanted_id = None if includes_inherited else topic.topic_id
+    return {row.partition: note for row in rows if (note := decode_note(row.metadata, wanted_id))}

@@ -1,0 +1,68 @@
+"""Validates and completes the user's settings for librdkafka, and keeps their secrets out of messages."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeAlias
+
+from raftlog.errors import ConfigError
+from raftlog.util.visible import redact_secrets
+
+KafkaSettings: TypeAlias = Mapping[str, Any] | Callable[[], Mapping[str, Any]]
+
+_REQUIRED: Final = {
+    "isolation.level": "read_committed",
+    "auto.offset.reset": "error",
+    "enable.auto.commit": "false",
+    "enable.partition.eof": "true",
+    "allow.auto.create.topics": "false",
+}
+_RESERVED: Final = ("error_cb", "default.topic.config", "topic.auto.offset.reset")
+_DEFAULTS: Final = {
+    "client.id": "raftlog-mirror",
+    "check.crcs": True,
+    # This limits what librdkafka fetches ahead while raftlog is slow or down.
+    "queued.max.messages.kbytes": 16_384,
+    # By default, librdkafka pauses for a second whenever its queue is full, which would limit the throughput.
+    "fetch.queue.backoff.ms": 20,
+    "reconnect.backoff.max.ms": 2000,
+    "socket.keepalive.enable": True,
+}
+_SECRET_NAME: Final = re.compile(r"password|passphrase|secret|key\.pem|jaas|oauthbearer\.config|user\.info")
+
+
+def check_settings(given: object) -> dict[str, Any]:
+    """Return a copy of the user's settings, or raise ConfigError. No error quotes a value."""
+    if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
+        raise ConfigError(
+            "kafka must be a dict of librdkafka's settings, such as {'bootstrap.servers': 'kafka-1:9092'}, "
+            f"or a function that returns one, got a value of type {type(given).__name__}"
+        )
+    servers = given.get("bootstrap.servers")
+    if not isinstance(servers, str) or not servers.strip() or "@" in servers:
+        raise ConfigError(
+            "the settings for Kafka need 'bootstrap.servers', as a string 'host:port,host:port'"
+        )
+    for name, value in given.items():
+        if name in _RESERVED or (name in _REQUIRED and str(value).lower() != _REQUIRED[name]):
+            raise ConfigError(
+                f"{name} cannot be passed in the settings for Kafka, because log.mirror sets it itself",
+                hint="use start= to choose where copying begins" if "offset.reset" in name else "remove it",
+            )
+    return dict(given)
+
+
+def with_defaults(given: Mapping[str, Any], group: str) -> dict[str, Any]:
+    """Return all settings for a client. librdkafka requires a group, although the mirror never joins it."""
+    # librdkafka would print every failed attempt to connect. The worker reports such errors itself.
+    quiet = {} if "debug" in given or "logger" in given else {"log_level": 0}
+    return {**_DEFAULTS, **quiet, "group.id": group, **given, **_REQUIRED}
+
+
+def without_secrets(text: str, settings: Mapping[str, Any]) -> str:
+    """Remove the passwords and keys of these settings from a message of librdkafka."""
+    secrets = [str(value) for name, value in settings.items() if value and _SECRET_NAME.search(name)]
+    for secret in sorted(secrets, key=len, reverse=True):
+        text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "…", text)
+    return redact_secrets(text)

@@ -1,0 +1,181 @@
+"""Creates the topic to which a mirror writes, finds out what the topic already has, and encodes copies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Final, NamedTuple
+
+from raftlog.client.admin.kept_offsets import keep_offsets
+from raftlog.client.admin.mirrors import fetch_notes
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.consumer.assigned_partition import is_hidden
+from raftlog.client.consumer.group_membership import Membership
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
+from raftlog.client.producer.accumulator import RECORD_OVERHEAD
+from raftlog.client.producer.headers import size_of
+from raftlog.client.producer.routes import EncodedBatch, Route
+from raftlog.client.work.dead_letters import exists
+from raftlog.errors import InvalidRecord, PermissionDenied, RaftlogError, RecordTooLarge
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.processing.mirror.arguments import Mirror
+from raftlog.processing.mirror.kafka_client import KafkaClient, KafkaRecord
+from raftlog.record.batch import BatchHeader, Compression
+from raftlog.record.codec import BatchBuilder, decode_batch
+from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
+from raftlog.record.mirror_notes import (
+    MIRROR_HEADER,
+    KafkaPosition,
+    Note,
+    decode_note,
+    mirror_group,
+    position_after,
+)
+from raftlog.util.commands import shell_command
+
+_SETTINGS_BY_POLICY: Final = {
+    "delete": ("retention.ms", "retention.bytes"),
+    "compact": ("delete.retention.ms", "min.compaction.lag.ms"),
+}
+_TAIL_OFFSETS: Final = 16
+"""How far before the end the search for the last copy begins."""
+_TRANSACTION_POLL_S: Final = 0.25
+
+
+async def prepare_destination(cluster: ClusterClient, mirror: Mirror) -> None:
+    """Create the mirror's group, and create the topic like Kafka's unless it exists."""
+    with closing(mirror()) as kafka:
+        shape = (
+            None
+            if await exists(cluster, mirror.topic)
+            else await _shape_of_source(kafka, mirror, cluster.name)
+        )
+    # Readers recognize a mirrored topic by its group. A join that started before the group existed would
+    # take an empty table for a complete one.
+    await keep_offsets(cluster, mirror_group(mirror.topic))
+    if shape is not None:
+        await Admin(cluster).create_topic(mirror.topic, shape[0], config=shape[1], exist_ok=True)
+
+
+async def _shape_of_source(kafka: KafkaClient, mirror: Mirror, cluster: str) -> tuple[int, dict[str, str]]:
+    """Return the number of partitions of Kafka's topic, and its settings for cleanup and retention."""
+    partitions = (await kafka.describe()).partitions
+    try:
+        settings = await kafka.topic_settings()
+    except PermissionDenied:
+        create = shell_command("raftlog topics create", mirror.topic, partitions=partitions, cluster=cluster)
+        raise PermissionDenied(
+            f"cannot create topic {mirror.topic!r}, because Kafka denies access to the settings of "
+            f"{mirror.source!r}",
+            hint=f"run {create} with the retention that you need, or give Kafka's user the permission "
+            "DescribeConfigs on the topic",
+        ) from None
+    policy = settings.get("cleanup.policy", "delete")
+    names = [name for kind, some in _SETTINGS_BY_POLICY.items() if kind in policy for name in some]
+    return partitions, {name: settings[name] for name in ("cleanup.policy", *names) if name in settings}
+
+
+# -- what has been copied ------------------------------------------------------------------------------------
+
+
+class Stored(NamedTuple):
+    """What the destination and the mirror's group say about one partition."""
+
+    end: int
+    """The partition's end offset in the destination."""
+    note: Note | None
+    """The committed note, which a restored topic may have inherited from its original."""
+    last_copy: KafkaPosition | None
+    """The position after the last copied record, unless the note covers that record."""
+    start_partitions: int | None
+    """See ``Note.start_partitions``. The value is None if no partition has a note."""
+
+
+async def load_stored(cluster: ClusterClient, member: Membership, view: PartitionView) -> Stored:
+    """Find out how far a partition that the group has just assigned to this member has been copied."""
+    # This waits for every transaction that can still commit, so the end must be looked up afterwards.
+    row = (await member.committed([view])).get(view)
+    finder = OffsetFinder(cluster)
+    end = await OffsetFinder(cluster, READ_UNCOMMITTED).find(view, OFFSET_LATEST)
+    # The open transaction of a dead worker hides any committed copies behind it until it times out.
+    while await finder.find(view, OFFSET_LATEST) < end:  # noqa: ASYNC110  only the broker knows when
+        await asyncio.sleep(_TRANSACTION_POLL_S)
+    first = await finder.find(view, OFFSET_EARLIEST)
+    if row is not None and decode_note(row.metadata, view.topic_id):
+        first = max(first, row.offset)
+    last_copy, stop, span = None, end, _TAIL_OFFSETS
+    while last_copy is None and stop > first:
+        start = max(first, stop - span)
+        last_copy, stop, span = await _last_copy_between(finder, view, start, stop), start, 2 * span
+    if row is not None and (note := decode_note(row.metadata)):
+        return Stored(end, note, last_copy, note.start_partitions)
+    topic = await cluster.topic(view.topic, timeout=LOOKUP_TIMEOUT_S)
+    others = await fetch_notes(cluster, topic, includes_inherited=True) or {}
+    return Stored(
+        end, None, last_copy, min((each.start_partitions for each in others.values()), default=None)
+    )
+
+
+async def _last_copy_between(
+    finder: OffsetFinder, view: PartitionView, start: int, stop: int
+) -> KafkaPosition | None:
+    found, offset = None, start
+    while offset < stop:
+        chunk, aborted = await finder.read_at(view, offset)
+        if not chunk:
+            break
+        for frame, at in iter_frames(chunk):
+            if frame.kind != FrameKind.BATCH:
+                continue
+            batch = chunk[at + FRAME_HEADER_BYTES : at + frame.length]
+            header = BatchHeader.parse(batch)
+            offset = max(offset, header.next_offset)
+            if header.record_count and not (header.is_control or is_hidden(header, aborted)):
+                records = reversed(decode_batch(batch, view.topic, view.index))
+                positions = (position_after(each.headers) for each in records if each.offset >= start)
+                found = next(filter(None, positions), found)
+    return found
+
+
+# -- copies --------------------------------------------------------------------------------------------------
+
+
+def encode_copies(
+    route: Route, index: int, topic_id: str, records: Sequence[KafkaRecord], cluster: str
+) -> tuple[list[EncodedBatch], RaftlogError | None]:
+    """Encode records up to the first that the topic would reject. Return the batches, and the rejection."""
+    queue, stamp = route.queue(index), topic_id.encode() + b":%d"
+    overhead = RECORD_OVERHEAD + size_of([(MIRROR_HEADER, stamp % records[-1][0])])
+    builders, rejection = [BatchBuilder(queue.bulk_bytes)], None
+    for offset, _, at, key, value, headers in records:
+        size = overhead + len(key or b"") + len(value or b"") + (size_of(headers) if headers else 0)
+        if size > route.record_bytes_max or (key is None and route.needs_keys):
+            rejection = _rejection(
+                route, f"Kafka's record at offset {offset} of partition {index}", size, cluster
+            )
+            break
+        headers = [*(headers or ()), (MIRROR_HEADER, stamp % offset)]
+        while builders[-1].append(at, key, value, headers) is None:
+            builders.append(BatchBuilder(queue.bulk_bytes))
+    return [EncodedBatch(queue, each.finish(Compression.LZ4)) for each in builders if each.count], rejection
+
+
+def _rejection(route: Route, record: str, size: int, cluster: str) -> RaftlogError:
+    topic = route.topic.name
+
+    def alter(config: str) -> str:
+        return shell_command("raftlog topics alter", topic, config=config, cluster=cluster)
+
+    if size > route.record_bytes_max:
+        setting = f"max_message_bytes={1 << (size + route.bytes_max - route.record_bytes_max).bit_length()}"
+        return RecordTooLarge(
+            f"{record} needs {size} bytes, but topic {topic!r} has max_message_bytes={route.bytes_max}",
+            hint=f"run {alter(config=setting)}",
+        )
+    return InvalidRecord(
+        f"{record} has no key, but topic {topic!r} is compacted",
+        hint=f"run {alter(config='cleanup_policy=delete')}",
+    )

@@ -1,0 +1,164 @@
+"""Runs a mirror's checks and reads of Kafka in the background, and reconnects after failures.
+
+At most one check and one read are in flight or waiting to be taken. That bounds the worker's memory, and
+means that partitions change only when the worker's loop calls this module, and never during a commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from typing import Any, Final, TypeAlias, TypeVar
+
+from raftlog.errors import ConfigError, ConnectionLost, RaftlogError
+from raftlog.net.network import ignore_exception
+from raftlog.processing.mirror.arguments import Mirror
+from raftlog.processing.mirror.kafka_client import Cursor, Fetched, KafkaTopic
+from raftlog.processing.mirror.partition import CHECK_MS, Check, MirroredPartition
+
+T = TypeVar("T")
+_Checks: TypeAlias = dict[MirroredPartition, Check | None]
+
+_PACE_S: Final = 0.05
+"""The shortest time between two reads without a backlog. Each read costs a request for Kafka's metadata, and
+a transaction.
+"""
+_BACKOFF_S_MAX: Final = 5.0
+
+
+class Feed:
+    """The connection of one worker to Kafka.
+
+    Args:
+        parts: a live view of the worker's partitions.
+        wake: called when there is a result to take.
+    """
+
+    def __init__(
+        self,
+        mirror: Mirror,
+        parts: Collection[MirroredPartition],
+        wall_ms: Callable[[], int],
+        wake: Callable[[], None],
+    ) -> None:
+        self.topic: KafkaTopic | None = None
+        """Kafka's topic as of the latest check."""
+        self.failure: RaftlogError | None = None
+        """The latest failure of the whole client, until a check succeeds."""
+        self._mirror = mirror
+        self._parts = parts
+        self._wall_ms = wall_ms
+        self._wake = wake
+        self._clock = asyncio.get_running_loop().time
+        self._kafka = mirror()
+        self._checking: asyncio.Task[_Checks] | None = None
+        self._reading: asyncio.Task[tuple[str | None, dict[Cursor, Fetched]]] | None = None
+        self._check_at = 0.0
+        self._read_at = 0.0
+        self._backoff_s = 0.0
+
+    def close(self) -> None:
+        """Cancel the requests, and close the client."""
+        for task in filter(None, (self._checking, self._reading)):
+            task.cancel()
+        self._checking = self._reading = None
+        self._kafka.close()
+
+    def check_soon(self) -> None:
+        """Begin the next check without the usual pause, because a new partition is waiting for it."""
+        if self.failure is None:
+            self._check_at = 0.0
+
+    def start_requests(self) -> None:
+        """Start the next check if it is due, and the next read."""
+        if self._checking is None and self._clock() >= self._check_at:
+            self._check_at = self._clock() + CHECK_MS / 1000
+            self._checking = asyncio.create_task(self._check(list(self._parts)))
+            self._checking.add_done_callback(self._on_done)
+        if self._reading is None and any(part.cursor for part in self._parts):
+            self._reading = asyncio.create_task(self._read())
+            self._reading.add_done_callback(self._on_done)
+
+    def _on_done(self, task: asyncio.Task[Any]) -> None:
+        ignore_exception(task)
+        self._wake()
+
+    def _result(self, task: asyncio.Task[T]) -> T | None:
+        """Return the result of a request. If the request has failed, replace the client and return None."""
+        try:
+            return task.result()
+        except RaftlogError as error:
+            if isinstance(error, ConfigError) and self.topic is None:
+                raise  # these settings have never worked, so waiting will not help
+            self.failure = error
+        self.close()
+        self._kafka = self._mirror()
+        self._check_at = self._clock() + self._backoff_s
+        self._backoff_s = min(self._backoff_s + 1, _BACKOFF_S_MAX)
+        for part in self._parts:
+            part.stop_reading(self.failure)
+        return None
+
+    # -- checks ----------------------------------------------------------------------------------------------
+
+    async def _check(self, parts: list[MirroredPartition]) -> _Checks:
+        kafka, start, began_ms = self._kafka, self._mirror.start, self._wall_ms()
+        unread = {part.view.index for part in parts if part.cursor is None}
+        # The metadata must come first. After a broker's restart, librdkafka would otherwise keep requesting
+        # offsets with an outdated leader epoch.
+        topic = self.topic = await kafka.describe()
+        indices = {part.view.index for part in parts} - topic.leaderless
+        absent = {index: 0 for index in indices if index >= topic.partitions}
+        ends = await kafka.offsets(indices - absent.keys(), "latest")
+        firsts = await kafka.offsets(unread & ends.keys(), "earliest")
+        starts = ends if start == "latest" else firsts
+        if isinstance(start, int):
+            found = await kafka.offsets(list(firsts), start)
+            starts = {index: ends[index] if offset < 0 else offset for index, offset in found.items()}
+        ends, firsts, starts = ends | absent, firsts | absent, starts | absent
+        checks: _Checks = dict.fromkeys(parts)
+        for part in parts:
+            index = part.view.index
+            if index in ends and (index not in unread or (index in firsts and index in starts)):
+                offsets = ends[index], firsts.get(index), starts.get(index)
+                checks[part] = Check(topic, began_ms, self._wall_ms(), *offsets)
+        return checks
+
+    def take_checks(self) -> dict[MirroredPartition, Check]:
+        """Return the results of a finished check, for the partitions that the worker still has."""
+        if (task := self._checking) is None or not task.done():
+            return {}
+        self._checking = None
+        if (checks := self._result(task)) is None:
+            return {}
+        self.failure = None
+        for part in (part for part, check in checks.items() if check is None):
+            place = f"{self._mirror.source}[{part.view.index}]"
+            part.stop_reading(ConnectionLost(f"Kafka's partition {place} has no leader that responds"))
+        return {part: check for part in self._parts if (check := checks.get(part))}
+
+    # -- reads -----------------------------------------------------------------------------------------------
+
+    async def _read(self) -> tuple[str | None, dict[Cursor, Fetched]]:
+        if not any(part.cursor and part.note and part.note.lag for part in self._parts):
+            await asyncio.sleep(self._read_at - self._clock())
+        self._read_at = self._clock() + _PACE_S
+        found = await self._kafka.read([part.cursor for part in self._parts if part.cursor])
+        # If the topic is recreated, librdkafka continues in the new one at the old offsets, and its messages
+        # have no topic id. Only an id that is requested after the read shows where the records came from.
+        return (await self._kafka.describe()).topic_id if found else None, found
+
+    def take_reads(self) -> dict[MirroredPartition, Fetched]:
+        """Return the results of a finished read, for the cursors that are still in use."""
+        if (task := self._reading) is None or not task.done():
+            return {}
+        self._reading = None
+        topic_id, found = self._result(task) or (None, {})
+        taken = {}
+        for part in self._parts:
+            if part.cursor is not None and part.note is not None and part.cursor in found:
+                if part.note.position.topic_id == topic_id:
+                    taken[part], self._backoff_s = found[part.cursor], 0.0
+                else:
+                    part.stop_reading()
+        return taken

@@ -1,0 +1,77 @@
+"""What a mirror needs from Kafka. The simulator has its own implementation, which runs in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple, Protocol, TypeAlias
+
+from raftlog.errors import RaftlogError
+
+Start: TypeAlias = Literal["earliest", "latest"] | int
+"""One end of a partition, or a time in milliseconds since the epoch."""
+KafkaRecord: TypeAlias = tuple[
+    int, int | None, int, bytes | None, bytes | None, list[tuple[str, bytes | None]] | None
+]
+"""A record's offset, leader epoch, timestamp, key, value and headers."""
+
+
+class KafkaTopic(NamedTuple):
+    """The metadata of Kafka's topic."""
+
+    topic_id: str
+    partitions: int
+    leaderless: frozenset[int] = frozenset()
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Cursor:
+    """One uninterrupted read of a partition, from this offset on. Cursors are compared by identity."""
+
+    partition: int
+    offset: int
+    epoch: int | None
+    """The leader epoch of the record before the offset, with which Kafka detects truncation."""
+
+
+class InvalidOffset(NamedTuple):
+    """Kafka's report that a cursor's offset does not exist, or follows other records than it used to."""
+
+    diverges_at: int | None = None
+    """If the leader epochs show a truncation, the offset at which it began, or -1 if Kafka cannot tell."""
+
+
+@dataclass(slots=True)
+class Fetched:
+    """What one read has returned for one cursor."""
+
+    records: list[KafkaRecord] = field(default_factory=list)
+    end: int = 0
+    """If the read has reached the partition's last stable offset, that offset."""
+    failure: InvalidOffset | RaftlogError | None = None
+    """Why the cursor cannot continue after these records."""
+
+
+class KafkaClient(Protocol):
+    """A client for one Kafka topic. Each coroutine returns or raises a RaftlogError within seconds."""
+
+    async def describe(self) -> KafkaTopic:
+        """Request the topic's metadata from a broker."""
+
+    async def topic_settings(self) -> Mapping[str, str]:
+        """Return the topic's settings, under Kafka's names."""
+
+    async def offsets(self, partitions: Collection[int], at: Start) -> dict[int, int]:
+        """Look up an offset in each partition, and leave out the partitions whose leaders do not respond.
+
+        "latest" means the high watermark. A time that is later than all records gives -1.
+        """
+
+    async def read(self, cursors: Collection[Cursor]) -> dict[Cursor, Fetched]:
+        """Return a limited amount of committed records, after waiting briefly if there are none.
+
+        A cursor that the previous call also had continues where that call ended.
+        """
+
+    def close(self) -> None:
+        """Release the connections, without waiting."""

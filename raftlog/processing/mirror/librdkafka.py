@@ -1,0 +1,325 @@
+"""Implements :class:`~raftlog.processing.mirror.kafka_client.KafkaClient` with confluent-kafka.
+
+No call runs on the event loop, because even the constructors block while they wait for an OAuth token. The
+consumer and the admin client use separate threads, so that a lookup does not wait for an empty poll.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import logging
+import operator
+import re
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from confluent_kafka import (
+    Consumer,
+    IsolationLevel,
+    KafkaError,
+    KafkaException,
+    TopicCollection,
+    TopicPartition,
+)
+from confluent_kafka import admin as kafka_admin
+
+from raftlog.client.work.dead_letters import format_error
+from raftlog.client.work.runner import ThreadPool
+from raftlog.errors import (
+    AuthenticationFailed,
+    ConfigError,
+    ConnectionLost,
+    PermissionDenied,
+    RaftlogError,
+    UnknownTopic,
+)
+from raftlog.net.network import ignore_exception
+from raftlog.processing.mirror.client_settings import (
+    KafkaSettings,
+    check_settings,
+    with_defaults,
+    without_secrets,
+)
+from raftlog.processing.mirror.kafka_client import Cursor, Fetched, InvalidOffset, KafkaTopic, Start
+
+log = logging.getLogger("raftlog.client")
+
+T = TypeVar("T")
+
+TIMEOUT_S: Final = 6.0
+READ_BYTES_MAX: Final = 4 << 20
+_RECORD_BYTES: Final = 200
+"""The approximate memory that a record's Python objects need, apart from its data."""
+_POLL_S: Final = 0.5
+_POLL_RECORDS: Final = 500
+_CALLBACK_INTERVAL_S: Final = 0.1
+_TRUNCATED_TO: Final = re.compile(r"broker end offset is (-?\d+)")
+"""librdkafka reports where a partition was truncated only in the text of its error."""
+_NO_TOPIC_ID: Final = "A" * 22
+_admin: Final[Any] = kafka_admin
+
+
+class _Handle:
+    """One of confluent-kafka's clients, which is created at its first use and runs one job at a time."""
+
+    def __init__(self, kind: Callable[..., Any], given: KafkaSettings, topic: str, group: str) -> None:
+        self._kind = kind
+        self._given = given
+        self._topic = topic
+        self._group = group
+        self._threads = ThreadPool(group)
+        self._lock = threading.Lock()
+        self._client: Any = None
+        self._is_closed = False
+        self._settings: dict[str, Any] = {}
+        self._connection_error: Any = None
+        """The latest error of a connection during the current job. A request itself only times out."""
+
+    async def run(self, job: Callable[[Any], T]) -> T:
+        """Call ``job`` with the client on another thread, and translate its errors."""
+        return await self._threads.submit(partial(self._run, job))
+
+    def _run(self, job: Callable[[Any], T]) -> T:
+        with self._lock:
+            if self._is_closed:
+                raise ConnectionLost("the client for Kafka is closed")
+            if self._client is None:
+                self._client = self._create()
+            self._connection_error = None
+            try:
+                return job(self._client)
+            except KafkaException as error:
+                failure = self.translate(error.args[0])
+            except Exception as error:  # noqa: BLE001  a poll runs the user's callbacks, such as oauth_cb
+                failure = ConnectionLost(f"the client for Kafka raised {self._shown(format_error(error))}")
+            # The original error may quote a secret, so it must not become this one's context.
+            raise failure
+
+    def _create(self) -> Any:
+        try:
+            given = self._given() if callable(self._given) else self._given
+        except Exception as error:  # the user's function may depend on a service that is down
+            raise ConnectionLost(
+                f"the function that returns the settings for Kafka raised {format_error(error)}"
+            ) from error
+        self._settings = with_defaults(check_settings(given), self._group)
+        try:
+            return self._kind({**self._settings, "error_cb": self._note_error})
+        except Exception as error:  # noqa: BLE001  the constructor runs the user's oauth_cb
+            cause = error.args[0] if isinstance(error, KafkaException) else None
+            text = cause.str() if isinstance(cause, KafkaError) else format_error(error)
+            is_invalid = isinstance(cause, KafkaError) and cause.code() == KafkaError._INVALID_ARG
+        kind = ConfigError if is_invalid else ConnectionLost
+        raise kind(f"cannot create a client with these settings for Kafka: {self._shown(text)}")
+
+    def _note_error(self, error: Any) -> None:
+        if error.code() != KafkaError._ALL_BROKERS_DOWN and not self._is_rejected:
+            self._connection_error = error
+
+    @property
+    def _is_rejected(self) -> bool:
+        error = self._connection_error
+        return error is not None and (error.fatal() or error.code() == KafkaError._AUTHENTICATION)
+
+    def raise_if_rejected(self) -> None:
+        """Raise if a login has failed, because librdkafka would keep trying the same password."""
+        if self._is_rejected:
+            raise KafkaException(self._connection_error)
+
+    def wait(self, futures: Collection[concurrent.futures.Future[Any]]) -> None:
+        """Wait for the admin client's responses, while running its callbacks for errors and tokens."""
+        deadline = time.monotonic() + 2 * TIMEOUT_S
+        while True:
+            pending = concurrent.futures.wait(futures, _CALLBACK_INTERVAL_S).not_done
+            self._client.poll(0)
+            if not pending:
+                return
+            self.raise_if_rejected()
+            if self._is_closed or time.monotonic() > deadline:
+                raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
+
+    def _shown(self, text: str) -> str:
+        return without_secrets(text, self._settings)
+
+    def translate(self, error: Any) -> RaftlogError:
+        """Convert an error of librdkafka to one that says what to check."""
+        kafka, code = f"Kafka at {self._settings['bootstrap.servers']}", error.code()
+        if code in (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC):
+            return UnknownTopic(
+                f"{kafka} has no topic {self._topic!r}", hint="pass the name that it has in Kafka as source="
+            )
+        if code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            return PermissionDenied(
+                f"{kafka} denies access to topic {self._topic!r}",
+                hint="check the topic's name, and give Kafka's user the permission Read on it",
+            )
+        if code == KafkaError.GROUP_AUTHORIZATION_FAILED:
+            return PermissionDenied(
+                f"{kafka} denies access to group {self._settings['group.id']!r}",
+                hint="give Kafka's user the permission Describe on that group, or set another group.id",
+            )
+        if code == KafkaError._AUTHENTICATION:
+            return AuthenticationFailed(
+                f"{kafka} rejected the login: {self._shown(error.str())}",
+                hint="check sasl.mechanism, sasl.username and sasl.password",
+            )
+        if code in (KafkaError._TIMED_OUT, KafkaError._TIMED_OUT_QUEUE, KafkaError._TRANSPORT):
+            return ConnectionLost(
+                f"cannot reach {kafka}: {self._shown((self._connection_error or error).str())}",
+                hint="check that Kafka is running, and check bootstrap.servers, security.protocol and, with "
+                "TLS, ssl.ca.location",
+            )
+        return ConnectionLost(f"cannot read topic {self._topic!r} of {kafka}: {self._shown(error.str())}")
+
+    def close(self) -> None:
+        """Destroy the client in the background, after its current job."""
+        self._is_closed = True
+        self._threads.submit(self._destroy).add_done_callback(ignore_exception)
+        self._threads.close()
+
+    def _destroy(self) -> None:
+        with self._lock:
+            client, self._client = self._client, None
+            if isinstance(client, Consumer):
+                client.close()
+            elif client is not None:
+                client.__exit__(None, None, None)
+
+
+class LibrdkafkaClient:
+    """A client for one topic of a real Kafka. ``KafkaClient`` documents its methods."""
+
+    def __init__(self, settings: KafkaSettings, topic: str, group: str) -> None:
+        self._topic = topic
+        self._group = group
+        self._admin = _Handle(_admin.AdminClient, settings, topic, group)
+        self._consumer = _Handle(Consumer, settings, topic, group)
+        self._cursors: dict[int, Cursor] = {}
+        self._has_warned_of_headers = False
+
+    async def _request(self, send: Callable[[Any], Mapping[Any, Any]]) -> Any:
+        """Send an admin request about the topic, and return the response."""
+
+        def job(admin: Any) -> Any:
+            (future,) = send(admin).values()
+            self._admin.wait([future])
+            return future.result()
+
+        return await self._admin.run(job)
+
+    async def describe(self) -> KafkaTopic:
+        topics = TopicCollection([self._topic])
+        found = await self._request(lambda admin: admin.describe_topics(topics, request_timeout=TIMEOUT_S))
+        # Kafka's own tools print ids in the URL-safe variant of Base64.
+        topic_id = str(found.topic_id).replace("+", "-").replace("/", "_")
+        if topic_id == _NO_TOPIC_ID:
+            raise ConfigError(f"Kafka reports no id for {self._topic!r}: log.mirror needs Kafka 2.8 or newer")
+        leaderless = (each.id for each in found.partitions if each.leader is None or each.leader.id < 0)
+        return KafkaTopic(topic_id, len(found.partitions), frozenset(leaderless))
+
+    async def topic_settings(self) -> Mapping[str, str]:
+        topics = [_admin.ConfigResource("topic", self._topic)]
+        found = await self._request(lambda admin: admin.describe_configs(topics, request_timeout=TIMEOUT_S))
+        return {name: entry.value for name, entry in found.items()}
+
+    async def offsets(self, partitions: Collection[int], at: Start) -> dict[int, int]:
+        return await self._admin.run(partial(self._list_offsets, partitions, at)) if partitions else {}
+
+    def _list_offsets(self, partitions: Collection[int], at: Start, admin: Any) -> dict[int, int]:
+        specs = _admin.OffsetSpec
+        spec = specs.for_timestamp(at) if isinstance(at, int) else getattr(specs, at)()
+        futures = admin.list_offsets(
+            {TopicPartition(self._topic, index): spec for index in partitions},
+            isolation_level=IsolationLevel.READ_UNCOMMITTED,
+            request_timeout=TIMEOUT_S,
+        )
+        self._admin.wait(futures.values())
+        found = {at.partition: each.result().offset for at, each in futures.items() if not each.exception()}
+        # If a broker hangs, librdkafka returns the offset -1001 instead of an error. The mirror would take
+        # that for an end which it has already passed.
+        lowest = -1 if isinstance(at, int) else 0
+        return {index: offset for index, offset in found.items() if offset >= lowest}
+
+    async def read(self, cursors: Collection[Cursor]) -> dict[Cursor, Fetched]:
+        return await self._consumer.run(partial(self._read, cursors))
+
+    def _assign(self, cursors: Collection[Cursor], consumer: Any) -> None:
+        before, self._cursors = set(self._cursors.values()), {each.partition: each for each in cursors}
+        if ended := before.difference(cursors):
+            consumer.incremental_unassign([TopicPartition(self._topic, each.partition) for each in ended])
+        added = [
+            TopicPartition(
+                self._topic, each.partition, each.offset, "", -1 if each.epoch is None else each.epoch
+            )
+            for each in cursors
+            if each not in before
+        ]
+        if added:
+            consumer.incremental_assign(added)
+
+    def _read(self, cursors: Collection[Cursor], consumer: Any) -> dict[Cursor, Fetched]:
+        self._assign(cursors, consumer)
+        found: dict[int, Fetched] = defaultdict(Fetched)
+        size, messages = 0, consumer.consume(1, _POLL_S)
+        while messages:
+            size += self._add_messages(messages, found)
+            messages = consumer.consume(_POLL_RECORDS, 0) if size < READ_BYTES_MAX else []
+        self._consumer.raise_if_rejected()
+        return {self._cursors[index]: each for index, each in found.items() if index in self._cursors}
+
+    def _add_messages(self, messages: list[Any], found: dict[int, Fetched]) -> int:
+        """Add messages to the results of their partitions, and return how much memory they need."""
+        size = _RECORD_BYTES * len(messages)
+        for message in messages:
+            fetched = found[message.partition()]
+            # librdkafka continues behind a batch that it cannot decode, which would lose that batch.
+            if fetched.failure is not None:
+                continue
+            if message.error() is not None:
+                self._add_event(message, fetched)
+                continue
+            try:
+                # If a name is not UTF-8, confluent-kafka sets an exception, but still returns a list with a
+                # null pointer. Python stops checking for that once it has optimized a direct call, and the
+                # process would crash. A call through operator.call is always checked.
+                headers = operator.call(message.headers)
+            except (UnicodeDecodeError, SystemError):
+                headers = None
+                self._warn_of_headers(message)
+            key, value = message.key(), message.value()
+            size += len(key or b"") + len(value or b"")
+            if headers:
+                size += sum([_RECORD_BYTES + len(name) + len(data or b"") for name, data in headers])
+            fetched.records.append(
+                (message.offset(), message.leader_epoch(), message.timestamp()[1], key, value, headers)
+            )
+        return size
+
+    def _add_event(self, message: Any, fetched: Fetched) -> None:
+        error, cursor = message.error(), self._cursors.get(message.partition())
+        if cursor is None or message.topic() is None:
+            raise KafkaException(error)
+        if error.code() == KafkaError._PARTITION_EOF:
+            fetched.end = message.offset()
+        elif error.code() in (KafkaError._AUTO_OFFSET_RESET, KafkaError._LOG_TRUNCATION):
+            match = _TRUNCATED_TO.search(error.str())
+            fetched.failure = InvalidOffset(None if match is None else int(match[1]))
+        else:
+            fetched.failure = self._consumer.translate(error)
+
+    def _warn_of_headers(self, message: Any) -> None:
+        if not self._has_warned_of_headers:
+            self._has_warned_of_headers = True
+            log.warning(
+                "group %s: Kafka's record %s[%d] offset %d has a header whose name is not UTF-8. Such "
+                "records are copied without their headers",
+                *(self._group, self._topic, message.partition(), message.offset()),
+            )
+
+    def close(self) -> None:
+        self._admin.close()
+        self._consumer.close()

@@ -1,0 +1,221 @@
+"""Decides where one partition of a mirror continues, and what its note says. This module does no I/O."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections import deque
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.errors import ConnectionLost, RaftlogError, StateMismatch
+from raftlog.processing.mirror.arguments import Mirror
+from raftlog.processing.mirror.destination import Stored
+from raftlog.processing.mirror.kafka_client import Cursor, Fetched, InvalidOffset, KafkaTopic
+from raftlog.record.gap import offsets_between
+from raftlog.record.mirror_notes import KafkaPosition, Note, mirror_group
+
+log = logging.getLogger("raftlog.client")
+
+CHECK_MS: Final = 1000
+"""The interval at which a worker checks where Kafka's partitions end."""
+_RETRY_CHECKS: Final = 3
+"""A partition that cannot be copied is read again after this many checks."""
+_ENDS_MAX: Final = 256
+_ACCEPTED_TRUNCATION: Final = re.compile(r"truncated-([0-9]{1,19})")
+
+
+class Check(NamedTuple):
+    """What one check has found out about a partition in Kafka."""
+
+    topic: KafkaTopic
+    began_ms: int
+    ended_ms: int
+    end: int
+    """The high watermark."""
+    first: int | None
+    """The first offset, which is looked up only for a partition that is not being read."""
+    start: int | None
+    """The offset that the argument ``start`` selects, which is looked up together with ``first``."""
+
+
+class MirroredPartition:
+    """One partition of a worker. It runs ahead of the last commit, and is discarded if a commit fails."""
+
+    def __init__(self, mirror: Mirror, view: PartitionView, stored: Stored) -> None:
+        self.view: Final = view
+        self.destination_end = stored.end
+        is_own = stored.note is not None and stored.note.destination_id == view.topic_id.hex()
+        self.committed = stored.note if is_own else None
+        self.note = self.committed
+        self.cursor: Cursor | None = None
+        """The read that is in progress. Without one, a later check decides where to continue."""
+        self.failure: RaftlogError | None = None
+        self.has_caught_up = False
+        """Whether this worker has advanced the complete time."""
+        self._mirror = mirror
+        self._stored: Stored | None = stored
+        self._is_confirmed = False
+        """Whether Kafka has accepted the cursor. Until then, the position may be in a truncated log."""
+        self._invalid: InvalidOffset | None = None
+        self._checks_until_retry = 0
+        self._end = 0
+        self._unreached: deque[tuple[int, int]] = deque()
+        """The ends that the position has yet to reach, each with the time at which its check began."""
+
+    def stop_reading(self, failure: RaftlogError | None = None) -> None:
+        """Discard whatever has been read beyond the position."""
+        self.cursor, self._is_confirmed = None, False
+        self.failure = failure or self.failure
+
+    def apply_check(self, check: Check) -> int:
+        """Take in a check, and return how many offsets Kafka has deleted before they were copied.
+
+        Raises:
+            StateMismatch: Kafka's topic was recreated or truncated, and the user has not accepted that.
+        """
+        skipped = 0
+        self._checks_until_retry -= 1
+        if check.first is not None and self._checks_until_retry <= 0:
+            skipped = self._resume(check, check.first)
+        note = self.note
+        assert note is not None, "the first check of a partition looks up its first offset"
+        if note.position.topic_id != check.topic.topic_id:
+            self.stop_reading()
+            return 0
+        elapsed_ms = max(check.ended_ms - note.checked_ms, 0)
+        self.note = replace(
+            note,
+            checked_ms=check.ended_ms,
+            unobserved_ms=note.unobserved_ms + (elapsed_ms - CHECK_MS if elapsed_ms > 2 * CHECK_MS else 0),
+            stalled_ms=note.stalled_ms + elapsed_ms if self._unreached else 0,
+        )
+        if len(self._unreached) >= _ENDS_MAX:
+            self._unreached = deque(list(self._unreached)[::2])
+        self._end = check.end
+        self._unreached.append((check.end, check.began_ms))
+        self._move_to(note.position)
+        return skipped
+
+    def apply_read(self, fetched: Fetched) -> None:
+        """Move past records that the open transaction holds, and past the markers that follow them."""
+        assert self.note is not None, "a partition has a note before it has a cursor"
+        position = self.note.position
+        if fetched.records:
+            offset, epoch, *_ = fetched.records[-1]
+            position = KafkaPosition(position.topic_id, offset + 1, offset + 1, epoch)
+        if fetched.failure is None:
+            self._is_confirmed, self.failure = True, None
+        elif isinstance(fetched.failure, InvalidOffset):
+            self._invalid = fetched.failure
+            self.stop_reading()
+        else:
+            self._checks_until_retry = _RETRY_CHECKS
+            self.stop_reading(fetched.failure)
+        self._move_to(replace(position, offset=max(position.offset, fetched.end)))
+
+    def _move_to(self, position: KafkaPosition) -> None:
+        note = self.note
+        assert note is not None, "only a partition with a note has a position"
+        complete_ms = note.complete_ms
+        while self._is_confirmed and self._unreached and self._unreached[0][0] <= position.offset:
+            complete_ms, self.has_caught_up = self._unreached.popleft()[1], True
+        self.note = replace(
+            note,
+            position=position,
+            complete_ms=complete_ms,
+            lag=offsets_between(position.offset, self._end),
+            stalled_ms=note.stalled_ms if position == note.position and self._unreached else 0,
+        )
+
+    # -- where reading continues -----------------------------------------------------------------------------
+
+    def _resume(self, check: Check, first: int) -> int:
+        """Begin a new cursor, and return the number of deleted offsets that it skips."""
+        if self._stored is not None:
+            self.note, self._stored = self._first_note(self._stored, check, first), None
+        note, topic_id = self.note, check.topic.topic_id
+        assert note is not None, "the first note has just been built"
+        position, invalid, self._invalid = note.position, self._invalid, None
+        if position.topic_id != topic_id:
+            self._accept_other_topic(position.topic_id, topic_id)
+            position, note = KafkaPosition(topic_id, first, first), replace(note, start_offset=first)
+        elif invalid is not None and position.record_end >= first:
+            position = self._after_invalid_offset(note, invalid, check, first)
+        skipped = offsets_between(position.offset, first)
+        if position.record_end < first:
+            position = KafkaPosition(topic_id, max(position.offset, first), first)
+        self.note = replace(note, position=position)
+        if self.view.index < check.topic.partitions:
+            self.cursor = Cursor(self.view.index, position.record_end, position.epoch)
+        else:  # the destination has more partitions than Kafka's topic, and this one stays empty
+            self.failure = None
+        self._is_confirmed = self.cursor is None and not position.offset
+        return skipped
+
+    def _first_note(self, stored: Stored, check: Check, first: int) -> Note:
+        """Combine the committed note with the last copy, which is ahead of it if the group was rewound."""
+        topic_id, partitions = check.topic.topic_id, stored.start_partitions or check.topic.partitions
+        if stored.note is not None:
+            start_id, offset = stored.note.position.topic_id, stored.note.start_offset
+        else:
+            is_added = self.view.index >= partitions
+            start_id, offset = topic_id, 0 if is_added else first if check.start is None else check.start
+        known = [each for each in (self.note and self.note.position, stored.last_copy) if each]
+        position = max(
+            known,
+            key=lambda each: (each.topic_id == topic_id, each.offset),
+            default=KafkaPosition(start_id, offset, offset),
+        )
+        if self.note is not None:
+            return replace(self.note, position=position)
+        offset = min(offset, position.offset)
+        return Note(self.view.topic_id.hex(), position, offset, partitions, checked_ms=check.ended_ms)
+
+    def _accept_other_topic(self, old_id: str, new_id: str) -> None:
+        problem = (
+            f"Kafka's topic {self._mirror.source!r} has the id {new_id}, but {self.view} was copied from a "
+            f"topic with the id {old_id}, so the topic was recreated, or this is another topic or cluster"
+        )
+        if self._mirror.accept != (value := f"topic-{new_id}"):
+            raise StateMismatch(
+                problem,
+                hint=f"check the address and the name; to append all records of the new topic, pass "
+                f"accept={value!r} to log.mirror",
+                accept=value,
+            )
+        self._note_accepted(problem)
+
+    def _after_invalid_offset(
+        self, note: Note, invalid: InvalidOffset, check: Check, first: int
+    ) -> KafkaPosition:
+        """Return where to continue after Kafka has rejected an offset that retention has not deleted."""
+        position, place = note.position, f"{self._mirror.source}[{self.view.index}]"
+        offset = check.end if invalid.diverges_at is None else max(invalid.diverges_at, first)
+        if offset >= position.record_end:
+            # Only markers were truncated, or the broker that rejected the offset was not up to date.
+            self.failure = ConnectionLost(f"Kafka has rejected offset {position.record_end} of {place}")
+            return position
+        problem = (
+            f"Kafka has truncated {place} to offset {offset}, but the records up to offset "
+            f"{position.record_end - 1} were already copied"
+        )
+        # One accident often truncates many partitions. The accepted value is a time, so that it covers all of
+        # them, but no partition that has caught up since.
+        accepted = _ACCEPTED_TRUNCATION.fullmatch(self._mirror.accept or "")
+        if accepted is None or note.complete_ms > int(accepted[1]):
+            value = f"truncated-{max(check.ended_ms, note.complete_ms)}"
+            raise StateMismatch(
+                problem,
+                hint=f"to keep these copies and append what Kafka has from that offset on, pass "
+                f"accept={value!r} to log.mirror",
+                accept=value,
+            )
+        self._note_accepted(problem)
+        return KafkaPosition(position.topic_id, offset, offset)
+
+    def _note_accepted(self, problem: str) -> None:
+        self._unreached.clear()
+        log.warning("group %s: continuing as accept= permits: %s", mirror_group(self.view.topic), problem)

@@ -1,0 +1,321 @@
+"""Feeds the loop of ``log.process`` from Kafka. The source sends the copies itself, and submits no calls.
+
+The workers form a group that subscribes to the destination, but they never fetch from it. The owner of a
+partition reads Kafka's partition of the same number. One transaction holds the copies and their notes, so the
+group's coordinator rejects the copies of a former owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftlog.client.admin.losses import store_loss
+from raftlog.client.admin.mirrors import fetch_notes
+from raftlog.client.admin.topics import Admin
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import PartitionView
+from raftlog.client.consumer.group_membership import MemberIdentity, Membership
+from raftlog.client.consumer.missed_tombstones import TombstoneWatch
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, UNKNOWN_TERM, row_of
+from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.work.dead_letters import format_error
+from raftlog.client.work.work import Work
+from raftlog.errors import (
+    OffsetOutOfRange,
+    ProcessingFailed,
+    RaftlogError,
+    TransactionAborted,
+    UnknownTopic,
+)
+from raftlog.net.network import ignore_exception
+from raftlog.processing.calls import Calls
+from raftlog.processing.item import Item
+from raftlog.processing.mirror.arguments import Mirror
+from raftlog.processing.mirror.destination import Stored, encode_copies, load_stored
+from raftlog.processing.mirror.feed import Feed
+from raftlog.processing.mirror.kafka_client import Fetched
+from raftlog.processing.mirror.partition import CHECK_MS, MirroredPartition
+from raftlog.processing.source import RejectedOutput
+from raftlog.processing.state.idleness import quiet_interval_ms
+from raftlog.record.losses import SKIPPED
+from raftlog.record.mirror_notes import Note
+from raftlog.record.types import Record, TopicPartition
+
+log = logging.getLogger("raftlog.client")
+
+OUTAGE_S_MAX: Final = 60.0
+"""A mirror with ``until`` gives up when it has been failing for this long."""
+_ENLARGE_RETRY_S: Final = 10.0
+
+
+@contextmanager
+def _retrying_after_deletion() -> Iterator[None]:
+    """Make the loop retry if the destination, or the records that are being searched, have been deleted.
+
+    A deployed mirror that stopped would be restarted, and would recreate the topic before it is restored.
+    """
+    try:
+        yield
+    except (UnknownTopic, OffsetOutOfRange) as error:
+        raise TransactionAborted(error.message) from error
+
+
+def _without_times(note: Note | None) -> Note | None:
+    """Return the part of a note that stays the same while Kafka's partition is quiet."""
+    if note is None:
+        return None
+    return replace(note, checked_ms=0, complete_ms=min(note.complete_ms, 1), stalled_ms=0, interval_ms=0)
+
+
+class MirrorSource:
+    """A :class:`~raftlog.processing.source.Source` that copies Kafka's records."""
+
+    def __init__(self, cluster: ClusterClient, work: Work, calls: Calls, mirror: Mirror) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._calls = calls
+        self._mirror = mirror
+        self._assigned: frozenset[PartitionView] = frozenset()
+        self._loading: dict[PartitionView, asyncio.Task[Stored]] = {}
+        self._parts: dict[PartitionView, MirroredPartition] = {}
+        self._identity: MemberIdentity
+        self._fetched: dict[MirroredPartition, Fetched] = {}
+        """The records for the next transaction."""
+        self._staged: dict[MirroredPartition, Note] = {}
+        self._copied = 0
+        """The number of records in the open transaction."""
+        self._enlarge_failure: RaftlogError | None = None
+        self._enlarge_at = 0.0
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        """Join the group, and register the cleanup on ``stack``."""
+        cluster, work, wake = self._cluster, self._work, self._calls.changed.set
+        loop = asyncio.get_running_loop()
+        self._clock = loop.time
+        self._active_at, self._started_ms = loop.time(), cluster.runtime.wall_ms()
+        await cluster.topic(self._mirror.topic, timeout=LOOKUP_TIMEOUT_S)
+        self._member = Membership(
+            cluster, work.consumer_config(), work.source, loop, wake, loop.call_soon, TombstoneWatch()
+        )
+        await self._member.start()
+        stack.push_async_callback(self._member.leave)
+        self._feed = Feed(self._mirror, self._parts.values(), cluster.runtime.wall_ms, wake)
+        stack.callback(self._feed.close)
+        stack.callback(lambda: self._drop(self._assigned))
+
+    async def take(self, *, is_stopping: bool) -> None:
+        """Follow the group, and take Kafka's responses. Commit the notes if there is nothing to copy."""
+        with _retrying_after_deletion():
+            await self._follow_group()
+        for part, check in self._feed.take_checks().items():
+            if skipped := part.apply_check(check):
+                await self._report_skipped(part, skipped)
+        for part, fetched in self._feed.take_reads().items():
+            if fetched.records:
+                self._fetched[part] = fetched
+            else:
+                part.apply_read(fetched)
+        self._feed.start_requests()
+        await self._add_partitions()
+        self._report_failure()
+        if not self._fetched and (notes := self._due_notes()):
+            rows = [row_of(part.view, (part.destination_end, note.encode())) for part, note in notes.items()]
+            await self._member.commit(rows, self._identity.order, timeout=LOOKUP_TIMEOUT_S)
+            for part, note in notes.items():
+                part.committed = note
+
+    def take_ahead(self) -> None:
+        """Do nothing, because :meth:`take` has already started the next read."""
+
+    # -- partitions ------------------------------------------------------------------------------------------
+
+    async def _follow_group(self) -> None:
+        while (change := await self._member.change(self._assigned)) is not None:
+            if change.kind == "assigned":
+                self._assigned |= change.views
+            else:
+                self._assigned -= change.views
+                self._drop(change.views)
+                self._member.release(change)
+        # A partition may leave and return while a commit is blocked. With an identity from after that, the
+        # coordinator would accept records that another owner has copied in between.
+        self._identity = self._member.identity
+        for view in sorted(self._assigned.difference(self._parts), key=lambda each: each.index):
+            if view not in self._loading:
+                task = self._loading[view] = asyncio.create_task(
+                    load_stored(self._cluster, self._member, view)
+                )
+                task.add_done_callback(ignore_exception)
+                task.add_done_callback(lambda _: self._calls.changed.set())
+            elif self._loading[view].done():
+                self._parts[view] = MirroredPartition(self._mirror, view, self._loading.pop(view).result())
+                self._feed.check_soon()
+
+    def _drop(self, views: frozenset[PartitionView]) -> None:
+        for view in sorted(views, key=lambda each: each.index):
+            self._parts.pop(view, None)
+            if (loading := self._loading.pop(view, None)) is not None:
+                loading.cancel()
+
+    def _missing_partitions(self) -> int:
+        source, topic = self._feed.topic, self._cluster.cache.topics.get(self._mirror.topic)
+        return 0 if source is None or topic is None else max(source.partitions - len(topic.partitions), 0)
+
+    async def _add_partitions(self) -> None:
+        """Give the destination as many partitions as Kafka's topic has, if this worker owns partition 0."""
+        # A cursor shows that the topic's id was accepted. A wrong topic must not enlarge the destination.
+        is_in_charge = any(view.index == 0 and part.cursor for view, part in self._parts.items())
+        if not (is_in_charge and self._missing_partitions()):
+            self._enlarge_failure = None
+        elif self._clock() >= self._enlarge_at:
+            self._enlarge_at, topic = self._clock() + _ENLARGE_RETRY_S, self._mirror.topic
+            try:
+                await self._cluster.metadata([topic], timeout=LOOKUP_TIMEOUT_S)
+                if count := self._missing_partitions():
+                    await Admin(self._cluster).add_partitions(
+                        topic, count, allow_key_reorder=True, force=True
+                    )
+                    log.warning("group %s: added %d partitions to match Kafka", self._work.group, count)
+            except RaftlogError as error:
+                self._enlarge_failure = RaftlogError(
+                    f"topic {topic!r} has fewer partitions than Kafka's, and adding them failed: {error}"
+                )
+
+    # -- reports ---------------------------------------------------------------------------------------------
+
+    async def _report_skipped(self, part: MirroredPartition, count: int) -> None:
+        """Report deleted records. This precedes the commit that passes them, so a crash cannot hide them."""
+        log.warning(
+            "group %s: Kafka has deleted up to %d records of %s[%d] before they were copied",
+            *(self._work.group, count, self._mirror.source, part.view.index),
+        )
+        self._calls.note_skipped(count)
+        if await store_loss(self._cluster, self._work.group, SKIPPED, count):
+            report = self._calls.report
+            report.skipped_stored = report.skipped_stored.plus(count, self._clock())
+
+    def _failure_of(self, part: MirroredPartition) -> RaftlogError | None:
+        return self._feed.failure or part.failure or self._enlarge_failure
+
+    def _report_failure(self) -> None:
+        report, now, topic = self._calls.report, self._clock(), self._mirror.topic
+        failure = next(filter(None, map(self._failure_of, self._parts.values())), self._feed.failure)
+        if not self._assigned and topic not in self._cluster.cache.topics:
+            failure = UnknownTopic(f"topic {topic!r} was deleted", hint="restore it, or create it again")
+        if failure is None:
+            report.mirror_failing_since = None
+            return
+        report.note_error((format_error(failure), ""), now)
+        if report.mirror_failing_since is None:
+            report.mirror_failing_since = now
+        elif self._work.until_end and now - report.mirror_failing_since >= OUTAGE_S_MAX:
+            raise ProcessingFailed(
+                f"the mirror of {topic!r} stopped after failing for {OUTAGE_S_MAX:g} s: {failure.message}",
+                hint=failure.hint,
+                topic=topic,
+                partition=None,
+                offset=None,
+            ) from failure
+
+    # -- commits ---------------------------------------------------------------------------------------------
+
+    def _due_notes(self) -> dict[MirroredPartition, Note]:
+        """Return the notes that have changed, or none if only their times have and those can wait."""
+        changed, is_due = {}, self._work.until_end
+        for part in self._parts.values():
+            if part.note is None:
+                continue
+            old, new = part.committed, replace(part.note, is_waiting=self._failure_of(part) is not None)
+            if old is None or _without_times(old) != _without_times(new):
+                changed[part], self._active_at, is_due = new, self._clock(), True
+            elif (old.checked_ms, old.complete_ms) != (new.checked_ms, new.complete_ms):
+                changed[part] = new
+                # Waiting for one more check would make the note later than its predecessor has promised.
+                is_due |= abs(new.checked_ms - old.checked_ms) + CHECK_MS > old.interval_ms
+        if not is_due:
+            return {}
+        interval_ms = max(quiet_interval_ms(int((self._clock() - self._active_at) * 1000)), CHECK_MS)
+        return {part: replace(note, interval_ms=interval_ms) for part, note in changed.items()}
+
+    def collect(self) -> list[Item[Record]] | None:
+        """Return an empty list if there are records to copy, which makes the loop begin a transaction."""
+        return [] if self._fetched else None
+
+    async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
+        """Send the copies, and wait for their offsets. A rejected record holds back only its partition."""
+        topic, deliveries, self._copied = self._mirror.topic, {}, 0
+        with _retrying_after_deletion():
+            await producer._core.load_topic(topic, LOOKUP_TIMEOUT_S)
+            route = producer._core._loaded_route(topic)
+            self._check_not_deleted()
+            for part, fetched in self._fetched.items():
+                assert part.note is not None, "a partition has a note before it is read"
+                topic_id = part.note.position.topic_id
+                batches, rejection = encode_copies(
+                    route, part.view.index, topic_id, fetched.records, self._cluster.name
+                )
+                count = sum(each.batch.count for each in batches)
+                if batches:
+                    deliveries[part] = await producer._buffer(batches)
+                if rejection is not None:
+                    fetched = Fetched(fetched.records[:count], failure=rejection)
+                    # The next attempt must see the topic's settings if the user has changed them.
+                    await self._cluster.metadata([topic], timeout=LOOKUP_TIMEOUT_S)
+                part.apply_read(fetched)
+                self._copied += count
+            await producer.flush()
+            for part, delivery in deliveries.items():
+                last = (await delivery)[-1]
+                part.destination_end = last.base_offset + last.count
+            self._check_not_deleted()
+        return None
+
+    def _check_not_deleted(self) -> None:
+        # The producer redirects batches to a recreated topic, which would then lack all earlier records.
+        if any(part.view.deleted for part in self._fetched):
+            raise UnknownTopic(f"topic {self._mirror.topic!r} was deleted")
+
+    def note_rejected(self, item: Item[Record], error: RaftlogError) -> None:
+        """Do nothing, because a mirror has no items that could become dead letters."""
+
+    def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Record]]) -> None:
+        """Add the notes to the transaction. The coordinator rejects them if a partition has a new owner."""
+        self._staged = self._due_notes()
+        places = {part: TopicPartition(part.view.topic, part.view.index) for part in self._staged}
+        if places:
+            producer._manager.stage(
+                self._identity,
+                {place: (part.destination_end, UNKNOWN_TERM) for part, place in places.items()},
+                {place: self._staged[part].encode() for part, place in places.items()},
+            )
+
+    async def finish(self, done: Sequence[Item[Record]]) -> None:
+        """Note that the transaction has committed."""
+        for part, note in self._staged.items():
+            part.committed = note
+        self._fetched, self._staged = {}, {}
+        self._calls.note_copied(self._copied)
+
+    async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
+        """Drop all partitions, so that they are loaded again as by a new owner, and sleep for ``pause_s``."""
+        self._fetched, self._staged = {}, {}
+        self._drop(self._assigned)
+        await asyncio.sleep(pause_s)
+
+    async def is_over(self) -> bool:
+        """Return whether the whole group has copied everything that Kafka had when this worker started."""
+        source, parts = self._feed.topic, self._parts.values()
+        is_settled = self._member.has_full_assignment and not (self._member.has_change or self._loading)
+        if source is None or not is_settled or not all(part.has_caught_up for part in parts):
+            return False
+        # This worker may yet receive a partition that was just added, or one whose owner has died.
+        topic = await self._cluster.topic(self._mirror.topic, timeout=LOOKUP_TIMEOUT_S)
+        notes = await fetch_notes(self._cluster, topic) or {}
+        complete = {index for index, note in notes.items() if note.complete_ms >= self._started_ms}
+        return complete.issuperset(range(source.partitions))

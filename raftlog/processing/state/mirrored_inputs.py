@@ -1,0 +1,150 @@
+"""Keeps a worker from taking the silence of a mirror for the silence of Kafka's producers.
+
+The end of a mirrored partition shows only what Kafka had at the mirror's *complete time*. A worker therefore
+fetches the mirror's notes before it looks up the ends, and dates each lookup back to that time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+from raftlog.client.admin.mirrors import fetch_notes
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.errors import PermissionDenied
+from raftlog.processing.state.idleness import Lookup, Observation
+from raftlog.processing.state.inputs import Input
+from raftlog.record.mirror_notes import Note, mirror_group, position_after
+from raftlog.record.types import Record, TopicPartition
+
+log = logging.getLogger("raftlog.client")
+
+Notes: TypeAlias = dict[TopicPartition, Note | None]
+
+_TABLE_POLL_S: Final = 1.0
+_WARNING_S: Final = 10.0
+_DENIED_PAUSE_S: Final = 300.0
+"""How long to send no request for notes after one was denied, since each denial is audited."""
+
+
+class Mirrors:
+    """Finds out which of a worker's sources have mirrors, and fetches their notes.
+
+    An ordinary topic costs one request, when the worker starts. The worker asks again only if it reads a
+    record that a mirror has written.
+    """
+
+    def __init__(
+        self, cluster: ClusterClient, group: str, observation: Observation, *, has_grace: bool
+    ) -> None:
+        self._watches: dict[TopicPartition, _Watch] = defaultdict(
+            lambda: _Watch(observation, has_grace=has_grace)
+        )
+        self._cluster = cluster
+        self._group = group
+        self._ordinary: set[str] = set()
+        self._with_copies: set[str] = set()
+        self._denied_until: dict[str, float] = {}
+        self._awaited: set[str] = set()
+        """The tables for which the worker has logged that it is waiting."""
+
+    def note_record(self, record: Record) -> None:
+        """Check whether a topic that seemed to be ordinary has gained a mirror."""
+        if record.topic in self._ordinary and position_after(record.headers):
+            self._ordinary.remove(record.topic)
+            self._with_copies.add(record.topic)
+
+    async def notes(self, topics: Iterable[TopicView]) -> Notes:
+        """Return an entry for each mirrored partition of these topics. It is None until there is a note."""
+        return {
+            TopicPartition(topic.name, view.index): notes.get(view.index)
+            for topic in topics
+            if (notes := await self._fetch(topic)) is not None
+            for view in topic.partitions
+        }
+
+    async def _fetch(self, topic: TopicView) -> dict[int, Note] | None:
+        name, now = topic.name, asyncio.get_running_loop().time()
+        if name in self._ordinary or now < self._denied_until.get(name, 0.0):
+            return None
+        try:
+            notes = await fetch_notes(self._cluster, topic)
+        except PermissionDenied as error:
+            # Brokers of release 1.3 deny the request even if the topic has no mirror.
+            notes = None
+            if name in self._with_copies:
+                self._denied_until[name] = now + _DENIED_PAUSE_S
+                log.warning(
+                    "group %s: records of %r may be late whenever its mirror is behind, because this user "
+                    "may not describe the mirror's group: %s",
+                    *(self._group, name, error),
+                )
+        if notes is None:
+            self._ordinary.add(name)
+        return notes
+
+    def apply(self, source: Input, notes: Notes, lookup: Lookup) -> Lookup | None:
+        """Return the time up to which an input's end includes all records, or None if there is no such time.
+
+        For a mirrored input, also restart the idle time and begin a grace period if the mirror had a break.
+        """
+        if source.place not in notes:
+            return lookup
+        return self._watches[source.place].apply(source, notes[source.place], lookup)
+
+    async def wait_until_copied(self, table: TopicView, index: int) -> None:
+        """Wait until the mirror of a join's table, if it has one, has caught up once in this partition."""
+        clock = asyncio.get_running_loop().time
+        warn_at = clock() + _WARNING_S
+        while (notes := await self._fetch(table)) is not None:
+            if index in notes and notes[index].complete_ms:
+                return
+            if clock() >= warn_at and table.name not in self._awaited:
+                self._awaited.add(table.name)
+                log.warning(
+                    "group %s: the join is waiting until group %s has copied the whole table from Kafka",
+                    *(self._group, mirror_group(table.name)),
+                )
+            await asyncio.sleep(_TABLE_POLL_S)
+
+
+class _Watch:
+    """Follows the notes of one mirrored input, and treats a break in the mirror's checks as an outage."""
+
+    def __init__(self, observation: Observation, *, has_grace: bool) -> None:
+        self._observation = observation
+        self._has_grace = has_grace
+        self._note: Note | None = None
+        self._due_ms = 0
+        """When the next note should appear, by the steady clock."""
+        self._overdue_ms = 0
+
+    def apply(self, source: Input, note: Note | None, lookup: Lookup) -> Lookup | None:
+        """Return the lookup dated back to the complete time, or None if the mirror has never caught up."""
+        if note is None:
+            return None
+        previous, self._note = self._note, note
+        if previous is None:
+            self._due_ms = _dated_back(lookup, note.checked_ms).steady_ms + note.interval_ms
+        has_checked = previous is not None and note.checked_ms != previous.checked_ms
+        if previous is not None and has_checked:
+            break_ms = max(self._overdue_ms, note.unobserved_ms - previous.unobserved_ms)
+            self._due_ms, self._overdue_ms = lookup.steady_ms + note.interval_ms, 0
+        else:
+            break_ms = self._overdue_ms = lookup.steady_ms - self._due_ms
+        if break_ms > self._observation.patience_ms:
+            source.watched_since_ms = lookup.steady_ms
+            # The first records after a break can arrive before their note, so the grace period begins during
+            # the break. A backlog from before the break is exempt, or a stopped mirror would hold it back.
+            if self._has_grace and (has_checked or not (source.has_lag or source.waiting)):
+                source.begin_grace(lookup.steady_ms + self._observation.grace_ms(break_ms), lookup.wall_ms)
+        return _dated_back(lookup, note.complete_ms) if note.complete_ms else None
+
+
+def _dated_back(lookup: Lookup, wall_ms: int) -> Lookup:
+    age_ms = max(lookup.wall_ms - wall_ms, 0)
+    return Lookup(lookup.steady_ms - age_ms, lookup.wall_ms - age_ms)
