@@ -530,6 +530,16 @@ def scrubbing(figures: Figures) -> str:
     return table(["scrubbing", "p99 of a write, ms", "ratio"], rows)
 
 
+def mirror(figures: Figures) -> str:
+    """Compare the speed and the memory of ``log.mirror`` and MirrorMaker 2."""
+    titles = {"mirror": "`log.mirror`", "mirrormaker": f"MirrorMaker 2 of Kafka {figures['kafka_version']}"}
+    rows = [
+        [titles[name], mid(each["per_s"], 2), mid(each["per_cpu_s"], 2), number(max(each["memory_mb"]), 2)]
+        for name, each in figures["copiers"].items()
+    ]
+    return table(["copier", "records/s", "records per second of its processor time", "peak memory, MB"], rows)
+
+
 def failover(figures: Figures) -> str:
     """Show how long writes stall in a failover."""
     stalls = {name: figures["faults"][name]["stall_ms"] for name in ("killed", "silent")}
@@ -602,6 +612,7 @@ BLOCKS: Final = {
     "columns": section("columns", columns),
     "table": section("table", tables),
     "failover": section("failover", failover),
+    "mirror": section("mirror", mirror),
     "scrub": section("scrub", scrubbing),
     "sizing": section("sizing", sizing),
     "partitions": section("partitions", partitions),

@@ -108,6 +108,9 @@ PARTS: Final = {
         900,
         libraries=(QUIX,),
     ),
+    "mirror": Part(
+        "mirror.py", "--rounds 1 --records 20000 --warm-ups 0", ("ray", "Java", "confluent-kafka")
+    ),
     "scrub": Part("scrub.py", "--rounds 1", ("ray",)),
     "sizing": Part("sizing.py", "--seconds 0.5", ("ray",)),
     "queues": Part(

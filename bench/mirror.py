@@ -1,0 +1,159 @@
+"""Compares one worker of ``log.mirror`` with MirrorMaker 2. Both copy from Apache Kafka to raftlog.
+
+Each copier is one process. In every round, it is suspended while Kafka receives a backlog, and is then timed
+until it has copied that backlog. The first rounds are not counted, so that the JVM can compile its code.
+"""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from pathlib import Path
+from typing import Final
+
+from _ray import new_topic, own_cluster, wait_until
+from _records import orders
+from _report import arguments, show, spread, write
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient, NewTopic
+from contenders.base import cpu_seconds, free_ports
+from contenders.on_kafka import BULK
+
+from raftlog import Log
+from tests.kafka.kafka_programs import Programs, kafka_settings, running
+from tests.kafka.other_languages import build
+
+PARTITIONS: Final = 4
+TIMEOUT_S: Final = 120.0
+_DISTINCT_RECORDS: Final = 20_000
+_PROGRAM: Final = """
+import sys, raftlog
+raftlog.connect(servers=sys.argv[1]).mirror(sys.argv[3], {"bootstrap.servers": sys.argv[2]}).wait()
+"""
+_MIRROR_MAKER: Final = {
+    "clusters": "kafka, raftlog",
+    "kafka->raftlog.enabled": "true",
+    "kafka->raftlog.topics": "mirrormaker",
+    "replication.policy.class": "org.apache.kafka.connect.mirror.IdentityReplicationPolicy",
+    "kafka.consumer.isolation.level": "read_committed",
+    "plugin.discovery": "service_load",
+    "offset-syncs.topic.replication.factor": 1,
+    # By default, MirrorMaker sends uncompressed batches of 16 KB. These settings match those of log.mirror.
+    "raftlog.producer.compression.type": "lz4",
+    "raftlog.producer.batch.size": 1_000_000,
+    "raftlog.producer.linger.ms": 50,
+    **{
+        f"{feature}.enabled": "false"
+        for feature in ("emit.heartbeats", "emit.checkpoints", "sync.topic.acls", "sync.topic.configs")
+    },
+}
+
+
+class Backlog:
+    """A topic in Kafka, and the topic of the same name in raftlog."""
+
+    def __init__(self, log: Log, kafka: str, topic: str) -> None:
+        self._log, self._topic = log, new_topic(log, topic, PARTITIONS)
+        settings = {"bootstrap.servers": kafka, "log_level": 0}
+        with AdminClient(settings) as admin:
+            admin.create_topics([NewTopic(topic, PARTITIONS)])[topic].result(TIMEOUT_S)
+        self._producer = Producer(BULK | settings | {"compression.type": "lz4"})
+        self._records = orders(_DISTINCT_RECORDS)
+        self._written = 0
+        self._wanted_end = 0
+
+    def _end(self) -> int:
+        return sum(each.committed for each in self._log.describe_topic(self._topic).partitions)
+
+    def add(self, count: int) -> None:
+        """Write records to Kafka."""
+        self._wanted_end, self._written = self._end() + count, self._written + count
+        for start in range(0, count, _DISTINCT_RECORDS):
+            for key, value in zip(self._records.keys[: count - start], self._records.values, strict=False):
+                self._producer.produce(self._topic, value, key)
+            self._producer.flush()
+
+    def wait(self) -> None:
+        """Wait until raftlog has the latest records."""
+        wait_until(lambda: self._end() >= self._wanted_end, "the backlog is copied", TIMEOUT_S, step=0.05)
+
+    def check(self) -> None:
+        """Raise unless raftlog has exactly as many committed records as Kafka."""
+        count = 0
+        with self._log.consumer(self._topic) as consumer:
+            while records := consumer.poll(2, 50_000):
+                count += len(records)
+        if count != self._written:
+            raise RuntimeError(f"{self._topic} has {count} records, expected {self._written}")
+
+
+def measure(
+    process: subprocess.Popen[bytes], backlog: Backlog, records: int, rounds: int
+) -> dict[str, list[float]]:
+    """Return the figures of each round."""
+    figures = defaultdict(list)
+    backlog.add(1000)
+    backlog.wait()
+    for _ in range(rounds):
+        time.sleep(0.3)  # The last transaction must commit before the process is suspended.
+        process.send_signal(signal.SIGSTOP)
+        backlog.add(records)
+        began, cpu_s = time.perf_counter(), cpu_seconds([process.pid])
+        process.send_signal(signal.SIGCONT)
+        backlog.wait()
+        figures["per_s"].append(records / (time.perf_counter() - began))
+        figures["per_cpu_s"].append(records / (cpu_seconds([process.pid]) - cpu_s))
+        peak_kib = Path(f"/proc/{process.pid}/status").read_text().partition("VmHWM:")[2].split()[0]
+        figures["memory_mb"].append(int(peak_kib) * 1024 / 1e6)
+    backlog.check()
+    return figures
+
+
+def main() -> None:
+    """Measure and report."""
+    parser = arguments(__doc__)
+    parser.add_argument("--records", type=int, default=500_000)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--warm-ups", type=int, default=8, help="uncounted rounds of MirrorMaker")
+    options = parser.parse_args()
+    jars, copiers = build("kafka_programs")[0] / "jars", {}
+    with tempfile.TemporaryDirectory(prefix="raftlog-bench-") as name:
+        programs, settings = Programs(folder := Path(name)), kafka_settings(folder)
+        file, kafka = programs.write("kafka", settings), settings["advertised.listeners"].partition("://")[2]
+        with programs.start("kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", file) as formatting:
+            formatting.wait()
+        with programs.start("kafka.Kafka", file), own_cluster(kafka_port=free_ports(1)[0]) as log:
+            broker = log.describe_cluster().brokers[0]
+            servers = {"kafka.bootstrap.servers": kafka, "raftlog.bootstrap.servers": broker.kafka}
+            # The heap is that of Kafka's script connect-mirror-maker.sh.
+            java = [
+                "java",
+                "-Xms256M",
+                "-Xmx2G",
+                "-cp",
+                f"{jars}/*",
+                "org.apache.kafka.connect.mirror.MirrorMaker",
+            ]
+            for topic, command, warm_ups in (
+                ("mirror", [sys.executable, "-c", _PROGRAM, broker.address, kafka, "mirror"], 1),
+                ("mirrormaker", [*java, programs.write("mm2", _MIRROR_MAKER | servers)], options.warm_ups),
+            ):
+                backlog = Backlog(log, kafka, topic)
+                with running(command, folder / f"{topic}.txt") as process:
+                    found = measure(process, backlog, options.records, warm_ups + options.rounds)
+                print(f"{topic}, records per processor second:", *map(round, found["per_cpu_s"]))
+                copiers[topic] = {key: values[warm_ups:] for key, values in found.items()}
+    rows = [
+        [name, *(f"{spread(it)['median']:,.0f}" for it in each.values())] for name, each in copiers.items()
+    ]
+    show("Copying from Kafka", ["copier", "records/s", "records/processor s", "peak MB"], rows)
+    version = next(jars.glob("kafka_*.jar")).stem.rpartition("-")[2]
+    write(options.json, {"copiers": copiers, "kafka_version": version})
+
+
+if __name__ == "__main__":
+    main()
