@@ -12,8 +12,9 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.queues import Queue
 from multiprocessing.synchronize import Event
 from pathlib import Path
@@ -36,6 +37,7 @@ TOPICS = {
     "from-tasks": {},
     "deployed-in": {},
     "deployed-out": {},
+    "mirror-in": {"partitions": 2},
 }
 DEPLOYED_PROGRAM = """
 import raftlog
@@ -226,6 +228,26 @@ def redeploy(log: raftlog.Log, run: Run) -> None:
     check_numbers(numbers_in(log, "deployed-out"), sent)
 
 
+def mirror_topic(log: raftlog.Log, run: Run) -> None:
+    """Mirror a topic from the cluster's own Kafka port. One worker stays, and another comes and goes."""
+    start = partial(log.mirror, "mirror-out", {"bootstrap.servers": log.kafka_servers}, source="mirror-in")
+    sent = 0
+    with start() as mirror, log.producer() as producer, log.consumer("mirror-out") as consumer:
+        with ExitStack() as second:
+            for number in run.rounds(every_s=1):
+                if number % 40 == 10:
+                    second.enter_context(start())
+                elif number % 40 == 30:
+                    second.close()
+                with run.timed():
+                    producer.send("mirror-in", b"%d" % number, partition=number % 2).result()
+                    received = [int(each.value) for each in consumer.poll(PATIENCE_S)]
+                assert received == [number], f"expected record {number}, got {received}"
+                sent += 1
+        assert mirror.stats.skipped == 0
+    check_numbers(numbers_in(log, "mirror-out"), sent)
+
+
 LOADS: dict[str, Callable[[raftlog.Log, Run], None]] = {
     "volumes": fill_volumes,
     "probe": probe,
@@ -234,4 +256,5 @@ LOADS: dict[str, Callable[[raftlog.Log, Run], None]] = {
     "queue": work_queue,
     "tasks": produce_in_tasks,
     "deploys": redeploy,
+    "mirror": mirror_topic,
 }

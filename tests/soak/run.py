@@ -24,6 +24,7 @@ from waiting import PATIENCE_S, until
 import raftlog
 from raftlog.actors.launch import broker_actor
 from raftlog.archive.volumes import volumes_folder
+from tests.kafka.kafka_programs import free_port
 from tests.soak import pace, recording
 from tests.soak.loads import LOADS, TOPICS, Run
 from tests.soak.node import ProcessWatch, find_crashes, find_kernel_crashes, measure_folder
@@ -97,7 +98,7 @@ def _cluster(folder: Path, kept_logs: Path) -> Iterator[raftlog.Log]:
     }
     node = _Node(folder, str(folder), 1, cpus=2, dashboard=True, **environment)
     os.environ["RAY_ADDRESS"] = node.address
-    places = {"data_dir": folder / "data", "archive": f"file://{folder}/archive"}
+    places = {"data_dir": folder / "data", "archive": f"file://{folder}/archive", "kafka_port": free_port()}
     try:
         (folder / "archive").mkdir()
         with attached_to(node), raftlog.start(brokers=3, config=pace.BROKER_CONFIG, **places) as log:

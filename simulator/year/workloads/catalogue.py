@@ -11,6 +11,7 @@ from simulator.year.workloads.deployments import Deployments
 from simulator.year.workloads.failures import Failures
 from simulator.year.workloads.jobs import Jobs
 from simulator.year.workloads.kafka import Kafka
+from simulator.year.workloads.mirrors import Mirrors
 from simulator.year.workloads.processors import Processors
 from simulator.year.workloads.queues import Queues
 from simulator.year.workloads.readings import Readings
@@ -35,6 +36,7 @@ _ALL: Final = (
     Jobs,
     Restores,
     Kafka,
+    Mirrors,
     Deployments,
     Damage,
 )
