@@ -239,9 +239,12 @@ def _run(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, O
             raise
     if attempt.waits_for_nodes:
         waiting = spec_of(actor)
-        # The ids are equal if Ray has restarted the actor during this very call.
+        # If the actor is waiting for nodes on behalf of an earlier start, continue that wait. An equal
+        # ``asked_by`` means that the actor belongs to this call, and Ray has merely restarted it.
         if waiting.asked_by != spec.asked_by and not waiting.ephemeral:
-            awaited_clusters.add(waiting)  # An actor of an earlier release has not done this.
+            # Record that the cluster is waiting for its disks, in case the actor runs an earlier release that
+            # does not record this itself.
+            awaited_clusters.add(waiting)
             spec = _continuing_wait(spec, waiting, default_dir)
     ray.kill(actor)
     wait_until_name_is_free(spec.name)
@@ -286,15 +289,19 @@ def _wait_for_cluster(actor: Actor, spec: ClusterSpec) -> tuple[Bootstrap, Clust
 
 
 def _resume_wait(failed: ClusterSpec) -> None:
-    """Let an awaited cluster return by itself later, although a user's start of it has failed."""
+    """After a user's start has failed, resume the automatic start that was waiting for the cluster's
+    nodes.
+    """
     awaited = awaited_clusters.find(failed.name)
     if awaited is None:
         return
-    if awaited.asked_by == failed.asked_by:  # Only the failed start itself was waiting.
+    # The failed start has registered the wait itself, so there is no earlier wait to resume.
+    if awaited.asked_by == failed.asked_by:
         awaited_clusters.remove(failed.name)
         return
     wait_until_name_is_free(failed.name)
-    with contextlib.suppress(ActorDiedError):  # Another start has replaced the actor, and will do the same.
+    # If the new actor dies, a concurrent start has replaced it. That start resumes the wait if it fails too.
+    with contextlib.suppress(ActorDiedError):
         spec_of(create_metadata_actor(awaited))
 
 
@@ -438,7 +445,8 @@ def start_options_of(name: str) -> StartOptions:
 
 
 def restore_options_of(name: str) -> StartOptions | None:
-    """Return the options of a cluster whose start restores it to a point, or None for any other start.
+    """If the cluster is being started from a restore point, return the options of that start. Otherwise
+    return None.
 
     Raises:
         NotRunning: No cluster with this name is running or starting.

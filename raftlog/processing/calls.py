@@ -149,7 +149,7 @@ class Calls:
         self.report.skipped = self.report.skipped.plus(count, asyncio.get_running_loop().time())
 
     def note_copied(self, count: int) -> None:
-        """Count records that a mirror has committed, which need no call."""
+        """Count records that a mirror has copied and committed. No user function is called for them."""
         self._stats.records_in += count
         self._stats.records_out += count
         self._stats.succeeded += count

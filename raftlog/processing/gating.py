@@ -51,8 +51,9 @@ def join_gate(
         failed_calls = max(stats.retries + stats.dead_letters, int(error is not None))
         idle_checks = None if meter.backlog is None else meter.idle_samples
         if mirrored_topic(work.group) in work.source:
-            # Without idle checks, the deployment would go by the last known lag while Kafka is unreachable.
-            # A failure that is over must not count, because a quiet topic has no success to outweigh it.
+            # A mirror always reports idle checks, or its deployment would trust a stale lag while Kafka is
+            # unreachable. Its failures count only while they last, because a quiet topic brings no later
+            # success that shows recovery.
             idle_checks, failed_calls = meter.idle_samples, failed_calls if meter.backlog is None else 0
         counts = stats.succeeded, failed_calls, stats.dead_letters
         only_regroups = work.group != work.pipeline and work.config.state is None and not stats.routed

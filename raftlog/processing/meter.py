@@ -39,7 +39,7 @@ class Backlog(NamedTuple):
     skipped: int = 0
     """The tasks that the group's queue has lost. The workers of a consumer group count for themselves."""
     complete_ms: int | None = None
-    """For a mirror, the earliest complete time of its partitions."""
+    """For a mirror, the time up to which all its partitions are known to be completely copied."""
 
 
 async def measure_backlog(cluster: ClusterClient, work: Work) -> Backlog:
@@ -107,7 +107,9 @@ class Meter:
         self.total: int | None = None
         """The number of records that there were to process at the first measurement."""
         self.idle_samples = 0
-        """How many measurements have found no lag or, for a mirror, a later complete time."""
+        """How many measurements have found no lag. For a mirror, how many have found that its copy is
+        complete up to a later time than before.
+        """
         self._complete_ms = 0
         self._stats = stats
         self._group = group
@@ -145,7 +147,9 @@ class Meter:
         if self.backlog is not None:
             if (complete_ms := self.backlog.complete_ms) is None:
                 self.idle_samples += not self.backlog.lag
-            else:  # the notes of a mirror that hangs keep their last lag, which may be 0
+            else:
+                # A mirror that hangs keeps reporting its last lag, which may be 0. Count it as caught up only
+                # if the time up to which its copy is complete has advanced.
                 self.idle_samples += complete_ms > self._complete_ms
                 self._complete_ms = complete_ms
             self._stats.skipped = max(self._stats.skipped, self.backlog.skipped)

@@ -215,7 +215,8 @@ class Authorizer:
         sufficient = {Operation.ALL, operation, *_IMPLIED_BY.get(operation, ())}
         for (kind, name), acls in chain(self._literal_acls.items(), self._prefixed_acls.items()):
             if resource is Resource.TRANSACTIONAL_ID and kind in (Resource.GROUP, Resource.TOPIC):
-                # The workers of a mirror have transactional ids without an ACL that names them.
+                # A mirror's transactional ids are permitted through ACLs on its group and topic, so also
+                # yield a sample id for each such ACL.
                 yield f"{name if kind is Resource.GROUP else mirror_group(name)}/\0"
             if kind is not resource:
                 continue
@@ -267,7 +268,8 @@ class Authorizer:
         if resource is Resource.GROUP and operation is Operation.DESCRIBE and not slash:
             needed = [self._find(client, Operation.READ, Resource.TOPIC, topic)]
         elif resource is Resource.TRANSACTIONAL_ID and slash:
-            # Many users have an ACL for all groups, and must not gain the use of transactions through it.
+            # Require an ACL that names the mirror's group. Many users have a wildcard ACL for all groups,
+            # which must not also allow them to use transactions.
             needed = [
                 self._find(client, Operation.READ, Resource.GROUP, group, allows_by_wildcard=False),
                 self._find(client, Operation.WRITE, Resource.TOPIC, topic),

@@ -158,7 +158,8 @@ class GroupStatus:
         if name.endswith(DEAD_LETTER_GROUP_SUFFIX):
             return {}  # older releases used such a group to record which dead letters were retried
         if mirrored_topic(name):
-            return {}  # a mirror's unread records are in Kafka
+            # A mirror's group reads from an external Kafka, so it has no unread records in this cluster.
+            return {}
         now = _now()
         processor = self.reports.find(name, now)
         offsets, before = replica.machine.offsets.get(name, {}), self._known[replica].get(name, {})

@@ -43,7 +43,7 @@ class _ConsumedPartition(NamedTuple):
     committed: int | None
     """The group's committed offset (the next record to read), or None if it has not committed one."""
     note: Note | None
-    """The note of a mirror, whose lag is in Kafka."""
+    """If the group is a mirror's, the status that it has committed, which includes its lag behind Kafka."""
 
 
 class GroupLag:
@@ -80,7 +80,8 @@ class GroupLag:
         self.lag = {}
         for group, partition_name, committed, note in reads:
             if mirrored_topic(group) == partition_name[0]:
-                # A mirror that cannot reach Kafka must not look as if it had caught up.
+                # A mirror reports its own lag behind Kafka. If it is waiting for Kafka, omit a lag of 0,
+                # which would make it look as if it had caught up.
                 if note is not None and (note.lag or not note.is_waiting):
                     self.lag[group, *partition_name] = note.lag
             elif partition_name in spans:

@@ -115,8 +115,8 @@ def with_status(
         if each.topic_id in topics
     }
     for each in group.offsets:
-        # The coordinator may not have noticed yet that the records were deleted. A mirror that is not reading
-        # Kafka is stalled even if its last known lag is 0.
+        # Without lag, ignore the coordinator's report of unread records, which may have been deleted since.
+        # Keep it for a mirror, which can be stalled although its last known lag is 0.
         if not each.lag and not mirrored_topic(group.name):
             unread.pop((each.topic, each.partition), None)
     offsets = [

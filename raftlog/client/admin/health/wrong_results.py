@@ -57,7 +57,7 @@ def stored_losses(survey: Survey) -> Iterator[Problem]:
 
 
 def explain_loss(loss: LossDescription) -> Problem:
-    """Return what has happened and what to do, apart from acknowledging the loss."""
+    """Explain a report of lost data and its remedy. The caller adds how to acknowledge it."""
     group = f"group {visible(loss.group)}" if loss.group else "another group"
     since = f"since {datetime.fromtimestamp(loss.start_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
     if loss.records is not None:
