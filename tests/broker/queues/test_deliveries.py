@@ -383,7 +383,7 @@ def test_markers_and_aborted_records_are_finished_even_after_a_busy_error(
 
     with monkeypatch.context() as patched:
         patched.setattr(PartitionReplica, "queue_command", refuse)
-        assert refusal(lambda: ann.settle(2) if is_beside else queue.finish_non_tasks()) is Busy
+        assert refusal(lambda: ann.settle(2) if is_beside else queue.settler.finish_non_tasks()) is Busy
     assert ann.settle(2) == []
     world.until(lambda: machine.queues.queue(GROUP).start == 3)
 
