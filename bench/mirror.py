@@ -6,6 +6,7 @@ until it has copied that backlog. The first rounds are not counted, so that the 
 
 from __future__ import annotations
 
+import pickle
 import signal
 import subprocess
 import sys
@@ -28,11 +29,12 @@ from tests.kafka.kafka_programs import Programs, kafka_settings, running
 from tests.kafka.other_languages import build
 
 PARTITIONS: Final = 4
-TIMEOUT_S: Final = 120.0
+TIMEOUT_S: Final = 60.0
 _DISTINCT_RECORDS: Final = 20_000
 _PROGRAM: Final = """
-import sys, raftlog
-raftlog.connect(servers=sys.argv[1]).mirror(sys.argv[3], {"bootstrap.servers": sys.argv[2]}).wait()
+import pathlib, pickle, sys
+log = pickle.loads(pathlib.Path(sys.argv[1]).read_bytes())
+log.mirror(sys.argv[3], {"bootstrap.servers": sys.argv[2]}).wait()
 """
 _MIRROR_MAKER: Final = {
     "clusters": "kafka, raftlog",
@@ -127,8 +129,8 @@ def main() -> None:
         with programs.start("kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", file) as formatting:
             formatting.wait()
         with programs.start("kafka.Kafka", file), own_cluster(kafka_port=free_ports(1)[0]) as log:
-            broker = log.describe_cluster().brokers[0]
-            servers = {"kafka.bootstrap.servers": kafka, "raftlog.bootstrap.servers": broker.kafka}
+            (handle := folder / "log.pickle").write_bytes(pickle.dumps(log))
+            servers = {"kafka.bootstrap.servers": kafka, "raftlog.bootstrap.servers": log.kafka_servers}
             # The heap is that of Kafka's script connect-mirror-maker.sh.
             java = [
                 "java",
@@ -139,12 +141,16 @@ def main() -> None:
                 "org.apache.kafka.connect.mirror.MirrorMaker",
             ]
             for topic, command, warm_ups in (
-                ("mirror", [sys.executable, "-c", _PROGRAM, broker.address, kafka, "mirror"], 1),
+                ("mirror", [sys.executable, "-c", _PROGRAM, handle, kafka, "mirror"], 1),
                 ("mirrormaker", [*java, programs.write("mm2", _MIRROR_MAKER | servers)], options.warm_ups),
             ):
                 backlog = Backlog(log, kafka, topic)
                 with running(command, folder / f"{topic}.txt") as process:
-                    found = measure(process, backlog, options.records, warm_ups + options.rounds)
+                    try:
+                        found = measure(process, backlog, options.records, warm_ups + options.rounds)
+                    except TimeoutError as error:
+                        error.add_note((folder / f"{topic}.txt").read_text()[-2000:])
+                        raise
                 print(f"{topic}, records per processor second:", *map(round, found["per_cpu_s"]))
                 copiers[topic] = {key: values[warm_ups:] for key, values in found.items()}
     rows = [
