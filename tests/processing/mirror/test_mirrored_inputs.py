@@ -72,14 +72,15 @@ def test_a_short_outage_of_a_quiet_kafka_restarts_the_idle_time(world):
     world.produce(1)
     world.start(NAMED, event_time=EventTime("1s", idle="20s"))
     world.loop.run_for(60)
-    for _ in range(4):  # each outage has another phase, so that some fall between two notes
+    for phase_s in range(5):  # each outage has another phase, so that some fall between two notes
         buffered_ms, world.kafka.is_down = world.loop.wall_ms(), True
         world.loop.run_for(2.5)
         world.kafka.is_down = False
         world.loop.run_for(10)
         world.produce(1, at=buffered_ms)
-        world.loop.run_for(61.3)
-    assert counted(world) == 10
+        world.produce(1)
+        world.loop.run_for(61 + phase_s)
+    assert counted(world) == 22
 
 
 @pytest.mark.slow
