@@ -58,7 +58,10 @@ class Readings(Workload):
         site.run_for(_IDLE_S)
         yield
         cluster.network.partition([self.writer], list(map(broker_name, cluster.disks)))
-        for broker_id in victims:
+        # The worker continues as soon as a majority is back. An old broker may need seconds to start, so
+        # waiting for the last one would cut the meter off for longer than `idle`, and make its records late.
+        for broker_id in victims[:-1]:
             cluster.start_broker(broker_id)
         site.run_for(_RETURN_S)
         cluster.network.heal(self.writer)
+        cluster.start_broker(victims[-1])
