@@ -49,6 +49,17 @@ MAY_GROW: Final = (
     MayGrow("PartitionQueues._markers", "The newest 256 to 512 transaction markers.", limit=512),
     MayGrow("PartitionQueues._markers", "This topic has two partitions, which add up.", "orders", 2 * 512),
     MayGrow(".seg bytes", "This topic has no retention, and each election adds an entry.", "*.late", 10_000),
+    *(
+        MayGrow(what, "This topic keeps its whole log, and each election adds a term.", topic, limit=50)
+        for what in ("RaftLog._run_*", "Segment.terms")
+        for topic in ("*.late", "unread")
+    ),
+    *(
+        MayGrow(
+            what, "A run with few workloads does not fill the 40 expired ids.", "__transactions", limit=40
+        )
+        for what in ("TransactionsState.transactions", "Ended")
+    ),
     MayGrow(
         ".seg bytes",
         "An internal topic keeps a few segments, which a run with few workloads does not fill.",
