@@ -120,7 +120,7 @@ def main() -> None:
     parser = arguments(__doc__)
     parser.add_argument("--records", type=int, default=500_000)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--warm-ups", type=int, default=8, help="uncounted rounds of MirrorMaker")
+    parser.add_argument("--warm-ups", type=int, default=16, help="uncounted rounds of MirrorMaker")
     options = parser.parse_args()
     jars, copiers = build("kafka_programs")[0] / "jars", {}
     with tempfile.TemporaryDirectory(prefix="raftlog-bench-") as name:
