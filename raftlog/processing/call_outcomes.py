@@ -41,15 +41,18 @@ ABANDONED_THREADS_MAX: Final = 256
 ``threads`` if that is more.
 """
 _FEW_FAILED_SHARE: Final = 0.05
-"""If only one result of a batch fails, or at most this share, the other results prove that the function
-works. Network failures are exempt, because they may be the start of an outage.
+"""The fraction of a batch's results that may fail without raising the suspicion of an outage.
+
+If only one result fails, or at most this fraction, the successful results prove that the user's function
+works. This rule does not apply to network errors, which may be the start of an outage.
 """
 _RAN_WITH_VALUE: Final[tuple[Code, ...]] = "function", "deserializer"
 
 
 def _success_of(items: list[Item[Any]], results: list[Any]) -> Success:
-    """Summarize successful calls of a stateless function for the failure policy: which code ran, and whether
-    it had outputs.
+    """Summarize successful calls of a stateless function for the failure policy.
+
+    The summary says which parts of the user's code ran, and whether the calls produced any outputs.
     """
     has_value = items[0].record.value is not None or any(item.record.value is not None for item in items)
     has_outputs = results[0] != [] or results.count([]) < len(results)
@@ -205,8 +208,8 @@ class CallOutcomes:
             release_frames(raised)
 
     def _is_decided(self, failure: Failure, good: list[Item[Any]], results: list[Any], are_few: bool) -> bool:
-        """Return whether enough of a batch has succeeded to blame a failed result on its record, and not on
-        an outage.
+        """Return whether a failed result in a batch can be dead-lettered at once, because the batch's
+        successful results rule out an outage.
         """
         if not self._policy.rules.waits_out_outages:
             return True

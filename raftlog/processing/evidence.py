@@ -1,12 +1,15 @@
-"""Decides whether a successful call shows that another call failed because of its record, and not because of
-an outage. This module does no I/O and reads no clock.
+"""Decides whether a successful call rules out an outage as the cause of another call's failure.
 
-A worker runs several pieces of user code, and each can be broken or down by itself. The success of another
-call is therefore a *witness* for a failure only if that call has run the code that failed.
+A worker runs several pieces of user code, such as the deserializer and the function, and each can be broken
+independently. A successful call therefore counts as evidence only if it has run the same piece of code that
+failed. Such a call is a *witness* for the failure.
 
-After a network failure, running the same code is not enough, because the call may have skipped its record or
-used a cache. The witness must then have had an output. A deserializer, a timestamp function and a serializer
-give no sign of having used the network, so their network failures never get a witness.
+After a network error, running the same code is not enough, because the successful call may have skipped its
+record or used a cache. The witness must then also have produced an output. A deserializer, a timestamp
+function and a serializer give no sign of having used the network, so their network errors never get a
+witness.
+
+This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -33,16 +36,19 @@ LONE_RECORDS_MAX: Final = 5
 the code is broken or its service is down, and does not dead-letter the records.
 """
 NETWORK_WAIT_S: Final = 180.0
-"""How long a few records that fail with network errors are retried before they are dead-lettered, if no other
-record succeeds and shows that the service is up.
+"""How long to keep retrying a few records that fail with network errors, when no other record succeeds to
+show that the service is up. After this time, the records are dead-lettered.
 """
 SILENT_CALLS_PER_FAILURE: Final = 3
-"""If user code never produces outputs, its service counts as up only while its successes outnumber its
-network failures by this factor.
+"""How many successful calls it takes to outweigh one network error, for user code that never produces
+outputs.
+
+The external service that such code calls counts as up only while successes outnumber errors by this factor.
 """
 _SILENT_LEAD: Final = 10
-"""How many successes without an output, beyond those that ``SILENT_CALLS_PER_FAILURE`` requires, count as one
-proof that a service is up.
+"""How many successful calls without an output count as proof that an external service is up.
+
+Each network error first cancels ``SILENT_CALLS_PER_FAILURE`` of the successful calls.
 """
 _BLAME: Final = "_raftlog_blame"
 
@@ -55,18 +61,24 @@ class Failure(NamedTuple):
     is_proven: bool = False
     """Whether the call itself has shown that the record is bad. See :func:`recheck`."""
     is_retried: bool = True
-    """False if the function returned an exception instead of raising it, or if its output was rejected. The
-    ``retries`` setting does not apply then, and the call is repeated only to rule out an outage.
+    """Whether the ``retries`` setting applies to this failure.
+
+    The value is False if the function returned an exception instead of raising it, or if its output was
+    rejected. Such a call is repeated only to rule out an outage.
     """
     is_invalid_field: bool = False
-    """Whether the record lacks a field that the program names, or has an unusable value in it. Retries cannot
-    help, but another record must still succeed, to show that the field's name is not misspelt.
+    """Whether the call failed because a field of the record is missing or has an unusable value.
+
+    Retries cannot help. Before the record is dead-lettered, another record must still succeed, to show that
+    the program has not misspelt the field's name.
     """
 
     @classmethod
     def of(cls, error: BaseException, code: Code, *, is_retried: bool = True) -> Failure:
-        """Classify an exception. It is attributed to ``code``, unless :func:`blame` has attributed it to
-        another part of the user's code.
+        """Build the Failure that describes an exception.
+
+        ``code`` is the part of the user's code that is held responsible, unless :func:`blame` has already
+        marked the exception with another part.
         """
         code, is_proven = vars(error).get(_BLAME, (code, False))
         if isinstance(error, InvalidField):
@@ -75,7 +87,7 @@ class Failure(NamedTuple):
 
 
 def blame(error: BaseException, code: Code, *, is_proven: bool = False) -> None:
-    """Store on an exception which part of the user's code raised it, for calls that run several parts."""
+    """Mark an exception with the part of the user's code that raised it, such as the deserializer."""
     vars(error)[_BLAME] = code, is_proven
 
 
@@ -89,11 +101,11 @@ def recheck(
     for which it has worked. A burst of malformed records therefore needs no backoff and no later record.
 
     Args:
-        last_good: that argument, or None if there is none.
+        last_good: the latest argument for which ``code`` has worked, or None if there is none.
 
     Returns:
-        The result of a retry that has succeeded, or else a ``Raised``, and whether the argument is proven to
-        be bad.
+        A pair. The first element is the result of a successful retry, or else a ``Raised`` with the error.
+        The second says whether ``argument`` is proven to be bad.
     """
 
     def has_witness(error: BaseException) -> bool:
@@ -118,7 +130,7 @@ class Success(NamedTuple):
     """The number of records or timers."""
 
     def is_witness_for(self, failure: Failure) -> bool:
-        """Return whether these calls show that the code which has failed is working."""
+        """Return whether these successful calls show that the user code that caused ``failure`` works."""
         if failure.code == "key":
             return bool(self.with_outputs)
         if failure.is_network:
@@ -138,30 +150,34 @@ class History:
         self.with_outputs: Final[set[Code]] = set()
         """The parts of the user's code that have produced at least one output since the worker started."""
         self.has_had_valid_record: Callable[[str], bool] = lambda topic: self._began_at is not None
-        """A function that returns whether any record of a topic has had the fields that the program names. A
-        worker with event time replaces this default, because its state stores the answer for each topic.
+        """A function that takes a topic, and returns whether any of its records has had all the fields that
+        the program reads.
+
+        A worker with event time replaces this default, because its stored state has the answer for each
+        topic.
         """
         self._has_sink = has_sink
         self._began_at: float | None = None
         self._silent_lead: Counter[Code] = Counter()
-        """For each part of the user's code that produces no outputs: its recent successes, minus a penalty
-        for each network failure.
+        """For each part of the user's code that produces no outputs, the number of recent successful calls,
+        minus a penalty for each network error.
         """
-        # Normally a few failures may be dead-lettered without proof that the code works. A dead-lettered
-        # window loses its state, though, so with windows that allowance starts out as used up, until one
-        # window has been written successfully.
+        # Normally, up to LONE_RECORDS_MAX records may be dead-lettered before the user's code has ever
+        # succeeded. Dead-lettering a window discards its state, so do not allow that for windows: start their
+        # count at the limit. The first window that is written successfully resets the count.
         self._unwitnessed: dict[Code, int] = dict.fromkeys(
             ("timer", "output") if has_windows else (), LONE_RECORDS_MAX
         )
-        """For each part of the user's code, how many records were dead-lettered since it last succeeded,
-        without proof that it was working.
+        """For each part of the user's code, the number of records that were dead-lettered without ruling out
+        an outage. The count is reset when that part succeeds.
         """
 
     def weigh(self, success: Success, now: float, *, is_failing: bool) -> Success:
-        """Record a success, and return it in the form in which it counts as evidence against an outage.
+        """Record successful calls, and return the ``Success`` that the failure policy should use as evidence.
 
-        Normally only a call with an output shows that a service is up. Some code never has outputs, such as a
-        function that calls webhooks. Many successes of such code together count as one call with an output.
+        Normally, only a call with an output shows that an external service is up. Some code never has
+        outputs, such as a function that calls webhooks. After many successes of such code, the returned value
+        claims an output, so that they together count as evidence.
         """
         self.with_outputs.update(success.with_outputs)
         if self._began_at is None:
@@ -172,8 +188,9 @@ class History:
                 for code, count in self._unwitnessed.items()
                 if not success.is_witness_for(Failure(code))
             }
-        # A worker with a sink may have started during an outage, and have produced no outputs only for that
-        # reason. Wait for a while before concluding that its function never produces any.
+        # A worker with a sink is expected to produce outputs. If it has produced none yet, it may simply have
+        # started during an outage. Wait for NETWORK_WAIT_S before concluding that its function never has
+        # outputs.
         if not is_failing or (self._has_sink and now < self._began_at + NETWORK_WAIT_S):
             return success
         for code in success.ran:
@@ -185,7 +202,9 @@ class History:
         return success
 
     def note_suspect(self, failure: Failure, *, is_first: bool) -> None:
-        """Note that a record has begun to fail. With ``is_first``, no other record is failing."""
+        """Record that a record has failed for the first time. ``is_first`` means that no other record is
+        failing.
+        """
         if is_first:
             self._silent_lead.clear()
         elif failure.is_network:
@@ -193,21 +212,23 @@ class History:
             self._silent_lead[failure.code] = max(lead - SILENT_CALLS_PER_FAILURE, 0)
 
     def may_be_misspelt(self, failure: Failure, record: Record) -> bool:
-        """Return whether the program may have misspelt a field's name: the failure is about a field, and no
-        record of this topic has had valid fields yet.
+        """Return whether a failure may be caused by a misspelt field name in the program.
+
+        That is possible if the error is an invalid field, and no record of the topic has had valid fields
+        yet.
         """
-        # A record that the ``where`` filter drops succeeds without its key being read. Only an output
-        # therefore shows that the name of the key field is right.
+        # When the ``where`` filter drops a record, the call succeeds without reading the key field. A success
+        # therefore does not show that the key field's name is spelt correctly; only an output does.
         if failure.code == "key":
             return failure.is_invalid_field and not self.with_outputs
         return failure.is_invalid_field and not self.has_had_valid_record(record.topic)
 
     def are_few(self, code: Code, count: int) -> bool:
-        """Return whether ``count`` more records may be dead-lettered although no success shows that ``code``
-        works.
+        """Return whether dead-lettering ``count`` more records stays within ``LONE_RECORDS_MAX``, the limit
+        for records that fail in ``code`` while no other record succeeds there.
         """
         return self._unwitnessed.get(code, 0) + count <= LONE_RECORDS_MAX
 
     def note_unwitnessed(self, code: Code) -> None:
-        """Count a record that was dead-lettered although no success had shown that ``code`` works."""
+        """Count a record that was dead-lettered although no other record had succeeded in ``code``."""
         self._unwitnessed[code] = self._unwitnessed.get(code, 0) + 1

@@ -1,8 +1,9 @@
 """Decides what a failed call means, and which call to make next. This module does no I/O and reads no clock.
 
-An exception does not tell whether the record is bad or the function is down. Only the success of another
-record in the same code does, which is called a *witness*, and ``evidence`` says which successes qualify. A
-record that has failed is a *suspect*, and it is judged to be bad after this sequence::
+An exception does not tell whether the record is bad, or whether the function fails for all records because of
+an outage. To tell them apart, another record must succeed in the same code. That success is called a
+*witness*, and the module ``evidence`` says which successes qualify. A record that has failed is a *suspect*,
+and it is judged to be bad after this sequence::
 
     the suspect fails -> a witness succeeds -> the suspect fails again -> another witness succeeds
 
@@ -13,8 +14,8 @@ some later records.
 
 A record with an invalid field fails in the same way every time, so one failure and one witness are enough.
 
-Some settings replace this with *counting*, where a record is bad once it has used up its retries. Queues
-always count. docs/contributing/PROCESSING.md gives the reasons for the rules.
+Some settings replace this procedure with *counting*, where a record is bad once it has used up its retries.
+Queues always count. docs/contributing/PROCESSING.md gives the reasons for the rules.
 """
 
 from __future__ import annotations
@@ -42,8 +43,10 @@ LONE_AT_END_S: Final = 5.0
 OUTAGE_AT_END_S: Final = 60.0
 """A call with ``until`` waits out an outage for this long, and then counts retries."""
 PROBES_MAX: Final = 32
-"""During a suspected outage, the maximum number of later records that are tried between two backoffs. Calls
-that succeed, or that fail quickly without a network error, do not count towards this limit.
+"""During a suspected outage, the worker tries later records to see whether any of them succeeds. This is the
+maximum number that it tries between two backoffs.
+
+Calls that succeed, or that fail quickly without a network error, do not count towards the limit.
 """
 _QUICK_RETRIES: Final = 3
 _QUICK_BACKOFF_S: Final = 0.015, 0.02, 0.025
@@ -141,14 +144,18 @@ class Suspect:
     confirmed: int | None = None
     """The ticket number of the failure after that, which only lacks the second witness."""
     had_witness: int = 0
-    """The ticket number at which another record's success last showed that the code works, or 0 if none has.
-    Unlike ``witnessed``, this value is not reset when that evidence becomes stale.
+    """The call counter's value when another record's success last showed that the user code in which this
+    record failed works. The value is 0 if no such success has happened.
+
+    Unlike ``witnessed``, this value is not reset when that success becomes too old to rule out an outage.
     """
     is_in_streak: bool = False
-    """True until another record succeeds in the code in which this record has failed."""
+    """Whether this record belongs to the current series of consecutive failures. The series ends when another
+    record succeeds in the same user code.
+    """
     failing_since: float | None = None
-    """When this record first failed after the latest success of the same code, or None if it has not failed
-    since.
+    """The time at which this record began to fail. A success of another record in the same user code resets
+    the value to None, until this record fails again.
     """
 
     @property
@@ -157,9 +164,10 @@ class Suspect:
         return self.confirmed is not None or (self.witnessed is None and self.tries >= self.quick_tries)
 
     def has_witness_in(self, items: Sequence[Item[Any]], success: Success) -> bool:
-        """Return whether the successful calls of these records show that the failed code is working."""
-        # The record lacks a valid field. Only a record of the same topic that has a value can show that the
-        # field's name is right, because other topics have other fields, and tombstones have none.
+        """Return whether the success of ``items`` shows that the code in which this record failed works."""
+        # This record failed because of a missing or invalid field, so the program may have misspelt the
+        # field's name. Only a successful record from the same topic rules that out, and it must not be a
+        # tombstone, which has no fields.
         if self.failure.is_invalid_field:
             topic = self.item.record.topic
             if not any(each.record.topic == topic and each.record.value is not None for each in items):
@@ -167,8 +175,9 @@ class Suspect:
         return success.is_witness_for(self.failure)
 
     def is_ready_to_confirm(self, now: float) -> bool:
-        """Return whether another record has succeeded since this one failed, and the retry that would confirm
-        this record as bad is due.
+        """Return whether it is time for the retry that decides if this failed record is bad.
+
+        That retry is made after another record has succeeded, and after this record's backoff has passed.
         """
         return (
             self.witnessed is not None
@@ -189,8 +198,8 @@ class Ruling:
     broken_at: Suspect | None = None
     """The record at which the worker stops, because ``failures_max`` is reached."""
     misspelt_at: Suspect | None = None
-    """The record at which ``log.process(until=…)`` stops with an error, because no record has had the fields
-    that the program names.
+    """The record at which ``log.process(until=…)`` stops with an error because a field name seems to be
+    misspelt. That happens if no record has had the fields that the program reads.
     """
 
 
@@ -220,8 +229,9 @@ class FailurePolicy:
         """The time before which the function has asked not to be called."""
         self.history: Final = History(has_sink=rules.has_sink, has_windows=rules.has_windows)
         self._given_up_on: Failure | None = None
-        """The failure whose outage ``log.process(until=…)`` has stopped waiting for. It is reset to None when
-        the failing code succeeds again.
+        """With ``until``, a worker waits only a limited time for an outage to end. Once it has stopped
+        waiting, this is the failure at which it gave up. The value returns to None when the failing code
+        succeeds again.
         """
         self._paused_at = 0.0
         self._random = random
@@ -231,7 +241,7 @@ class FailurePolicy:
         """The number of calls that may overlap at present."""
         self._bad_in_a_row = 0
         self._streak = 0
-        """The number of records that have begun to fail since the failing code last succeeded."""
+        """The number of different records that have failed in a row, without a success in between."""
         self._has_probed = False
         self._newest_suspect_at = 0.0
         self._has_new = False
@@ -241,8 +251,8 @@ class FailurePolicy:
         """For how long a suspect must keep failing after its first witness, and until when that applies."""
         self._round = _Round()
         self._due: deque[Suspect] = deque()
-        """A cache of the failed records whose confirming retry is due. It avoids scanning all failed records
-        before every retry.
+        """The failed records that are due for the retry which decides whether they are bad. This cache avoids
+        scanning all failed records before every retry.
         """
 
     @property
@@ -370,8 +380,9 @@ class FailurePolicy:
             current.idle_since = now
             if current.is_charged:
                 current.backs_off_since = now
-        # Measure the backoff from the last call that put load on the failing service. If every call restarted
-        # the backoff, a busy topic could postpone the next round of retries for ever.
+        # During a suspected outage, retries are made in rounds with a backoff between them. Measure the
+        # backoff from the last call that put load on the failing service. If harmless calls also restarted
+        # the backoff, a busy topic could postpone the next round for ever.
         begins_at = current.backs_off_since + current.backoff_s
         begins_at = min(begins_at, self._next_deadline(current.backs_off_since))
         may_probe = current.probes_left and now < min(current.idle_since + _LINGER_S, begins_at)
@@ -393,8 +404,10 @@ class FailurePolicy:
         return idle[0] if idle else Next.NEW if self._has_new else Next.NOTHING
 
     def _forget_witnesses(self) -> None:
-        """Discard the evidence against all failed records, because a single success among many failures does
-        not show that the function works.
+        """Forget the successes that were seen since the failed records first failed.
+
+        A single success among many failures does not rule out an outage, so each record needs new evidence
+        before it is dead-lettered.
         """
         for suspect in self.suspects.values():
             suspect.witnessed = suspect.confirmed = None
@@ -413,8 +426,8 @@ class FailurePolicy:
         return _SLOW_BACKOFF.delay(failures - _QUICK_RETRIES, self._random)
 
     def _lone_at(self, *, is_network: bool) -> float:
-        """Return the time at which a few failing records are dead-lettered even if no other record has
-        succeeded.
+        """Return when to stop waiting for another record to succeed, and dead-letter the few records that are
+        failing.
         """
         wait_s = NETWORK_WAIT_S if is_network else LONE_AT_END_S if self.rules.has_end else LONE_S
         return self._newest_suspect_at + wait_s
@@ -436,8 +449,9 @@ class FailurePolicy:
     def succeeded(
         self, items: Sequence[Item[Any]], success: Success, ticket: Ticket, now: float
     ) -> Ruling | None:
-        """Record that the calls for these records have succeeded. Return the consequences for the records
-        that failed earlier, or None if there are no such records.
+        """Record that the calls for ``items`` have succeeded.
+
+        Return what to do now with the records that failed earlier, or None if no records are failing.
         """
         success = self.history.weigh(success, now, is_failing=bool(self.suspects or self._given_up_on))
         if self._given_up_on is None or success.is_witness_for(self._given_up_on):
@@ -464,8 +478,9 @@ class FailurePolicy:
         return ruling
 
     def _note_witness(self, suspect: Suspect, ticket: Ticket, now: float) -> bool:
-        """Record that another record has succeeded in the code in which ``suspect`` failed. Return True if
-        ``suspect`` is now proven to be a bad record.
+        """Record that another record has succeeded in the user code in which the record ``suspect`` failed.
+
+        Return True if ``suspect`` is now proven to be a bad record, and not the victim of an outage.
         """
         if suspect.failure.is_invalid_field:
             return not suspect.is_running
@@ -499,7 +514,10 @@ class FailurePolicy:
     def failed(
         self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
     ) -> Ruling:
-        """Record that a call with this single record has failed, and return the consequences."""
+        """Record that the call for one record has failed.
+
+        The result says which records to dead-letter, and whether the worker must stop.
+        """
         is_cheap = now - ticket.time < _CHEAP_CALL_S
         suspect = self.suspects.get(item) or self._open(item, error, failure, is_cheap, now)
         suspect.error, suspect.failure = error, failure
@@ -545,25 +563,27 @@ class FailurePolicy:
         """
         if self.is_counting or not self.rules.has_end:
             return False
-        # Invalid fields are not caused by an outage, so waiting longer cannot help. Give up early if a
-        # field's name seems misspelt or many records are affected. ``_judge_lone`` handles a few such
-        # records.
+        # Invalid fields are not caused by an outage, so waiting for the full outage timeout cannot help. Give
+        # up early if a field's name seems misspelt, or if many records have invalid fields. If only a few
+        # records do, ``_judge_lone`` dead-letters them instead.
         is_hopeless = is_misspelt or (failure.is_invalid_field and len(self.suspects) > LONE_RECORDS_MAX)
         return now >= self._gives_up_at() or (is_hopeless and now >= self._lone_at(is_network=False))
 
     def note_cost(self, failure: Failure, ticket: Ticket, now: float) -> None:
-        """Decide whether a failed call counts towards the limit on calls during a suspected outage. For a
-        failed batch, the policy records nothing else.
+        """Decide whether a failed call counts towards the limit on calls during a suspected outage.
+
+        When a whole batch has failed, this is the only method of the policy that is told about the failure.
         """
-        # A quick failure without a network error suggests a bad record, so the call does not count towards
-        # the limit on calls. The exception is if a failed record has recently succeeded on a retry, which
-        # suggests a rate limit.
+        # During a suspected outage, the number of calls is limited to spare the failing service. A quick
+        # failure without a network error suggests a bad record instead, so do not count that call. Do count
+        # it if a failed record has recently succeeded on a retry, because that suggests a rate limit.
         if now - ticket.time < _CHEAP_CALL_S and not failure.is_network and now >= self._patience[1]:
             self._round.refund()
 
     def _needs_no_witness(self, item: Item[Any], failure: Failure) -> bool:
-        # Dead letters that a user retries arrive together. If they all failed again, they would look like an
-        # outage, so they are dead-lettered without waiting for another record to succeed.
+        # When a user retries dead letters, many of them arrive in a row. If they all failed again, that would
+        # look like an outage. A record that was already found bad once is therefore dead-lettered without
+        # waiting for another record to succeed.
         return self.rules.waits_out_outages and (failure.is_proven or item.was_judged)
 
     def _open(
@@ -588,8 +608,10 @@ class FailurePolicy:
         return suspect
 
     def _judge_lone(self, now: float) -> list[Suspect]:
-        """Remove and return the failing records that have waited long enough for another record to succeed.
-        If many records are failing, return none, because that suggests an outage.
+        """Remove and return the failed records that should be dead-lettered because no further record has
+        arrived in time to rule out an outage.
+
+        If many records are failing, return an empty list, because that suggests an outage.
         """
         if self._has_new or now < self._lone_at(is_network=False):
             return []
@@ -601,8 +623,8 @@ class FailurePolicy:
             for each in self.suspects.values()
             if each.tries >= each.needed_tries
             and not each.is_running
-            # Require a failure after another record's success, because the earlier failures may all have been
-            # caused by an outage.
+            # If another record has succeeded, this record must have failed again since then. Its earlier
+            # failures may all have been caused by an outage that is now over.
             and each.tried > each.had_witness
             and (each.had_witness or self._has_waited_for_witness(each, doubtful, now))
         ]
@@ -669,9 +691,9 @@ class _Round:
     backoff_s: float | None = None
     """The backoff between this round's last counted call and the next round of retries."""
     backs_off_since: float = 0.0
-    """When the backoff began, which is the end of the last call that counted towards ``probes_left``."""
+    """When the backoff began. This is the end of the last call that was deducted from ``probes_left``."""
     is_charged: bool = True
-    """Whether the latest call counted towards ``probes_left``."""
+    """Whether the latest call was deducted from ``probes_left``, this round's budget of calls."""
     is_refundable: bool = False
 
     def spend(self, choice: Suspect | Next) -> Suspect | Next:
@@ -682,8 +704,9 @@ class _Round:
         return choice
 
     def refund(self) -> None:
-        """Give back the latest call to this round's budget, if it was for a new record. Call this if the call
-        put no load on a failing service.
+        """Stop counting the latest call against this round's budget of calls, unless that call was a retry.
+
+        Use this method when the call turns out to have put no load on a failing service.
         """
         if self.is_refundable:
             self.probes_left += 1

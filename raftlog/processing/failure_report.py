@@ -62,9 +62,11 @@ class FailureReport:
         self.state_size: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """Returns the number of entries in the worker's keyed state, and their size in bytes."""
         self.doubt: Callable[[], str | None] = lambda: None
-        """Returns why the worker's results may be wrong although nothing has failed."""
+        """A function that returns a warning if the results look wrong although nothing has failed, such as
+        for a join that never matches. It returns None if there is no warning.
+        """
         self.mirror_failing_since: float | None = None
-        """Since when a mirror has been unable to copy at least one of its partitions."""
+        """The time since which a mirror has been unable to copy at least one of its partitions, or None."""
         self._has_scattered_keys = False
         self._last_error_at = 0.0
         self._current = Activity()
@@ -130,8 +132,8 @@ class FailureReport:
         )
 
     def no_valid_record_error(self, record: Record, error: BaseException) -> ProcessingFailed:
-        """Build the error that ends ``log.process(until=…)`` if no record has had the fields that the program
-        names.
+        """Build the error that ends ``log.process(until=…)`` when every record lacks a valid value for a
+        field that the program reads.
         """
         return self.stop_error(
             record,
@@ -206,7 +208,7 @@ class FailureReport:
         return True
 
     def note_scattered_keys(self) -> None:
-        """Note that equal keys arrive in different partitions."""
+        """Record, for the worker's status report, that equal keys arrive in different partitions."""
         self._has_scattered_keys = True
 
     def activity(self, now: float) -> Activity:

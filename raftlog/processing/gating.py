@@ -1,5 +1,7 @@
-"""Makes ``log.process`` in a deployed program wait until the previous version has stopped, and report its
-progress (``raftlog.client.work.gate``).
+"""Connects ``log.process`` to the deployment that runs the program (``raftlog.client.work.gate``).
+
+In a deployed program, ``log.process`` waits until the previous version has stopped, and reports its progress
+to the deployment.
 """
 
 from __future__ import annotations
@@ -51,9 +53,10 @@ def join_gate(
         failed_calls = max(stats.retries + stats.dead_letters, int(error is not None))
         idle_checks = None if meter.backlog is None else meter.idle_samples
         if mirrored_topic(work.group) in work.source:
-            # A mirror always reports idle checks, or its deployment would trust a stale lag while Kafka is
-            # unreachable. Its failures count only while they last, because a quiet topic brings no later
-            # success that shows recovery.
+            # Mirrors need two exceptions. First, always report the number of idle checks, because without it
+            # the deployment would trust a stale lag while Kafka is unreachable. Second, report failures only
+            # while they last. On a quiet topic, no later record would succeed and show the deployment that
+            # the mirror has recovered.
             idle_checks, failed_calls = meter.idle_samples, failed_calls if meter.backlog is None else 0
         counts = stats.succeeded, failed_calls, stats.dead_letters
         only_regroups = work.group != work.pipeline and work.config.state is None and not stats.routed
@@ -67,12 +70,14 @@ def join_gate(
 async def check_before_gate(
     cluster: ClusterClient, gated: GatedLoop, stages: Sequence[PlannedStage], is_stopped: Callable[[], bool]
 ) -> None:
-    """Raise if a pipeline's topics are missing or its stored state is incompatible. This runs before a deploy
-    stops the old version.
+    """Raise if a pipeline's topics are missing or its stored state is incompatible.
+
+    This check runs before a deploy stops the old version of the program.
 
     Args:
-        stages: all stages for the first one, and none for the others. With ``until``, the later stages start
-            only after the gate has opened, and so could not check themselves in time.
+        stages: the stages to check. The pipeline's first stage passes all stages, and the later stages pass
+            none. With ``until``, the later stages start only after the old version has stopped, which is too
+            late for them to check themselves.
     """
     await look_up_topics(cluster, [name for each in stages for name in topics_of(each.work)], is_stopped)
     while stages and not is_stopped():
@@ -88,12 +93,15 @@ async def check_before_gate(
 
 
 def loop_id_of(work: Work) -> LoopId:
-    """Return the name under which a deployment knows a processor."""
+    """Return the id that identifies this ``log.process`` call within its deployment."""
     return LoopId("process", work.group, work.source, "" if work.pipeline == work.group else work.pipeline)
 
 
 def topics_of(work: Work) -> tuple[str, ...]:
-    """Return the topics that must exist before a processor can start. It creates internal topics itself."""
+    """Return the topics that must exist before a processor can start.
+
+    Internal topics are left out, because the processor creates them itself.
+    """
     names = work.source if work.sink is None else (*work.source, work.sink)
     return tuple(name for name in names if name not in work.internal_topics)
 

@@ -37,14 +37,15 @@ class GroupReader:
         consumer._core.on_missed_tombstones = self.skip_tombstones
 
     def skip_tombstones(self, missed: MissedTombstones) -> None:
-        """Continue past tombstones that compaction has removed unread, and count their offsets as skipped
-        records.
+        """Let the consumer continue after compaction has removed tombstones that it had not read yet.
+
+        Each offset in the affected range is counted as a skipped record.
         """
         self._consumer._core.continue_without(missed)
         self.count_tombstones(missed, len(missed.offsets))
 
     def count_tombstones(self, missed: MissedTombstones, count: int) -> None:
-        """Report ``count`` skipped records for a range in which compaction has removed unread tombstones."""
+        """Report ``count`` records as skipped, because compaction has removed unread tombstones."""
         self._count_skipped(missed.place, missed.offsets.stop - count, missed.offsets.stop)
 
     def _count_skipped(self, place: TopicPartition, start: int, end: int) -> None:
@@ -69,8 +70,9 @@ class GroupReader:
         records = await (consumer.poll(0.0, room) if room > 0 else consumer._poll(0.0, list[Record]))
         self._stop_watching = consumer._core.when_arrived(seen, self._wake)
         self._share_rate_limit()
-        # The consumer has skipped deleted records. Report that to the cluster now, because after the next
-        # commit a crash would leave no trace of the gap.
+        # If the consumer has skipped records that were deleted before it read them, report the loss to the
+        # cluster now. If the worker committed past the gap first and then crashed, the loss would go
+        # unnoticed.
         if self._skipped_to_store:
             await self._store_skipped()
         return records

@@ -40,8 +40,11 @@ stops.
 _LAST_TRIM_S: Final = 5.0
 """The time limit for deleting processed records while a worker is stopping."""
 _UNTOUCHED_OFFSETS_MAX: Final = 20_000
-"""An internal topic is not trimmed until one of its records succeeds, so that a failed deploy can be undone.
-Beyond this many consumed offsets, it is trimmed anyway.
+"""The number of consumed offsets beyond which an internal topic is trimmed even if all its records have
+failed.
+
+Normally, no records are deleted until one of them has been processed successfully, so that a failed deploy
+can be undone.
 """
 _CATCH_UP_CHECK_S: Final = 0.1
 
@@ -53,7 +56,9 @@ def _plain_sources(work: Work, stage: Stage) -> list[str]:
 
 
 def partitions_for(work: Work, reader: Stage, topics: Mapping[str, TopicRow]) -> int:
-    """Return the number of partitions that all sources of a stage need. Every worker finds the same number.
+    """Return the number of partitions that each source topic of the stage ``reader`` must have.
+
+    The result is the same in every worker.
 
     Args:
         topics: the existing topics, which include all sources that are not internal.
@@ -65,7 +70,7 @@ def partitions_for(work: Work, reader: Stage, topics: Mapping[str, TopicRow]) ->
 
 
 async def create_internal_topics(cluster: ClusterClient, work: Work, topics: Mapping[str, TopicRow]) -> None:
-    """Create those internal topics of the pipeline that are not among ``topics``."""
+    """Create the pipeline's missing internal topics. ``topics`` holds the topics that already exist."""
     origins = [name for each in work.stages for name in _plain_sources(work, each)]
     for reader in work.stages:
         for name in [each for each in reader.source if each not in topics]:
@@ -91,7 +96,9 @@ async def offsets_at(cluster: ClusterClient, topic: str, which: int) -> Offsets:
 
 
 async def committed_in(cluster: ClusterClient, group: str, topic: str) -> Offsets:
-    """Return a group's offsets in a topic, once no open transaction can change them."""
+    """Return a group's committed offsets in a topic, after waiting for open transactions that may change
+    them.
+    """
     views = (await cluster.topic(topic, timeout=CALL_TIMEOUT_S)).partitions
     places = [TopicPartition(topic, view.index) for view in views]
     found = await GroupAdmin(cluster).committed(group, places, CALL_TIMEOUT_S)
@@ -116,10 +123,11 @@ async def has_records(
     ends: Offsets | None = None,
     ignored: Container[tuple[int, int]] = (),
 ) -> bool:
-    """Return whether a topic has anything but watermarks from ``starts`` up to ``ends`` or to its end.
+    """Return whether a topic has a data record, as opposed to a watermark record, in a range of offsets.
 
     Args:
-        ignored: the partitions and offsets of further records that do not count.
+        starts, ends: the range in each partition. If ``ends`` is None, the range extends to the topic's end.
+        ignored: the (partition, offset) pairs of data records that do not count.
     """
     async with aclosing(_read(cluster, topic, starts, ends)) as batches:
         async for records in batches:
@@ -129,7 +137,11 @@ async def has_records(
 
 
 async def dead_lettered(cluster: ClusterClient, topic: str) -> set[tuple[int, int]]:
-    """Return the partitions and offsets of the first records in a topic's default dead-letter topic."""
+    """Return the (partition, offset) pairs of the records of ``topic`` that were dead-lettered.
+
+    Only the default dead-letter topic is read, and only until about ``_UNTOUCHED_OFFSETS_MAX`` records are
+    found.
+    """
     name, found = dead_letter_topic_for(topic), set[tuple[int, int]]()
     if await exists(cluster, name):
         async with aclosing(_read(cluster, name, {}, None)) as batches:
@@ -154,8 +166,10 @@ async def is_untouched(
     position: Offsets | None = None,
     ignored: Container[tuple[int, int]] = (),
 ) -> bool:
-    """Return whether an internal topic provably has had no data records before ``position``, which defaults
-    to its end.
+    """Return whether an internal topic has never had a data record before ``position``.
+
+    ``position`` defaults to the topic's end. If any records have been deleted, there is no way to tell, and
+    the result is False.
     """
     # Look for records first, and for deletions second. In the other order, a worker could delete processed
     # records between the two checks, and the topic would seem unused.
@@ -165,7 +179,10 @@ async def is_untouched(
 async def wait_until_caught_up(
     cluster: ClusterClient, work: Work, has_ended: Callable[[], bool], timeout: float
 ) -> None:
-    """Wait until a stage has committed the records that its internal sources hold now, or has ended."""
+    """Wait until a stage has processed and committed all records that are now in its internal source topics.
+
+    Return early if the stage ends, or if the timeout passes.
+    """
     try:
         async with asyncio.timeout(timeout):
             for name in () if has_ended() else work.regrouped:
@@ -177,14 +194,16 @@ async def wait_until_caught_up(
                         break
                     await asyncio.sleep(_CATCH_UP_CHECK_S)
     except (RaftlogError, TimeoutError) as error:
-        # Giving up is safe, because the unprocessed records stay in the topic for the next run.
+        # It is safe to stop waiting, because the unprocessed records stay in the topic until the next start.
         log.info("group %s: stopping before all regrouped records are processed: %r", work.group, error)
 
 
 class Trimmer:
-    """Deletes the committed records from the internal topics, as part of one worker.
+    """Runs in each worker, and deletes the records that its stage has processed from the internal topics.
 
-    As long as a stage may have to be taken back (see ``reshaping``), its start record and its input stay.
+    If a failed deploy is undone, a newly added stage is removed and its input is read again (see
+    ``reshaping``). As long as that is possible, the stage's input and the record of its start offsets are not
+    deleted.
     """
 
     def __init__(self, cluster: ClusterClient, work: Work) -> None:
@@ -215,8 +234,8 @@ class Trimmer:
             await self._trim(self._own, TRIM_S)
 
     async def _trim_at_end(self, kind: object, _error: object, _trace: object) -> None:
-        # After a clean exit, delete the processed records once more. The last stage stops after all others,
-        # so it does this for the whole pipeline.
+        # If the worker exits without an error, delete the processed records once more. A worker of the last
+        # stage does so for the whole pipeline, because that stage stops after all other stages.
         if kind is None:
             is_last = self._work.group == self._work.pipeline
             await self._trim(reversed(self._work.stages) if is_last else self._own, _LAST_TRIM_S)
@@ -229,7 +248,7 @@ class Trimmer:
                         if name in self._work.internal_topics and not await self._may_be_taken_back(stage):
                             await self._trim_topic(stage.group, name)
         except (RaftlogError, TimeoutError) as error:
-            # A failure is harmless, because the next attempt also deletes these records.
+            # Failing to delete the processed records is harmless, because the next attempt deletes them too.
             log.info("group %s: cannot delete processed records yet: %r", self._work.group, error)
 
     async def _may_be_taken_back(self, stage: Stage) -> bool:

@@ -107,8 +107,9 @@ class Meter:
         self.total: int | None = None
         """The number of records that there were to process at the first measurement."""
         self.idle_samples = 0
-        """How many measurements have found no lag. For a mirror, how many have found that its copy is
-        complete up to a later time than before.
+        """The number of measurements that have found no lag.
+
+        For a mirror, a measurement counts instead if the time up to which the copy is complete has advanced.
         """
         self._complete_ms = 0
         self._stats = stats

@@ -63,7 +63,9 @@ def _has_network_name(kind: type) -> bool:
 
 
 def _says_unavailable(holder: Any) -> bool:
-    """Return whether an exception or its response has a status that blames the service."""
+    """Return whether an exception or an HTTP response has a status code that indicates a failure of the
+    service.
+    """
     # botocore's responses are dicts. AWS reports some temporary errors, such as throttling, with status 400,
     # so check the error code too.
     if isinstance(holder, dict):

@@ -121,15 +121,17 @@ class Converter:
         """Converts and checks the function's return value for one record or task."""
         self._last_readable: bytes | None = None
         self.rechecks: Final = config.retries if work.waits_out_outages else 0
-        """How often a deserializer or a timestamp function that has raised is retried at once."""
+        """How many times to retry a deserializer or a timestamp function immediately after it has raised."""
         self._serializer = config.value_serializer
         self._inherits = config.inherit_metadata
         self.keeps_bytes = self._serializer is None and not self._inherits
         """Whether plain bytes need no conversion, and stand for one output with the input's key."""
         self._has_seen_pair = False
         self._may_mean_keys = work.group != work.pipeline and config.state is None
-        """Whether this is the ``fn`` of a ``regroup``. Users sometimes return a key or a boolean from it by
-        mistake, which deserves a warning.
+        """Whether the user's function is the ``fn`` argument of a ``regroup``.
+
+        Such a function must return outputs. Users sometimes return a key or a boolean by mistake, and get a
+        warning.
         """
 
     def input_of(self, record: Record) -> Record:
@@ -155,7 +157,9 @@ class Converter:
         return record
 
     def _deserialize_again(self, deserializer: Callable[[bytes], Any], raw: bytes, first: Exception) -> Any:
-        """Return the value if a retry of the deserializer succeeds, and raise DeserializationError if not."""
+        """Retry a deserializer that has raised, and return the value. Raise DeserializationError if it keeps
+        failing.
+        """
         outcome, is_proven = recheck(deserializer, raw, first, self._last_readable, self.rechecks)
         if type(outcome) is not Raised:
             return outcome
@@ -169,8 +173,8 @@ class Converter:
         """Return a function that calls this one with the deserialized record."""
         if self._deserializer is None:
             return function
-        # CopyRecord forwards the record's raw bytes, so give it the raw record, and let it deserialize when
-        # it needs to.
+        # CopyRecord forwards each value as raw bytes, so it must receive the record before deserialization.
+        # Pass it ``input_of`` as well, so that it can deserialize the record itself if it needs a field.
         if type(function) is CopyRecord:
             return partial(function, deserialized=self.input_of)
         return lambda record: function(self.input_of(record))
@@ -186,14 +190,16 @@ class Converter:
         return self._check.checked(self.outputs_of(made, record))
 
     def _result_of_task(self, made: Any, task: Any) -> bytes | list[Output]:
-        """Convert a return value like :meth:`result_of`. Also copy ``task.result``, because the function may
-        change it before it is written.
+        """Convert the function's return value for a task, like :meth:`result_of`.
+
+        Also replace ``task.result`` with an immutable copy, because the user's code could modify the original
+        buffer before the result is written.
         """
         try:
             return self.result_of(made, task)
         finally:
-            # Copy the result last, because a generator function sets ``task.result`` only while its outputs
-            # are being collected.
+            # Copy ``task.result`` only after converting the return value. If the user's function is a
+            # generator, its body runs during that conversion, and has not set ``task.result`` before.
             if task.result is not None:
                 task.result = fixed_bytes(task.result)
 

@@ -27,10 +27,11 @@ from raftlog.processing.outcome import STOP_S, Processing, log_failure, not_ende
 from raftlog.processing.stages import PlannedStage, combined_stats
 
 _CHECK_S: Final = 0.25
-"""How often to check whether a stage has ended, in which case the others are stopped."""
+"""How often to check whether any stage has ended. When one has, all other stages are stopped."""
 CATCH_UP_S: Final = 10.0
-"""When a pipeline stops, later stages get up to this long to process what earlier stages have written, and at
-most a third of the stop's timeout.
+"""The time that later stages get to process the outputs of earlier stages when a pipeline stops.
+
+The time is also limited to a third of the timeout that was passed to ``stop``.
 """
 
 
@@ -60,7 +61,11 @@ class StageHandle(Protocol):
 
 
 def _raise_first(errors: Sequence[BaseException]) -> None:
-    """Raise the first real error. SystemExit only says that a deployment has stopped a stage."""
+    """Raise the first of the stages' errors, if there are any.
+
+    Any ordinary exception takes precedence over SystemExit, which only means that a deployment has stopped a
+    stage.
+    """
     if errors:
         raise next((each for each in errors if isinstance(each, Exception)), errors[0])
 
@@ -70,10 +75,10 @@ def _catch_up_s(timeout: float | None) -> float:
 
 
 class PipelineProcessing(Processing):
-    """The blocking handle of several stages.
+    """The handle that the blocking ``log.process`` returns for a pipeline with several stages.
 
     Args:
-        stages: each stage follows those that it reads.
+        stages: the stages, with each one listed after the stages whose output it reads.
         start: starts the workers of a stage.
     """
 
@@ -110,8 +115,8 @@ class PipelineProcessing(Processing):
                 if self._stopping.is_set() or not started[-1].has_reached_end:
                     break
                 started.append(self._start(stage))
-                # If stop() was called while this stage was starting, it has missed the stage, so repeat the
-                # request.
+                # If stop() was called while this stage was starting, the stage was not in ``started`` yet and
+                # was not asked to stop. Repeat the request for all stages.
                 if self._stopping.is_set():
                     self._request_stop()
             if not self._stages[0].work.until_end:
@@ -145,7 +150,11 @@ class PipelineProcessing(Processing):
 
     @property
     def stats(self) -> ProcessStats:
-        """The counters so far. The records and watermarks are the last stage's, and the rest is summed."""
+        """The pipeline's counters so far.
+
+        The record counts and watermarks are those of the last stage. The other counters are summed over all
+        stages.
+        """
         return combined_stats([each.stats for each in self._started], len(self._stages))
 
     def done(self) -> bool:
@@ -235,7 +244,7 @@ class AioPipelineProcessing(AioProcessing):
 
     @property
     def has_reached_end(self) -> bool:
-        """Whether all stages have processed everything that ``until`` asked for."""
+        """Whether all stages have processed all records up to the end set by ``until``."""
         return len(self._started) == len(self._stages) and self._started[-1].has_reached_end
 
     @property

@@ -1,4 +1,4 @@
-"""Keeps the objects that pass between calls of user code from being shared.
+"""Copies mutable objects, so that one call of the user's code cannot change the data of another call.
 
 User code may change what it receives, and may reuse what it has returned. raftlog therefore copies such an
 object before the next call, or else checks cheaply that no copy was needed.
@@ -31,7 +31,8 @@ def copy_of(value: Any) -> Any:
 
 
 def fingerprint(value: Any) -> object:
-    """Return something that compares equal to a later fingerprint only if the value has not changed.
+    """Return a fingerprint of a value. Comparing it with a later fingerprint shows whether the value has
+    changed.
 
     This is several times cheaper than a copy. For a value of an unknown type, no two fingerprints are equal.
     """
@@ -42,13 +43,14 @@ def fingerprint(value: Any) -> object:
 
 
 class FreshValues:
-    """Wraps a deserializer to detect whether it returns the same mutable object on every call, in which case
-    its values are copied.
+    """Wraps a deserializer, and detects whether it returns the same mutable object on every call.
 
-    Such a deserializer would give all records of a batch, or both sides of a join, the same value.
+    Such a deserializer would give all records of a batch, or both sides of a join, the same value, so its
+    values must be copied.
 
     Args:
-        replace: receives the function to call from then on, which copies the values if that is necessary.
+        replace: called after the detection with the deserializer to use from then on. That is either the
+            original one, or a wrapper that copies each value.
     """
 
     def __init__(

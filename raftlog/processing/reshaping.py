@@ -1,17 +1,19 @@
 """Lets a pipeline continue where it was after a ``regroup`` has been added or removed, or rejects the change.
 
-Every worker of every stage does this before it joins its group, so no stage reads anything until the whole
-pipeline has its new shape. Each step can be repeated, because workers race each other and may be killed. A
-change is rejected before its first step, so the former program can still run.
+Every worker of every stage runs this migration before it joins its group, so no stage reads anything until
+the whole pipeline is migrated. Each step can be repeated, because workers race each other and may be killed.
+A change is rejected before its first step, so the previous program can still run.
 
-Unfinished records in the topic of a removed stage never block a change, which may be the return from a failed
-deploy. They are outputs of a function that the program no longer has, so no other stage can process them:
+The topic of a removed stage may still have unprocessed records. These never block the change, which may be
+the rollback of a failed deploy. They are outputs of a function that the program no longer has, so no other
+stage can process them. There are two cases:
 
-- If no record has succeeded in the next stage, the stage is *taken back*: its sources are read again from
-  its start record (``stage_start``).
-- Otherwise nothing says which source records they came from, and the topic is *kept* for a later program that
-  has the stage again. Meanwhile the pipeline's group holds the position in it, and ``health`` reports it.
-  A topic is also kept for its dead letters, which could be neither listed nor reported without it.
+- If no record has succeeded in the next stage, the removed stage is *taken back*: its sources are read again
+  from the offsets at which it began (see ``stage_start``).
+- Otherwise, there is no way to tell which source records the unprocessed records came from. The topic is then
+  *kept* for a later program that has the stage again. Meanwhile, the pipeline's group stores the position in
+  the topic, and ``health`` reports the topic. A topic is also kept if it has dead letters, which could be
+  neither listed nor reported without it.
 """
 
 from __future__ import annotations
@@ -71,29 +73,31 @@ _WARNING_S: Final = 60.0
 
 @dataclass(slots=True)
 class _Survey:
-    """The pipeline's stages and topics as the cluster stores them. Comparing two surveys shows whether
-    another worker has added or removed a stage in between.
+    """A snapshot of the pipeline's stages and topics, as they are stored in the cluster.
+
+    Comparing two snapshots shows whether another worker has added or removed a stage in between.
     """
 
     topics: dict[str, TopicRow] = field(compare=False)
     removed: list[str]
     """The stages that have an internal topic, but are not in the program."""
     read: dict[str, set[str]] = field(default_factory=dict)
-    """The topics in which each present or removed stage has offsets."""
+    """For each current or removed stage, the topics in which its group has committed offsets."""
     running: set[str] = field(default_factory=set, compare=False)
     """The stages whose consumer groups have running workers."""
 
 
 @dataclass(slots=True)
 class _Plan:
-    """What has to change, so that the stored pipeline fits the program."""
+    """The changes that adapt the pipeline's stored offsets and topics to the program's current stages."""
 
     moved: list[tuple[str, str]]
-    """The (group, topic) pairs in which the group's stage still exists, but another stage now reads the
-    topic.
+    """The topics that have moved from one remaining stage to another, as (former reader's group, topic)
+    pairs.
     """
     positions: dict[str, Offsets] = field(default_factory=dict)
-    """Where to continue in each topic that gets a new reader, or loses its reader."""
+    """The offsets at which to continue in each topic that is now read by a different stage, or by no stage.
+    """
     obsolete: list[str] = field(default_factory=list)
     """The dead-letter topics to delete, because their records are all resolved or will be read again from
     their source.
@@ -118,7 +122,7 @@ async def prepare_pipeline(cluster: ClusterClient, work: Work, is_stopped: Calla
     the worker is stopped before that is done.
 
     Raises:
-        StateMismatch: state would be lost, or would be used for other records than it was built from.
+        StateMismatch: the change would lose a stage's state, or would apply that state to a different input.
         UnknownTopic: a source does not exist.
     """
     reshaper, clock = _Reshaper(cluster, work), asyncio.get_running_loop().time
@@ -148,7 +152,10 @@ async def prepare_pipeline(cluster: ClusterClient, work: Work, is_stopped: Calla
 
 
 async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage]) -> list[str]:
-    """Check that all stages can continue, without changing anything. Return the warnings for the deploy.
+    """Check that a new version of a pipeline can continue from its stored offsets and state, without changing
+    anything.
+
+    Return the warnings to show to the user who is deploying it.
 
     Raises:
         ConfigError, NeedsUpgrade, StateMismatch, UnknownTopic: a worker would stop with this error.
@@ -209,7 +216,7 @@ class _Reshaper:
         return not {each.topic_id for each in row.offsets} <= {view.topic_id for view in views}
 
     async def survey(self) -> _Survey:
-        """Find the stored stages, and what they have read."""
+        """Look up the pipeline's stages in the cluster, and the topics in which each stage has offsets."""
         for name in sorted(self._wanted - {*self._work.internal_topics}):
             await self._cluster.topic(name, timeout=CALL_TIMEOUT_S)
         rows = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
@@ -228,7 +235,7 @@ class _Reshaper:
     # -- the plan --------------------------------------------------------------------------------------------
 
     async def plan(self, survey: _Survey) -> _Plan:
-        """Decide what to change, without changing anything.
+        """Decide which offsets to move and which stages to remove, without changing anything yet.
 
         Raises:
             GroupNotEmpty: workers of the former program are still running.
@@ -241,8 +248,9 @@ class _Reshaper:
             if topic in self._wanted or self._is_internal(topic)
         ]
         plan = _Plan([(group, topic) for group, topic in left if topic in self._wanted])
-        # Find the groups that must be stopped for the change. A group that only remembers its position in the
-        # leftover topic of a stage that was removed earlier may keep running.
+        # Find the groups whose workers must have stopped before the change is applied. A group may have
+        # offsets in the leftover topic of a stage that an earlier deploy removed. Those offsets alone do not
+        # require the group to stop.
         changed = {group for group, topic in left if topic in self._wanted or survey.read[stage_of(topic)]}
         if busy := sorted({*changed, *survey.removed} & survey.running):
             raise GroupNotEmpty(f"group {busy[0]!r} still has workers of the former program", members=[])
@@ -282,8 +290,11 @@ class _Reshaper:
                 raise ConfigError(problem, hint=f"{advice}, and then run {delete}")
 
     async def _plan_removal(self, survey: _Survey, plan: _Plan, stage: str) -> None:
-        """Decide whether a removed stage's topic is deleted or kept, and where its sources are read from
-        next. The plan must already have the position of the stage that read this topic.
+        """Add the removal of a stage to the plan.
+
+        Decide whether the stage's output topic is deleted or kept, and at which offsets reading continues in
+        its sources. ``plan`` must already contain the offsets of the downstream stage that read the output
+        topic.
         """
         cluster, topic = self._cluster, stage + REGROUPED_SUFFIX
         position = await offsets_at(cluster, topic, OFFSET_EARLIEST) | plan.positions.pop(topic, {})
@@ -307,8 +318,9 @@ class _Reshaper:
             raise self._lost_state(stage, min(in_state))
         if is_unfinished:
             if not any(position.values()) and await read_start(cluster, topic):
-                # The record at offset 0 says where the stage began to read. Move past it, so that it is
-                # deleted and a later attempt cannot decide to read the stage's input again.
+                # The record at offset 0 holds the source offsets at which the removed stage began. Skip that
+                # record, so that it gets deleted. A later attempt at this change could otherwise use it to
+                # read the stage's input again.
                 position[TopicPartition(topic, 0)] = 1
             plan.kept.add(stage)
             plan.positions[topic] = position
@@ -324,7 +336,7 @@ class _Reshaper:
             plan.hand_over(name, await committed_in(cluster, stage, name))
 
     async def _has_dead_letters(self, survey: _Survey, topic: str) -> bool:
-        """Return whether an internal topic may have dead letters, or retries of them that are unfinished."""
+        """Return whether an internal topic may have dead letters, including any that are being retried."""
         counted = await count_dead_letters(self._cluster)
         letters = survey.topics.get(dead_letter_topic_for(topic))
         is_unknown = letters is not None and not counted.covers([letters.topic_id])
@@ -343,8 +355,8 @@ class _Reshaper:
         """
         if (start := await read_start(self._cluster, topic)) is None:
             return None
-        # Dead-lettered records have produced no output, so reading them again repeats nothing. That no longer
-        # holds once a user has retried any of them.
+        # A dead-lettered record has produced no output, so reading its input again creates no duplicate. Such
+        # records can therefore be ignored below, unless the user has retried any of the dead letters.
         is_retried = any(retry_topic_for(group, topic) in survey.topics for group in survey.read)
         failed = (
             () if is_retried or start.has_older_dead_letters else await dead_lettered(self._cluster, topic)
@@ -359,13 +371,16 @@ class _Reshaper:
                 if any(first.get(place, 0) > at for place, at in start.offsets_in(name).items()):
                     return None
             elif not self._is_internal(name):
-                # A user's topic that was deleted cannot be read again. A missing internal topic is fine,
-                # because an interrupted attempt at this same change has deleted it.
+                # This source no longer exists. If it was one of the user's topics, its records cannot be read
+                # again. A missing internal topic is no obstacle, because an interrupted earlier attempt to
+                # remove the same stages has deleted it.
                 return None
         return start
 
     async def _plan_addition(self, survey: _Survey, plan: _Plan, stage: Stage) -> None:
-        """If a new stage reads a topic that an existing stage also reads, start it at that stage's
+        """Plan where a new stage starts to read.
+
+        If an existing stage has offsets in one of the new stage's sources, the new stage starts at those
         offsets.
         """
         for topic in [each for each in stage.source if each not in plan.positions]:
@@ -373,8 +388,10 @@ class _Reshaper:
                 plan.hand_over(topic, await committed_in(self._cluster, group, topic))
 
     async def _check_origins(self, survey: _Survey, stage: Stage) -> None:
-        """Raise StateMismatch if a stage has no position in its sources although a later stage has state from
-        it. That state would mix records of different topics, or count records twice.
+        """Raise StateMismatch if a stage has no offsets in its sources, but a later stage has state that was
+        built from this stage's earlier output.
+
+        If the stage started anyway, that state would mix records of different topics, or count records twice.
         """
         cluster, origins = self._cluster, self._origins(stage.group, self._sources)
         if origins & self._origins(stage.group, survey.read):
@@ -396,7 +413,11 @@ class _Reshaper:
                 topic = str(later.sink)
 
     def _origins(self, group: str, sources: Mapping[str, Iterable[str]]) -> set[str]:
-        """Return the user's topics that reach a stage, given what each stage reads."""
+        """Return the user's topics whose records reach the stage ``group``, directly or through earlier
+        stages.
+
+        ``sources`` maps each stage to the topics that it reads.
+        """
         others = {each: names for each, names in sources.items() if each != group}
         return {
             origin
@@ -455,8 +476,9 @@ class _Reshaper:
                 )
         for topic in kept:
             await Admin(self._cluster).delete_records(topic, dict(plan.positions[topic].items()))
-        # Delete upstream stages first. If this loop is interrupted, the next attempt needs the downstream
-        # stages' offsets in the topics that are left.
+        # Delete upstream stages first. If this loop is interrupted, the next attempt must find out how far
+        # each remaining topic has been read, and those offsets are stored in the groups of the downstream
+        # stages.
         for stage in reversed(plan.removed):
             await self._groups._delete_stage(stage, CALL_TIMEOUT_S, keeps_records=stage in plan.kept)
         for topic in filter(survey.topics.__contains__, plan.obsolete):
@@ -466,27 +488,31 @@ class _Reshaper:
             log.warning("%s", warning)
 
     async def _create_topics(self, survey: _Survey) -> None:
-        """Create the internal topics, and give their readers offsets in them.
+        """Create the internal topics, and commit initial offsets in them for the stages that read them.
 
-        These offsets are how a later program without ``regroup`` notices that the group has had stages.
+        If a later version of the program has no ``regroup``, these offsets show it that the group has had
+        stages.
         """
         await create_internal_topics(self._cluster, self._work, survey.topics)
         already_read = {topic for topics in survey.read.values() for topic in topics}
         for stage in reversed(self._stages):
             for topic in filter(self._is_internal, stage.source):
                 if topic not in already_read:
-                    # If the group already has a member, that worker has set the offsets before it joined.
+                    # GroupNotEmpty means that another worker has already joined the group. That is fine,
+                    # because that worker set the same offsets before it joined.
                     with suppress(GroupNotEmpty):
                         await self._groups.reset_offsets(stage.group, topic, "earliest", create=True)
 
     async def _delete_unfit_state(self, survey: _Survey, plan: _Plan) -> None:
-        """Delete the unused state topics of stages whose new sources have another number of partitions."""
+        """Delete a stage's state topic if it holds no state, and its partition count differs from that of the
+        stage's new sources.
+        """
         for stage in self._stages if plan.moved or plan.removed else ():
             name = name_with_suffix(stage.group, STATE_SUFFIX)
             if name in survey.topics and not survey.read[stage.group].issuperset(stage.source):
                 count = partitions_for(self._work, stage, survey.topics)
-                # Fetch the metadata again, because another worker may already have recreated the topic with
-                # the right number of partitions.
+                # Fetch the state topic's metadata again, because another worker may already have recreated
+                # the topic with the right number of partitions.
                 rows = (await self._cluster.metadata([name], timeout=CALL_TIMEOUT_S)).topics
                 is_unfit = any(len(row.partitions) != count for row in rows)
                 if is_unfit and not await sources_of_state(self._cluster, stage.group):

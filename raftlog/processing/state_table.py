@@ -36,8 +36,10 @@ class _Owner(msgspec.Struct):
 
 
 class _NamedBlocks(dict[bytes, Any]):
-    """A state row whose values are accumulators of named aggregates. The row's type records this, because
-    copies of a table share their rows, and only one copy reads the operator's description.
+    """A row of the state table whose values are accumulators of named aggregates, and not yet results.
+
+    This fact is recorded in the row's type, because copies of a table share their rows, and only one copy
+    reads the stored description of the window.
     """
 
     __slots__ = ()
@@ -78,8 +80,10 @@ class StateFormat(Format):
         return sys.getsizeof(value) + sum(map(sys.getsizeof, parts))
 
     def check_identity(self, identity: str | None) -> None:
-        """Choose how to decode the state from its stored operator description, or raise ConfigError. The
-        description is None in state from release 1.1.
+        """Choose how to decode the state, based on the stored description of the operator that wrote it.
+
+        Raise ConfigError if that operator does not match the arguments of ``log.state``. ``identity`` is None
+        for state that was written by release 1.1.
         """
         if identity is None:
             return
@@ -129,8 +133,8 @@ def window_results(record: Record) -> bytes | None:
     if not (record.key and record.value and record.key.startswith(layout.SLOT_PREFIX)):
         return None
     blocks = {layout.split_address(record.key)[1]: layout.value_of(record.value)}
-    # A single state record does not say which operator wrote it, so recognize the built-in aggregates by
-    # their tag.
+    # A single state record does not say which kind of window wrote it. Recognize the accumulators of
+    # ``raftlog.agg``, which must be converted to results, by the type tag in their JSON.
     if TAG_START in record.value:
         blocks = _NamedBlocks(blocks)
     try:

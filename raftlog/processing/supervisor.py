@@ -150,10 +150,10 @@ class Supervisor:
         self._has_placed = False
 
     def join_gate(self, stop: Callable[[], object], check: Callable[[GatedLoop], Awaitable[None]]) -> None:
-        """In a deployment, report the pool as ready once one worker has loaded, and make it wait until the
-        old version has stopped.
+        """In a deployment, make the worker pool wait until the program's old version has stopped.
 
-        The others need not be awaited: there may be no room for them until the old version has stopped.
+        The pool is reported as ready as soon as one worker has loaded. The cluster may have no room for the
+        other workers until the old version has stopped.
 
         Args:
             stop: calls :meth:`stop` thread-safely.
@@ -166,7 +166,7 @@ class Supervisor:
 
     @property
     def has_reached_end(self) -> bool:
-        """Whether the workers have processed everything that ``until`` asked for."""
+        """Whether the workers have processed all records up to the end set by ``until``."""
         return self._has_reached_end and not self._is_stopping
 
     def _obstacle(self) -> str | None:

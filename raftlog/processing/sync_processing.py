@@ -90,7 +90,9 @@ class ThreadProcessing(Processing):
 
     @property
     def has_reached_end(self) -> bool:
-        """Whether the worker has processed everything that ``until`` asked for."""
+        """Whether the worker has finished because it has processed all records up to the end set by
+        ``until``.
+        """
         return self._run.done() and self._loop.has_reached_end
 
     def report(self) -> Report:

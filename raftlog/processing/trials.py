@@ -21,9 +21,10 @@ _VERDICT_LASTS_S: Final = 60.0
 
 
 class Trials:
-    """Tracks trials: calls for later records, which show whether only the current record fails, or all do.
+    """Tracks trial calls, which try later records while one record is failing.
 
-    The class also remembers for a while which records have failed their trials.
+    Trials show whether only that record is bad, or all records fail because of an outage. This class also
+    remembers for a while which records have failed their trials.
     """
 
     def __init__(self, calls: Calls) -> None:

@@ -1,4 +1,4 @@
-"""Validates the arguments of ``log.mirror``, and turns them into the work of a processor."""
+"""Validates the arguments of ``log.mirror``, and converts them to settings for a ``log.process`` worker."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def plan_mirror(
         raise ConfigError(f"accept must be the string that the mirror's error has named, got {accept!r}")
     settings = kafka if callable(kafka) else check_settings(kafka)
     mirror = Mirror(topic, settings, topic if source is None else validate_topic_name(source), begin, accept)
-    # This name becomes the transactional id. Topic names cannot contain a slash, so brokers can split the id
-    # there to find the mirror's group and check its permissions.
+    # This name becomes the transactional id. Brokers split the id at the slash to find the mirror's group and
+    # check its permissions. The split is unambiguous, because topic names cannot contain a slash.
     name = f"{group}/{uuid.uuid4().hex}"
     return Work((topic,), None, group, ProcessConfig(), name, stops_at_end(until)), mirror

@@ -33,7 +33,10 @@ _SECRET_NAME: Final = re.compile(r"password|passphrase|secret|key\.pem|jaas|oaut
 
 
 def check_settings(given: object) -> dict[str, Any]:
-    """Return a copy of the user's settings, or raise ConfigError. No error quotes a value."""
+    """Validate the user's Kafka settings and return a copy, or raise ConfigError.
+
+    The error messages never include a setting's value, which may be a secret.
+    """
     if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
         raise ConfigError(
             "kafka must be a dict of librdkafka's settings, such as {'bootstrap.servers': 'kafka-1:9092'}, "
@@ -54,14 +57,17 @@ def check_settings(given: object) -> dict[str, Any]:
 
 
 def with_defaults(given: Mapping[str, Any], group: str) -> dict[str, Any]:
-    """Return all settings for a client. librdkafka requires a group, although the mirror never joins it."""
+    """Return the user's Kafka settings, completed with raftlog's defaults and required values.
+
+    ``group`` is passed as ``group.id``, which librdkafka requires although the mirror never joins that group.
+    """
     # librdkafka would print every failed attempt to connect. The worker reports such errors itself.
     quiet = {} if "debug" in given or "logger" in given else {"log_level": 0}
     return {**_DEFAULTS, **quiet, "group.id": group, **given, **_REQUIRED}
 
 
 def without_secrets(text: str, settings: Mapping[str, Any]) -> str:
-    """Remove the passwords and keys of these settings from a message of librdkafka."""
+    """Return a librdkafka message with every password and key from ``settings`` redacted."""
     secrets = [str(value) for name, value in settings.items() if value and _SECRET_NAME.search(name)]
     for secret in sorted(secrets, key=len, reverse=True):
         text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "…", text)

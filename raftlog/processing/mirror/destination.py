@@ -1,4 +1,6 @@
-"""Creates the topic to which a mirror writes, finds out what the topic already has, and encodes copies."""
+"""Handles a mirror's destination topic: creates it, finds out what it already has, and encodes records for
+it.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +49,10 @@ _CLOCK_SKEW_MS: Final = 60_000
 
 
 async def prepare_destination(cluster: ClusterClient, mirror: Mirror) -> None:
-    """Create the mirror's group, and create the topic like Kafka's unless it exists."""
+    """Create the mirror's consumer group and, if it is missing, the destination topic.
+
+    A new topic gets the partition count and the retention settings of the topic in Kafka.
+    """
     if isinstance(mirror.start, int) and mirror.start > cluster.runtime.wall_ms() + _CLOCK_SKEW_MS:
         raise ConfigError(
             f"start must not be in the future, got {mirror.start} milliseconds since the epoch",
@@ -61,8 +66,9 @@ async def prepare_destination(cluster: ClusterClient, mirror: Mirror) -> None:
         )
     if shape is None and mirror.start == "latest":
         await _check_positions_are_known(cluster, mirror.topic)
-    # Create the mirror's group before the topic, because readers recognize a mirrored topic by that group.
-    # Otherwise, a join could start in between and treat the still empty table as fully loaded.
+    # Create the mirror's group before the topic, because readers recognize a mirrored topic by that group. In
+    # the other order, a join could start between the two steps, take the empty topic for an ordinary one, and
+    # treat its table as fully loaded.
     await keep_offsets(cluster, mirror_group(mirror.topic))
     if shape is not None:
         await Admin(cluster).create_topic(mirror.topic, shape[0], config=shape[1], exist_ok=True)
@@ -75,8 +81,9 @@ async def _check_positions_are_known(cluster: ClusterClient, name: str) -> None:
     reset, start="latest" would apply again there, and skip what Kafka has received in the meantime.
     """
     topic, finder = await cluster.current_topic(name, timeout=LOOKUP_TIMEOUT_S), OffsetFinder(cluster)
-    # Look up the ends first. Otherwise a mirror that is starting elsewhere could commit its first records
-    # after the check of the group, and their positions would seem to be lost.
+    # Look up the end offsets before the group's positions. In the other order, another worker that is just
+    # starting could commit its first records between the two lookups. We would then see records but no
+    # positions, and wrongly conclude that the positions were lost.
     views = list(topic.partitions)
     ends = await finder.find_each(views, OFFSET_LATEST)
     if await fetch_notes(cluster, topic, includes_inherited=True):
@@ -123,12 +130,12 @@ class Stored(NamedTuple):
     end: int
     """The partition's end offset in the destination."""
     note: Note | None
-    """The progress note that the mirror last committed. If the topic was restored, the note may describe the
-    original topic.
+    """The progress that the mirror last committed to its group, or None. If the destination topic was
+    restored from the archive, this progress may refer to the topic from before the restore.
     """
     last_copy: KafkaPosition | None
-    """The Kafka position after the last mirrored record in the destination. The value is None if no record is
-    newer than the committed progress note.
+    """The position in Kafka that follows the last record copied to this partition. The value is None if the
+    partition has no copied record beyond the committed offset.
     """
     start_partitions: int | None
     """The number of partitions that Kafka's topic had when copying began, or None if that is not recorded."""
@@ -141,7 +148,8 @@ async def load_stored(cluster: ClusterClient, member: Membership, view: Partitio
     row = (await member.committed([view])).get(view)
     finder = OffsetFinder(cluster)
     end = await OffsetFinder(cluster, READ_UNCOMMITTED).find(view, OFFSET_LATEST)
-    # The open transaction of a dead worker hides any committed copies behind it until it times out.
+    # Wait until no open transaction remains below ``end``. A transaction that a dead worker left open hides
+    # all later committed records until it times out, and the search below would miss those records.
     while await finder.find(view, OFFSET_LATEST) < end:  # noqa: ASYNC110  only the broker knows when
         await asyncio.sleep(_TRANSACTION_POLL_S)
     first = await finder.find(view, OFFSET_EARLIEST)
@@ -195,7 +203,10 @@ async def _last_copy_between(
 def encode_copies(
     route: Route, index: int, topic_id: str, records: Sequence[KafkaRecord], cluster: str
 ) -> tuple[list[EncodedBatch], RaftlogError | None]:
-    """Encode records up to the first that the topic would reject. Return the batches, and the rejection."""
+    """Encode Kafka's records into batches, stopping at the first record that the destination would reject.
+
+    Return the batches, and the error for that record, or None if all records were encoded.
+    """
     queue, stamp = route.queue(index), topic_id.encode() + b":%d"
     overhead = RECORD_OVERHEAD + size_of([(MIRROR_HEADER, stamp % records[-1][0])])
     builders, rejection = [BatchBuilder(queue.bulk_bytes)], None

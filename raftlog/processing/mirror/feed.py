@@ -22,8 +22,8 @@ T = TypeVar("T")
 _Checks: TypeAlias = dict[MirroredPartition, Check | None]
 
 _PACE_S: Final = 0.05
-"""The shortest time between two reads without a backlog. Each read costs a request for Kafka's metadata, and
-a transaction.
+"""The minimum interval between two fetches from Kafka once the mirror has caught up. Each fetch that returns
+records also costs a metadata request to Kafka and a transaction in raftlog.
 """
 _BACKOFF_S_MAX: Final = 5.0
 
@@ -106,8 +106,8 @@ class Feed:
     async def _check(self, parts: list[MirroredPartition]) -> _Checks:
         kafka, start, began_ms = self._kafka, self._mirror.start, self._wall_ms()
         unread = {part.view.index for part in parts if part.cursor is None}
-        # The metadata must come first. After a broker's restart, librdkafka would otherwise keep requesting
-        # offsets with an outdated leader epoch.
+        # Request the metadata before the offsets. Without fresh metadata, librdkafka would keep requesting
+        # offsets with an outdated leader epoch after a Kafka broker has restarted.
         topic = self.topic = await kafka.describe()
         indices = {part.view.index for part in parts} - topic.leaderless
         absent = {index: 0 for index in indices if index >= topic.partitions}
@@ -146,12 +146,17 @@ class Feed:
             await asyncio.sleep(self._read_at - self._clock())
         self._read_at = self._clock() + _PACE_S
         found = await self._kafka.read([part.cursor for part in self._parts if part.cursor])
-        # If the topic is recreated, librdkafka continues in the new one at the old offsets, and its messages
-        # have no topic id. Only an id that is requested after the read shows where the records came from.
+        # If the Kafka topic is deleted and recreated, librdkafka silently continues in the new topic at the
+        # old offsets. Its messages carry no topic id, so request the id after each fetch, to verify which
+        # topic the records came from.
         return (await self._kafka.describe()).topic_id if found else None, found
 
     def take_reads(self) -> dict[MirroredPartition, Fetched]:
-        """Return the results of a finished read, for the cursors that are still in use."""
+        """Return the records of a finished fetch, by partition.
+
+        Partitions that were revoked, or that have stopped or restarted reading since the fetch began, are
+        left out.
+        """
         if (task := self._reading) is None or not task.done():
             return {}
         self._reading = None

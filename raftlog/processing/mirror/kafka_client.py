@@ -1,4 +1,7 @@
-"""What a mirror needs from Kafka. The simulator has its own implementation, which runs in virtual time."""
+"""The interface through which a mirror talks to Kafka.
+
+The test simulator has its own implementation, which runs in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,8 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias
 from raftlog.errors import RaftlogError
 
 Start: TypeAlias = Literal["earliest", "latest"] | int
-"""One end of a partition, or a time in milliseconds since the epoch."""
+"""Where a mirror starts to copy: at the start or end of each partition, or at a time in epoch milliseconds.
+"""
 OffsetQuery: TypeAlias = Start | Literal["high watermark"]
 KafkaRecord: TypeAlias = tuple[
     int, int | None, int, bytes | None, bytes | None, list[tuple[str, bytes | None]] | None
@@ -35,14 +39,17 @@ class Cursor:
     partition: int
     offset: int
     epoch: int | None
-    """The leader epoch of the record before the offset, with which Kafka detects truncation."""
+    """The leader epoch of the record just before ``offset``. Kafka uses the epoch to detect log truncation.
+    """
 
 
 class InvalidOffset(NamedTuple):
     """Kafka has rejected the fetch offset, because it is out of range or the log was truncated."""
 
     diverges_at: int | None = None
-    """If the leader epochs show a truncation, the offset at which it began, or -1 if Kafka cannot tell."""
+    """The offset to which Kafka has truncated its log, or -1 if Kafka cannot tell where. The value is None if
+    the leader epochs show no truncation.
+    """
 
 
 @dataclass(slots=True)
@@ -51,9 +58,9 @@ class Fetched:
 
     records: list[KafkaRecord] = field(default_factory=list)
     end: int = 0
-    """If the read has reached the partition's last stable offset, that offset."""
+    """The partition's last stable offset if the fetch has reached it, and otherwise 0."""
     failure: InvalidOffset | RaftlogError | None = None
-    """Why the cursor cannot continue after these records."""
+    """The error that prevents reading beyond ``records``, or None if there was no error."""
 
 
 class KafkaClient(Protocol):
@@ -73,9 +80,9 @@ class KafkaClient(Protocol):
         """
 
     async def read(self, cursors: Collection[Cursor]) -> dict[Cursor, Fetched]:
-        """Return a limited amount of committed records, after waiting briefly if there are none.
+        """Fetch a limited amount of committed records for each cursor, waiting briefly if there are none.
 
-        A cursor that the previous call also had continues where that call ended.
+        If a cursor was also passed to the previous call, reading continues where that call ended.
         """
 
     def close(self) -> None:

@@ -99,7 +99,8 @@ class _Handle:
                 failure = self.translate(error.args[0])
             except Exception as error:  # noqa: BLE001  a poll runs the user's callbacks, such as oauth_cb
                 failure = ConnectionLost(f"the client for Kafka raised {self._shown(format_error(error))}")
-            # The original error may quote a secret, so it must not become this one's context.
+            # Raise outside the ``except`` blocks, so that Python does not chain the original exception, whose
+            # message may contain a secret.
             raise failure
 
     def _create(self) -> Any:
@@ -161,7 +162,7 @@ class _Handle:
         return without_secrets(text + self._token_error, self._settings)
 
     def translate(self, error: Any) -> RaftlogError:
-        """Convert an error of librdkafka to one that says what to check."""
+        """Convert a librdkafka error to a RaftlogError that tells the user what to check."""
         kafka, code = f"Kafka at {self._settings['bootstrap.servers']}", error.code()
         if code in (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC):
             return UnknownTopic(
@@ -258,8 +259,8 @@ class LibrdkafkaClient:
         )
         self._admin.wait(futures.values())
         found = {at.partition: each.result().offset for at, each in futures.items() if not each.exception()}
-        # If a broker hangs, librdkafka returns the offset -1001 instead of an error. The mirror would take
-        # that for an end which it has already passed.
+        # If a Kafka broker hangs, librdkafka returns the offset -1001 instead of an error. Drop such results,
+        # or the mirror would treat -1001 as the partition's end offset and believe that it has caught up.
         lowest = -1 if isinstance(at, int) else 0
         return {index: offset for index, offset in found.items() if offset >= lowest}
 
@@ -295,17 +296,19 @@ class LibrdkafkaClient:
         size = _RECORD_BYTES * len(messages)
         for message in messages:
             fetched = found[message.partition()]
-            # After a batch that it cannot decode, librdkafka continues with the next one. Ignore all messages
-            # after an error, or the mirror would silently skip that batch.
+            # When librdkafka cannot decode a batch, it reports an error and continues with the next batch.
+            # Ignore a partition's messages after an error, or the mirror would silently skip the undecodable
+            # batch.
             if fetched.failure is not None:
                 continue
             if message.error() is not None:
                 self._add_event(message, fetched)
                 continue
             try:
-                # If a name is not UTF-8, confluent-kafka sets an exception, but still returns a list with a
-                # null pointer. Python stops checking for that once it has optimized a direct call, and the
-                # process would crash. A call through operator.call is always checked.
+                # This works around a bug in confluent-kafka. If a header's name is not valid UTF-8,
+                # ``headers()`` sets an exception but still returns a list, which contains a null pointer.
+                # Once Python has optimized a direct call, it no longer notices the exception, and the process
+                # would crash. With ``operator.call``, Python always notices the exception and raises it.
                 headers = operator.call(message.headers)
             except (UnicodeDecodeError, SystemError):
                 headers = None

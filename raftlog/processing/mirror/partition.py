@@ -25,7 +25,7 @@ log = logging.getLogger("raftlog.client")
 CHECK_MS: Final = 1000
 """The interval at which a worker checks where Kafka's partitions end."""
 _RETRY_CHECKS: Final = 3
-"""After a partition has failed, it is read again after this many of the periodic offset lookups."""
+"""How many periodic lookups of Kafka's offsets to wait for before a failed partition is read again."""
 _ENDS_MAX: Final = 256
 _ACCEPTED_TRUNCATION: Final = re.compile(r"truncated-([0-9]{1,19})")
 
@@ -39,13 +39,20 @@ class Check(NamedTuple):
     end: int
     """The high watermark."""
     first: int | None
-    """The first offset, which is looked up only for a partition that is not being read."""
+    """The partition's earliest offset in Kafka, or None. It is looked up only when reading has to start or
+    resume.
+    """
     start: int | None
     """The offset that the ``start`` argument of ``log.mirror`` selects, or None if it was not looked up."""
 
 
 def require_accepted_topic(mirror: Mirror, old_id: str, new_id: str) -> str:
-    """Describe a change of Kafka's topic id, or raise StateMismatch if ``accept`` does not permit it."""
+    """Check that the user has accepted a change of the Kafka topic's id, and return a description of the
+    change.
+
+    Raises:
+        StateMismatch: the ``accept`` argument of ``log.mirror`` does not name the new id.
+    """
     problem = (
         f"Kafka's topic {mirror.source!r} has the id {new_id}, but {mirror.topic!r} was copied from a "
         f"topic with the id {old_id}, so the topic was recreated, or this is another topic or cluster"
@@ -73,15 +80,19 @@ class MirroredPartition:
         self.committed = stored.note if is_own else None
         self.note = self.committed
         self.cursor: Cursor | None = None
-        """The current read from Kafka. If it is None, reading resumes after the next offset lookup."""
+        """Where the current read from Kafka began, or None if the partition is not being read. In that case,
+        reading resumes after the next periodic lookup of Kafka's offsets.
+        """
         self.failure: RaftlogError | None = None
         self.has_caught_up = False
         """Whether this worker has reached the end of Kafka's partition at least once."""
         self._mirror = mirror
         self._stored: Stored | None = stored
         self._is_confirmed = False
-        """Whether a fetch with the current cursor has succeeded. Until then, Kafka may have truncated its log
-        below the mirror's position, so the partition must not count as caught up.
+        """Whether a fetch has succeeded since reading last started or resumed.
+
+        Until then, the partition must not count as caught up, because Kafka may have truncated its log below
+        the mirror's position.
         """
         self._invalid: InvalidOffset | None = None
         self._checks_until_retry = 0
@@ -185,7 +196,7 @@ class MirroredPartition:
         return skipped
 
     def _first_note(self, stored: Stored, check: Check, first: int) -> Note:
-        """Return the progress note with which a newly assigned partition starts.
+        """Return the initial progress of a partition that has just been assigned to this worker.
 
         If the group was rewound, the destination has records beyond the committed position. Copying then
         continues after the last of those records.
@@ -216,7 +227,9 @@ class MirroredPartition:
     def _after_invalid_offset(
         self, note: Note, invalid: InvalidOffset, check: Check, first: int
     ) -> KafkaPosition:
-        """Return where to continue after Kafka has rejected an offset that retention has not deleted."""
+        """Return where to continue after Kafka has rejected the fetch offset for a reason other than
+        retention.
+        """
         position, place = note.position, f"{self._mirror.source}[{self.view.index}]"
         offset = check.end if invalid.diverges_at is None else max(invalid.diverges_at, first)
         if offset >= position.record_end:
@@ -228,9 +241,10 @@ class MirroredPartition:
             f"Kafka has truncated {place} to offset {offset}, but the records up to offset "
             f"{position.record_end - 1} were already copied"
         )
-        # One Kafka failure often truncates many partitions, and a single accept= value should cover them all.
-        # The value is therefore a timestamp. It does not apply to a partition that has caught up since then,
-        # because that partition's truncation must come from a later failure.
+        # To continue after a truncation, the user must pass accept="truncated-<timestamp>". The value is a
+        # timestamp so that it covers all partitions that one Kafka failure has truncated. If this partition
+        # has caught up since that timestamp, its truncation comes from a later failure, and the user must
+        # accept it again.
         accepted = _ACCEPTED_TRUNCATION.fullmatch(self._mirror.accept or "")
         if accepted is None or note.complete_ms > int(accepted[1]):
             value = f"truncated-{max(check.ended_ms, note.complete_ms)}"

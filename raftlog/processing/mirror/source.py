@@ -68,7 +68,10 @@ def _retrying_after_deletion() -> Iterator[None]:
 
 
 def _without_times(note: Note | None) -> Note | None:
-    """Return a progress note without its times, which keep changing even if Kafka has no new records."""
+    """Return a partition's progress note with its timestamps cleared, for comparing it with another note.
+
+    The timestamps keep changing even if Kafka has no new records.
+    """
     if note is None:
         return None
     return replace(note, checked_ms=0, complete_ms=min(note.complete_ms, 1), stalled_ms=0, interval_ms=0)
@@ -112,8 +115,9 @@ class MirrorSource:
         stack.callback(lambda: self._drop(self._assigned))
 
     async def take(self, *, is_stopping: bool) -> None:
-        """Apply changes of the group's assignment, and process Kafka's responses. If there are no records to
-        copy, commit any progress notes that are due.
+        """Apply changes of the group's assignment, and process Kafka's responses.
+
+        If there are no records to copy, commit the partitions' progress on its own when that is due.
         """
         with _retrying_after_deletion():
             await self._follow_group()
@@ -148,9 +152,9 @@ class MirrorSource:
                 self._assigned -= change.views
                 self._drop(change.views)
                 self._member.release(change)
-        # Capture the member's generation now, and not at commit time. While a commit is blocked, a partition
-        # may move to another worker and back. With the newer generation, the coordinator would accept records
-        # that the other worker has already copied.
+        # Capture the member's group generation now, and not at commit time. While a commit is blocked, a
+        # partition may move to another worker and back. A commit with the newer generation would then be
+        # accepted, and would duplicate the records that the other worker has copied.
         self._identity = self._member.identity
         for view in sorted(self._assigned.difference(self._parts), key=lambda each: each.index):
             if view not in self._loading:
@@ -164,9 +168,11 @@ class MirrorSource:
                 self._feed.check_soon()
 
     async def _compare_source(self) -> None:
-        """In a worker without partitions, check once that the other workers copy the same Kafka topic.
+        """If this worker owns no partitions, check once that the group's other workers copy the same Kafka
+        topic.
 
-        A second mirror with another source would otherwise seem to work, while it copies nothing.
+        Without this check, a second mirror from a different Kafka topic into the same destination would seem
+        to work, but would copy nothing.
         """
         source, topic = self._feed.topic, self._cluster.cache.topics.get(self._mirror.topic)
         if self._assigned or self._has_compared_source or source is None or topic is None:
@@ -252,8 +258,10 @@ class MirrorSource:
     # -- commits ---------------------------------------------------------------------------------------------
 
     def _due_notes(self) -> dict[MirroredPartition, Note]:
-        """Return the progress notes to commit now. Notes in which only the times have changed are held back
-        until their interval has passed.
+        """Return the progress notes that should be committed now, by partition.
+
+        If a note differs from the committed one only in its timestamps, it does not trigger a commit until
+        its interval has passed.
         """
         changed, is_due = {}, self._work.until_end
         for part in self._parts.values():
@@ -264,8 +272,9 @@ class MirrorSource:
                 changed[part], self._active_at, is_due = new, self._clock(), True
             elif (old.checked_ms, old.complete_ms) != (new.checked_ms, new.complete_ms):
                 changed[part] = new
-                # Readers expect a new progress note within interval_ms, and otherwise assume an outage.
-                # Commit now if the next offset lookup would come too late for that.
+                # Windows and joins that read this topic assume an outage unless the mirror commits its
+                # progress every ``interval_ms``. Commit now if waiting for the next lookup of Kafka's offsets
+                # would miss that deadline.
                 is_due |= abs(new.checked_ms - old.checked_ms) + CHECK_MS > old.interval_ms
         if not is_due:
             return {}
@@ -273,11 +282,17 @@ class MirrorSource:
         return {part: replace(note, interval_ms=interval_ms) for part, note in changed.items()}
 
     def collect(self) -> list[Item[Record]] | None:
-        """Return an empty list if there are records to copy, which makes the loop begin a transaction."""
+        """Return an empty list if there are records to copy, and None if there are none.
+
+        A mirror has no items to return, but any list makes the processing loop begin a transaction.
+        """
         return [] if self._fetched else None
 
     async def send_results(self, producer: Producer, done: Sequence[Item[Record]]) -> RejectedOutput | None:
-        """Send the copies, and wait for their offsets. A rejected record holds back only its partition."""
+        """Write the fetched records to the destination topic, and wait for their offsets.
+
+        If the topic rejects a record, copying stops at that record, but only in its partition.
+        """
         topic, deliveries, self._copied = self._mirror.topic, {}, 0
         with _retrying_after_deletion():
             await producer._core.load_topic(topic, LOOKUP_TIMEOUT_S)
@@ -294,8 +309,8 @@ class MirrorSource:
                     deliveries[part] = await producer._buffer(batches)
                 if rejection is not None:
                     fetched = Fetched(fetched.records[:count], failure=rejection)
-                    # The topic's settings do not allow this record. Refresh them, so that the next attempt
-                    # succeeds if the user has changed them.
+                    # The destination topic's settings do not allow this record. Refresh the cached settings,
+                    # so that the next attempt succeeds if the user has changed them.
                     await self._cluster.metadata([topic], timeout=LOOKUP_TIMEOUT_S)
                 part.apply_read(fetched)
                 self._copied += count
@@ -336,7 +351,10 @@ class MirrorSource:
         self._calls.note_copied(self._copied)
 
     async def give_back(self, left: Sequence[Item[Record]], pause_s: float) -> None:
-        """Drop all partitions, so that they are loaded again as by a new owner, and sleep for ``pause_s``."""
+        """Discard the in-memory state of all partitions, and sleep for ``pause_s``.
+
+        The partitions' progress is then loaded again from the cluster, as if they had just been assigned.
+        """
         self._fetched, self._staged = {}, {}
         self._drop(self._assigned)
         await asyncio.sleep(pause_s)
@@ -347,8 +365,8 @@ class MirrorSource:
         is_settled = self._member.has_full_assignment and not (self._member.has_change or self._loading)
         if source is None or not is_settled or not all(part.has_caught_up for part in parts):
             return False
-        # This worker's partitions have caught up, but check those of the whole group before stopping. The
-        # worker may still have to take over a new partition, or one whose owner has died.
+        # This worker's own partitions have caught up, but it may stop only when all partitions of the group
+        # have. It may still have to take over a newly added partition, or a partition whose owner has died.
         topic = await self._cluster.topic(self._mirror.topic, timeout=LOOKUP_TIMEOUT_S)
         notes = await fetch_notes(self._cluster, topic) or {}
         complete = {index for index, note in notes.items() if note.complete_ms >= self._started_ms}

@@ -1,10 +1,12 @@
 """Lets a group continue where it was when the ``order`` of ``log.process`` changes, or rejects the change.
 
 With ``order="partition"``, a group's position in a topic is its committed offsets. With ``"none"`` or
-``"key"``, it is a task queue. A worker that finds only the other kind of position copies it. If both exist
-and the other is ahead, either may be the intended one, because the user may have rewound the group.
-The exception is a position that only dead letters have advanced, as in a failed deploy. No record can succeed
-twice then, so the worker continues at its own position.
+``"key"``, the position is stored in a task queue. If a worker finds only the kind of position that its own
+``order`` does not use, it copies that position. If both kinds exist and the unused one is ahead, the worker
+cannot tell which is intended, because the user may have rewound the group.
+
+There is one exception. If the unused position is ahead only by dead-lettered records, as after a failed
+deploy, no record can succeed twice. The worker then continues at its own position.
 
 The old position is never deleted here. Workers rarely have that permission, and another program may own it.
 """
@@ -128,7 +130,7 @@ class OrderGuard:
         return {index: offset for (_, index), offset in found.items()}
 
     async def _not_dead(self, view: PartitionView, offsets: list[int]) -> list[int]:
-        """Return those of these offsets whose records the group has not dead-lettered."""
+        """Return ``offsets`` without the offsets of records that the group has dead-lettered."""
         if offsets and view.topic not in self._dead:
             self._dead[view.topic] = {
                 place
@@ -255,7 +257,7 @@ class OrderGuard:
     async def _has_record(
         self, view: PartitionView, start: int, end: int, matches: Callable[[list[int]], Awaitable[list[int]]]
     ) -> bool:
-        """Return whether ``matches`` selects the offsets of some committed records in this range."""
+        """Return whether any committed record in this range has an offset that ``matches`` selects."""
         while start < end:
             records, after = await read_from(self._cluster, view, start)
             offsets = [each.offset for each in records if each.offset < end]

@@ -48,7 +48,9 @@ _IS_DONE: Final = attrgetter("is_done")
 
 
 class PartitionSource:
-    """A :class:`~raftlog.processing.source.Source` that finishes records by committing offsets."""
+    """A :class:`~raftlog.processing.source.Source` that reads a consumer group's partitions, and marks
+    records as processed by committing their offsets.
+    """
 
     def __init__(self, cluster: ClusterClient, work: Work, calls: Calls) -> None:
         self._cluster = cluster
@@ -109,7 +111,8 @@ class PartitionSource:
             core = self._consumer._core
             core.poll_stop_offsets = await core.assignment.end_offsets()
             # The previous stage has finished, but its last transaction may not be visible to consumers yet.
-            # Stop at the true end of its topic, so that those records are not missed.
+            # Read its output topic up to the high watermark instead of the last stable offset, so that the
+            # records of that transaction are not missed.
             for name in self._regrouped:
                 core.poll_stop_offsets |= await offsets_at(self._cluster, name, OFFSET_LATEST)
 
@@ -252,8 +255,8 @@ class PartitionSource:
     def _add_pending(self, records: list[Record]) -> list[Item[Record]]:
         items: list[Item[Record]] = []
         if self._regrouped and any(map(is_watermark, records)):
-            # Hide raftlog's own control records from the user's function. A ``regroup`` topic has some even
-            # if the pipeline does not use event time.
+            # Hide raftlog's own control records, such as watermarks, from the user's function. The internal
+            # topic of a ``regroup`` contains control records even if the pipeline does not use event time.
             records = [each for each in records if not (is_watermark(each) and each.topic in self._regrouped)]
             # Dropping the control records has left room in the batch, so wake the loop to poll again.
             self._calls.changed.set()

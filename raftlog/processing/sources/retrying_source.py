@@ -81,7 +81,7 @@ class _RetryQueue:
 
 
 class RetryingSource:
-    """A :class:`~raftlog.processing.source.Source` that adds retries to the records of another."""
+    """Wraps a :class:`~raftlog.processing.source.Source`, and mixes retried dead letters into its records."""
 
     def __init__(self, cluster: ClusterClient, work: Work, calls: Calls, source: Source[Any]) -> None:
         self._cluster = cluster

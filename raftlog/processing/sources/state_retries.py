@@ -57,7 +57,10 @@ class StateRetries:
         """
 
     async def read(self, place: TopicPartition, position: int) -> list[Record]:
-        """Implement :data:`~raftlog.processing.state.source.ReadRetried`."""
+        """Return the next retried dead letters of a source partition.
+
+        This method implements :data:`~raftlog.processing.state.source.ReadRetried`.
+        """
         self._supplied.pop(place, None)
         topic = self.topics.by_source.get(place.topic)
         if topic is None or place.partition >= len(topic.ends):

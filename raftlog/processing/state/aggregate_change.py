@@ -24,8 +24,9 @@ _MEMBER: Final = re.compile(rf"(?:({_STRING}): )?(\w+\((?:{_STRING})?[^)]*\))")
 
 
 def window_in(identity: str) -> str | None:
-    """Extract the part that describes the window from the stored description of a window with named
-    aggregates. Return None for other operators.
+    """Return the part of an operator's stored description that describes the window, without its aggregates.
+
+    Return None if the operator is not a window with named aggregates.
     """
     return identity.rpartition(" of ")[2] if identity.startswith(IDENTITY_START) else None
 
@@ -39,8 +40,9 @@ class AggregateChange:
 
     @classmethod
     def of(cls, stored: str | None, operator: Operator) -> AggregateChange | None:
-        """Return how the aggregates have changed since the state was stored, or None unless they are the only
-        difference.
+        """Return how a window's aggregates have changed since its state was stored.
+
+        Return None if nothing has changed, or if anything other than the aggregates has changed.
         """
         if not isinstance(operator, NamedWindows) or stored is None or stored == operator.identity:
             return None
@@ -51,8 +53,10 @@ class AggregateChange:
         return cls(old, operator.aggregates.definitions)
 
     def describe(self) -> list[str]:
-        """Return phrases for a warning, which name the new aggregates that are null in open windows, and the
-        removed ones.
+        """Describe the change for a warning, as a list of phrases.
+
+        The phrases name the added aggregates, which will be null in windows that are already open, and the
+        removed aggregates.
         """
         effects = {
             "windows that are already open will have null for": _only_in(self.new, self.old),

@@ -61,8 +61,9 @@ class Aggregate(ABC):
 
     @abstractmethod
     def _add(self, stored: Any, value: Any, at: int) -> Any:
-        """Add a non-null value to the accumulator ``stored``, and return the new one. ``stored`` may be
-        changed in place.
+        """Add a non-null value to the accumulator ``stored``, and return the updated accumulator.
+
+        ``stored`` may be changed in place.
 
         Raises:
             OverflowError: a float would become infinite.

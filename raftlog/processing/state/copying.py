@@ -32,15 +32,17 @@ class Copier:
         try:
             parser = ColumnParser.of(function.fields, work)
         except ConfigError:
-            # One of the time field and the key field is nested inside the other, so no record can be valid.
-            # Let the record-by-record path report that.
+            # The time field is nested inside a key field, or the other way round, so no record can be valid.
+            # Disable this fast path, and let the record-by-record path report the error.
             return None
         return None if parser is None else cls(parser)
 
     @staticmethod
     def copy(columns: Columns, start: int, stop: int, time_max: int) -> OutputRun | None:
-        """Rekey the records from ``start`` until ``stop``, or until one needs individual handling. Return
-        their outputs, or None if there are none.
+        """Compute the new keys for the records from index ``start`` up to ``stop``, and return the outputs.
+
+        Stop early at a record whose time is negative or above ``time_max``. Return None if the first record
+        has such a time.
         """
         times = columns.times
         for position in range(start, stop):
@@ -57,7 +59,7 @@ class Copier:
 
 
 def _keys_of(fields: list[list[Any]]) -> list[bytes]:
-    """Return the :func:`encode_key` of each record's fields."""
+    """Return the new key of each record, by applying :func:`encode_key` to its fields."""
     if len(fields) == 1:
         if (types := set(map(type, fields[0]))) == {str}:
             return list(map(str.encode, fields[0]))

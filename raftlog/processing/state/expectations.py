@@ -19,8 +19,8 @@ log = logging.getLogger("raftlog.client")
 _MANY_RECORDS: Final = 1000
 _FEW_RECORDS: Final = 20
 _CHECK_S: Final = 60.0
-"""How long to wait before warning on the basis of only a few records. It is also the interval for reading
-what other workers have seen.
+"""How long to wait before warning of a likely mistake, such as a join that never matches, if only a few
+records have been seen. This is also the interval for checking what other workers have seen.
 """
 
 
@@ -35,7 +35,7 @@ class Expectations:
         self._is_reported = False
 
     def doubt(self) -> str | None:
-        """Return what the health check should report, if there is anything."""
+        """Return the warnings about likely mistakes that the health check should show, or None."""
         return "; ".join(self._unmet.values()) if self._is_reported and self._unmet else None
 
     async def check(self, parts: Collection[PartitionState], now: float, *, is_at_end: bool = False) -> None:

@@ -1,5 +1,6 @@
-"""Decides whether a failed call of a stateful function is retried or dead-lettered. Its batch is paused
-meanwhile.
+"""Decides whether a failed call of a stateful function is retried or dead-lettered.
+
+The call's batch is paused until that is decided.
 
 The failed call is retried on the current state. To rule out an outage, later records and timers are tried on
 a scratch copy of the state (``rehearsal``), and their outputs and state changes are discarded.
@@ -29,8 +30,9 @@ from raftlog.stateful import NEVER
 
 
 def _success_of(items: list[Item[Any]], effects: list[Any]) -> Success:
-    """Summarize successful stateful calls for the failure policy: which parts of the user's code ran, and
-    which had outputs.
+    """Summarize successful calls of a stateful function for the failure policy.
+
+    The summary says which parts of the user's code ran, and which of those parts produced outputs.
     """
     ran: set[Code] = set()
     with_outputs: set[Code] = set()
@@ -73,8 +75,9 @@ class StateFailures:
             calls.policy.history.has_had_valid_record = self._has_had_valid_record
 
     def _has_had_valid_record(self, topic: str) -> bool:
-        # Count only partitions in which the current version of the function has succeeded. While
-        # ``saved.former`` is set, the stored times may come from an earlier version that read other fields.
+        # A partition with an event time for this topic has seen a valid record. However, the event time may
+        # have been stored by an earlier version of the program, which read other fields (``saved.former`` is
+        # then set). Count such a partition only after the current version has succeeded in it.
         return any(
             part.input_of(topic).newest > NEVER
             and not part.is_converted
@@ -85,8 +88,9 @@ class StateFailures:
     def begin(self, item: Item[Record]) -> None:
         """Note that a step has paused at this call, which is then passed to the failure policy."""
         self._failed = item
-        # This record may already have been found bad in a trial call, which ran ahead on a copy of the state.
-        # Accept that result now that the real call has failed too.
+        # While an earlier record was failing, this record may have been tried on a scratch copy of the state,
+        # and found to be bad. Its real call has now failed too, so reuse that verdict instead of ruling out
+        # an outage again.
         if (trial := self._trials.take_verdict(call_id(item.record))) is not None:
             item.was_judged, item.attempts = True, trial.attempts
 
@@ -98,7 +102,8 @@ class StateFailures:
         if not (failed.is_done or failed.is_discarded) or self._calls.running:
             return True
         self._failed = self._rehearsal = None
-        # The result is unused. The call ends the trial calls that were made for later records.
+        # ``verdicts()`` is called only for its side effect: it ends the trial calls, in which later records
+        # were tried on a scratch copy of the state.
         self._trials.verdicts()
         if not failed.is_discarded and (part := self._parts.get(failed.record.partition)) is not None:
             self.verdicts.add_provisional(part, failed)
@@ -116,8 +121,10 @@ class StateFailures:
     # -- trials ----------------------------------------------------------------------------------------------
 
     def lacks_trials(self, now_ms: int) -> bool:
-        """Start a trial call for a later record if the failure policy needs one. Return True if more records
-        must be polled first.
+        """Try a later record on a scratch copy of the state, if the failure policy needs that to rule out an
+        outage.
+
+        Return True if there is no record to try, so that more records must be polled first.
         """
         if self._failed is None or not self._trials.are_wanted:
             return False

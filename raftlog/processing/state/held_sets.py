@@ -30,8 +30,10 @@ _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder().decode
 
 current: Final[ContextVar[HeldSets]] = ContextVar("raftlog_held_sets")
-"""The cache of ``agg.distinct`` sets for the batch on this thread. As a context variable, it keeps a
-timed-out call that is still running away from a later batch's cache.
+"""The cache of ``agg.distinct`` sets for the batch that this thread is processing.
+
+A call that has timed out may still be running on its old thread. Using a context variable prevents that call
+from changing the cache of a later batch.
 """
 
 
@@ -57,7 +59,7 @@ class HeldSets:
 
     def __init__(self) -> None:
         self._sets: list[tuple[dict[Any, None], dict[str, None]]] = []
-        """The values of each set, and their texts, in the order in which they first arrived."""
+        """For each cached set, its values and their string forms, both in order of first arrival."""
         self.stores: Final[set[Store]] = set()
         """The state stores whose entries currently refer to cached sets."""
 
@@ -85,8 +87,8 @@ class HeldSets:
         """Add a value to a cached set, and return the updated reference."""
         _, _, number, length, result, size = reference
         values, texts = self._sets[number]
-        # The previous call may have added a value to the shared set and then failed. Remove that value, so
-        # that the set matches the lengths in the reference.
+        # The previous call may have added a value to the cached set and then failed, so that its state change
+        # was discarded. The set is then longer than ``reference`` says. Remove the extra value.
         if len(values) > length:
             values.popitem()
         if len(texts) > result:
@@ -97,7 +99,7 @@ class HeldSets:
         return [HELD, True, number, len(values), len(texts), size + len(_encode(value)) + 1]
 
     def values_of(self, reference: list[Any]) -> list[Any]:
-        """Return the values of a set."""
+        """Return the values of the cached set that ``reference`` points to."""
         return list(islice(self._sets[reference[2]][0], reference[3]))
 
     def would_exceed(self, changes: Mapping[bytes, bytes | None], bytes_max: int) -> bool:
@@ -115,7 +117,8 @@ class HeldSets:
         """Write the cached sets back into the state entries that refer to them, and empty the cache."""
         while self.stores:
             store = self.stores.pop()
-            # Check every entry that has changed since the last commit, because a session window's entry moves
+            # Search all entries that have changed since the last commit for references to cached sets.
+            # Remembering the original addresses would not be enough, because a session window's entry moves
             # to a new address when the session grows.
             for address in store.undo:
                 if (entry := store.entries.get(address)) is not None:

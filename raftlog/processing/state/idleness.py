@@ -1,8 +1,10 @@
-"""Decides when an input partition is really idle, so that the watermark may advance without records. This
-module does no I/O.
+"""Decides when an input partition is really idle, so that the watermark may advance without records.
 
-A worker *looks up* the end offsets of its inputs at intervals. A partition's leader responds only after it
-has reached a quorum, so a punctual response also shows that producers could have written to the partition.
+A worker requests the end offsets of its inputs at intervals. Such a request is called a *lookup*. A
+partition's leader responds only after it has reached a quorum, so a timely response also shows that producers
+could have written to the partition.
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,17 +21,22 @@ from raftlog.util.commands import shell_command
 log = logging.getLogger("raftlog.client")
 
 QUIET_LOOKUP_MS: Final = 5000
-"""The longest interval between checks of the inputs' end offsets. Closing a window through ``idle`` may take
-two checks.
+"""The longest interval between two checks of the inputs' end offsets.
+
+It may take two checks to notice that an input has become idle, and to close its windows.
 """
 _QUIET_SHARE: Final = 10
 OVERDUE_MS_MIN: Final = 1000
-"""A request for the inputs' end offsets may take at least this long before the delay counts as an outage."""
+"""The minimum time for which a request for the inputs' end offsets must be overdue to count as an outage."""
 IN_FLIGHT_MS: Final = 500
-"""The batches that a producer sends together may reach their partitions this far apart."""
+"""The assumed maximum delay between the arrivals of batches that a producer sends to several partitions at
+once.
+"""
 BUFFERED_MS_MAX: Final = 15 * 60_000
-"""After an outage, the watermark waits for records that producers have buffered, but only for those up to
-this old. Otherwise all windows of a long backlog would be open at once.
+"""The maximum age of the records that the watermark waits for after an outage.
+
+Producers may have buffered records during the outage. Waiting for records of any age would keep all windows
+of a long backlog open at once.
 """
 _OVERDUE_LOOKUPS_MAX: Final = 10
 _GRAIN_MS: Final = 100
@@ -40,22 +47,23 @@ class Lookup(NamedTuple):
     """The time at which a request for the inputs' end offsets began, on two clocks."""
 
     steady_ms: int
-    """The time by a clock that does not jump while the worker runs, for measuring silence."""
+    """The time on a monotonic clock, which is used to measure how long an input has had no records."""
     wall_ms: int
     """The time by the wall clock, for comparing with event times and with the times of other workers."""
 
 
 def quiet_interval_ms(quiet_ms: int) -> int:
-    """Return the interval to which periodic work backs off after this long without a record."""
+    """Return how often to do periodic work after ``quiet_ms`` without a record. The interval grows with that
+    time.
+    """
     return min(quiet_ms // _QUIET_SHARE, QUIET_LOOKUP_MS)
 
 
 def lookup_interval_ms(work: Work, quiet_ms: int, *, owns_all: bool) -> int:
-    """Return the longer interval at which a quiet worker may check its inputs' end offsets, or 0 to keep the
-    usual interval.
+    """Return the interval at which a worker without new records should check its inputs' end offsets.
 
-    A lookup wakes the replicas of quiet partitions. It also advances idle watermarks, which then cost a
-    transaction in every stage.
+    The result 0 means the usual interval. Checking less often saves resources: each check wakes the replicas
+    of quiet partitions, and advances idle watermarks, which costs a transaction in every stage.
 
     Args:
         quiet_ms: for how long the worker has observed all its inputs without finding a record.
@@ -66,9 +74,9 @@ def lookup_interval_ms(work: Work, quiet_ms: int, *, owns_all: bool) -> int:
         return 0
     if time is None or time.idle_ms is None:
         return interval_ms
-    # The next stage can advance past an idle partition only after this worker has checked that partition
-    # again. If that stage also gets records from elsewhere, rare checks would delay its results, so do not
-    # slow them down.
+    # The next stage can advance its watermark past an idle partition only after this worker has checked that
+    # the partition is still empty. If the next stage also receives records from other workers or topics,
+    # infrequent checks would delay its results. Keep the usual interval in that case.
     sources = {name for stage in work.stages for name in stage.source}.difference(work.internal_topics)
     if time.forward and not (owns_all and work.ends_watermarks and sources <= set(work.source)):
         return 0
@@ -89,15 +97,20 @@ class Observation:
         time = work.config.event_time
         self._group = work.group
         self._idle_ms = (time and time.idle_ms) or 0
-        # Requests for end offsets are retried internally, so a short outage shows only as a slow response.
-        # Ignore delays well below the lateness, or a busy machine might never declare a partition idle.
+        # A request for end offsets is retried internally, so a short outage appears only as a slow response.
+        # ``patience_ms`` is the delay from which a response counts as an outage. It grows with the allowed
+        # lateness, because on a busy machine a lower threshold might keep partitions from ever counting as
+        # idle.
         self.patience_ms = max(OVERDUE_MS_MIN, min((time and time.lateness_ms) or 0, self._idle_ms) // 5)
         self._due_ms = FOREVER
-        """When the oldest request for end offsets that has not succeeded yet was due to begin."""
+        """When the pending request for end offsets was scheduled to start. Failed attempts do not move this
+        time.
+        """
         self._grace_until_ms = NEVER
         self._has_failed = False
         self._breaks = 0
-        """The number of outages since the inputs were last watched for a full ``idle`` without one."""
+        """The number of recent outages. It is reset once the ``idle`` timeout has passed without an outage.
+        """
 
     def note_scheduled(self, due_ms: int) -> None:
         """Record when the next request for end offsets is due."""
@@ -107,17 +120,19 @@ class Observation:
         return self._has_failed or now_ms - self._due_ms > self.patience_ms
 
     def grace_ms(self, break_ms: int) -> int:
-        """Return how long producers get to deliver what they have buffered during an outage of this
-        length.
+        """Return how long to wait for the records that producers have buffered during an outage of
+        ``break_ms``.
         """
-        # Wait as long as the outage lasted, up to ``idle``. A producer's backoff grows with the outage, so it
-        # reconnects quickly after a short one.
+        # Wait as long as the outage lasted, but at most for the ``idle`` timeout. A producer's reconnect
+        # backoff grows during an outage, so the producer returns quickly after a short outage and slowly
+        # after a long one.
         return min(break_ms, self._idle_ms)
 
     def grace_until_ms(self, now_ms: int) -> int:
         """Return until when to wait for records that producers have buffered during the latest outage."""
-        # After an outage, one producer's records can arrive before this worker has noticed that the outage is
-        # over. Start the grace period already, so that the other producers' records are not late.
+        # The outage seems to be still going on, but it may just have ended: one producer's records can arrive
+        # before this worker notices the end. Start the grace period now, or those records would advance the
+        # watermark and make the other producers' buffered records late.
         if self._is_broken(now_ms):
             return max(self._grace_until_ms, now_ms + self.grace_ms(now_ms - self._due_ms))
         return self._grace_until_ms
@@ -147,33 +162,39 @@ class Observation:
 
 @dataclass(frozen=True, slots=True)
 class Sightings:
-    """The watermarks that a partition's inputs have reached, by the wall-clock time when they were seen.
+    """The watermarks that a partition's inputs have reached, each with the wall-clock time at which it was
+    seen.
 
-    When a sorted file is loaded, the first partition to wake is far ahead of records that are about to be
-    read from the others. An idle input therefore *confirms* only the watermarks that had been seen before it
-    was last found empty.
+    An input that seems idle may be about to receive records. For example, when a sorted file is loaded, the
+    first partition that is read gets far ahead of records that are still on their way to the other
+    partitions. The watermark may therefore pass an idle input only up to a value that was seen before that
+    input was last found empty. Such a watermark is called *confirmed*.
     """
 
     watermarks: Mapping[int, int] = field(default_factory=dict)
 
     def confirmed(self, checked_ms: int) -> int:
-        """Return the highest watermark that was seen before ``checked_ms``. Inputs that were still empty at
-        that time need not hold it back.
+        """Return the highest watermark that was seen before ``checked_ms``.
+
+        If the idle inputs were still empty at ``checked_ms``, it is safe to advance to this watermark without
+        them.
         """
         marks = (mark for at, mark in self.watermarks.items() if at + IN_FLIGHT_MS <= checked_ms)
         return max(marks, default=NEVER)
 
     def plus(self, watermark: int, seen_ms: int, checked_ms: int) -> Sightings:
-        """Return a copy that also records this watermark and when it was seen, without the watermarks that
-        are no longer needed.
+        """Return a copy of this object that also records that ``watermark`` was seen at ``seen_ms``.
+
+        Watermarks that are no longer needed are left out of the copy.
         """
         seen_ms += -seen_ms % _GRAIN_MS
         if any(at <= seen_ms and mark >= watermark for at, mark in self.watermarks.items()):
             return self
         confirmed = self.confirmed(checked_ms)
         kept = {at: mark for at, mark in self.watermarks.items() if mark >= confirmed}
-        # Unconfirmed watermarks pile up while an earlier stage is stopped. At the limit, drop the newest,
-        # because the oldest will be confirmed first.
+        # Each stored watermark waits for a later check to show that the idle inputs are still empty. While an
+        # earlier stage is stopped, no such checks arrive, and the watermarks pile up. At the limit, drop the
+        # newest one, because the oldest will become usable first.
         if len(kept) >= _SIGHTINGS_MAX:
             del kept[max(kept)]
         return Sightings(kept | {seen_ms: watermark})

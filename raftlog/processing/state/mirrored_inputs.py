@@ -53,7 +53,7 @@ class Mirrors:
         self._with_copies: set[str] = set()
         self._denied_until: dict[str, float] = {}
         self._awaited: set[str] = set()
-        """The tables for which the worker has logged that it is waiting."""
+        """The join tables for which the worker has already logged that it is waiting for their mirror."""
 
     def note_record(self, record: Record) -> None:
         """Treat the record's topic as mirrored from now on if the record has a mirror's header."""
@@ -79,7 +79,8 @@ class Mirrors:
         try:
             notes = await fetch_notes(self._cluster, topic)
         except PermissionDenied as error:
-            # Brokers of release 1.3 deny the request even if the topic has no mirror.
+            # Brokers of release 1.3 deny this request even if the topic has no mirror. Therefore, warn only
+            # if a mirrored record has actually been seen in the topic.
             notes = None
             if name in self._with_copies:
                 self._denied_until[name] = now + _DENIED_PAUSE_S
@@ -93,17 +94,20 @@ class Mirrors:
         return notes
 
     def apply(self, source: Input, notes: Notes, lookup: Lookup) -> Lookup | None:
-        """Adjust the time of an end offset lookup, to allow for the delay of the input's mirror, if any.
+        """Return the time up to which an input is known to be complete, after a lookup of its end offset.
 
-        Return the time up to which the input has all records, or None if its mirror has never caught up. If
-        the mirror was interrupted, also restart the input's idle timer and begin a grace period.
+        For an ordinary topic, this is the time of the lookup. For a mirrored topic, it is the time at which
+        the mirror last had all of Kafka's records, or None if the mirror has never caught up. If the mirror
+        was interrupted, also restart the input's idle timer and hold its watermark back, as after an outage.
         """
         if source.place not in notes:
             return lookup
         return self._watches[source.place].apply(source, notes[source.place], lookup)
 
     async def wait_until_copied(self, table: TopicView, index: int) -> None:
-        """Wait until the mirror of a join's table, if it has one, has caught up once in this partition."""
+        """If a join's table is mirrored from Kafka, wait until the mirror has caught up in partition
+        ``index``.
+        """
         clock = asyncio.get_running_loop().time
         warn_at = clock() + _WARNING_S
         while (notes := await self._fetch(table)) is not None:
@@ -132,8 +136,9 @@ class _Watch:
         self._overdue_ms = 0
 
     def apply(self, source: Input, note: Note | None, lookup: Lookup) -> Lookup | None:
-        """Move the lookup's time back to when the mirror last had all of Kafka's records. Return None if the
-        mirror has never caught up.
+        """Return ``lookup`` with its time set back to when the mirror last had all of Kafka's records.
+
+        Return None if the mirror has never caught up.
         """
         if note is None:
             return None
@@ -148,9 +153,11 @@ class _Watch:
             break_ms = self._overdue_ms = lookup.steady_ms - self._due_ms
         if break_ms > self._observation.patience_ms:
             source.watched_since_ms = lookup.steady_ms
-            # The mirror is down, or has just returned. Start the grace period even while it is still down,
-            # because its first records may arrive before the worker learns of its return. The exception is a
-            # worker with a backlog, which a stopped mirror would otherwise block forever.
+            # The mirror is down, or has just come back. Hold the watermark back, so that the records which
+            # the mirror still has to copy are not late. Do this even while the mirror seems to be down,
+            # because its first records may arrive before its next progress report. However, skip it while the
+            # mirror is down and this worker has a backlog, or a stopped mirror would block the backlog's
+            # results forever.
             if self._has_grace and (has_checked or not (source.has_lag or source.waiting)):
                 source.begin_grace(lookup.steady_ms + self._observation.grace_ms(break_ms), lookup.wall_ms)
         return _dated_back(lookup, note.complete_ms) if note.complete_ms else None

@@ -1,7 +1,8 @@
 """Recognises a single record whose time is far ahead of its neighbours'. Such a record is an *outlier*.
 
-While a record is new, the worker's clock limits its effect. In a replay, the clock has long passed its time,
-so only the surrounding records show that it must not advance the watermark.
+An outlier must not advance the watermark, or the following records would be late. When records are processed
+live, capping event times at the worker's clock prevents that. When old records are replayed, the clock has
+long passed the outlier's time, so only a comparison with the following records can detect it.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ from raftlog.stateful import FOREVER
 
 JUMP_MS: Final = 3_600_000
 SUCCESSORS: Final = 3
-"""A timestamp is an outlier only if it is far ahead of this many following records. With just one, a single
-late record would make a real jump in time look like an outlier.
+"""A timestamp is an outlier only if it is far ahead of this many following records.
+
+If it were compared with only one, a single late record would make a real jump in time look like an outlier.
 """
 _SEARCHED_MAX: Final = 100
 """How many following records to search for valid timestamps when checking a possible outlier."""
@@ -33,7 +35,9 @@ def ordinary_time_max(source: Input) -> int:
 
 
 def is_outlier(source: Input, at: int, time_of: Callable[[Input, Record], int | None]) -> bool | None:
-    """Return whether an input's first record is an outlier, or None if more records must be polled first.
+    """Return whether the timestamp of an input's next record is far ahead of those of the records after it.
+
+    Return None if more records must be polled to decide that.
 
     Args:
         at: the record's time, which exceeds :func:`ordinary_time_max`.

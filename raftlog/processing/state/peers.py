@@ -1,10 +1,11 @@
-"""Lets the idle partitions of a forwarding stage follow the watermarks of the group's other partitions.
+"""Lets a stage's idle partitions catch up with the watermarks of the group's other partitions.
 
-An idle partition's own watermark advances only at the speed of the clock. In a replay of old records, its
-open windows would therefore hold back the whole next stage for as long as they last.
+This matters if the stage forwards its watermarks to another stage. An idle partition's own watermark advances
+only in real time. When old records are replayed, an open window in that partition would therefore hold back
+the whole next stage for the window's full length.
 
-The watermarks of other workers come from their committed progress records. Unlike the reports that the
-coordinator keeps, these cannot be left over from before a rewind.
+The watermarks of other workers are read from the progress records that they commit to the state topic. The
+status reports that the coordinator keeps are not used, because they may be left over from before a rewind.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ READ_S: Final = 5.0
 
 
 class Peers:
-    """The other partitions of a group, as one worker sees them."""
+    """Advances a worker's idle partitions to the watermarks of the group's other partitions."""
 
     def __init__(self, work: Work, topic: StateTopic, parts: Mapping[int, PartitionState]) -> None:
         self._work = work
@@ -41,13 +42,17 @@ class Peers:
         self._reading: asyncio.Task[None] | None = None
 
     def advance_idle_partitions(self, now_ms: int) -> None:
-        """Raise idle partitions to the lowest active watermark, or to the highest one if all are idle."""
+        """Advance the watermarks of idle partitions to the lowest watermark of the group's active partitions.
+
+        If all partitions are idle, advance them to the highest watermark.
+        """
         time = self._work.config.event_time
         if time is None or not time.forward or time.idle_ms is None or time.lateness_ms is None:
             return
         others, self._others = self._others, {}
-        # Advance only idle partitions that have pending timers and lag behind the clock. The others either
-        # hold back no results, or cannot safely advance further.
+        # Advance an idle partition only if it has pending timers and its watermark lags behind the clock. A
+        # partition without timers holds back no results, and one that has reached the clock cannot safely
+        # advance.
         present_ms = now_ms - time.lateness_ms - time.idle_ms
         behind = [
             part

@@ -1,5 +1,4 @@
-"""After a stateful call has failed, runs later calls as trials on a scratch copy of the state, to see whether
-they fail too.
+"""Tries later calls on a scratch copy of the state after a stateful call has failed, to see if they fail too.
 
 Many calls happen only after earlier ones have changed the state. A join calls ``combine`` once it has
 buffered the other side, and a timer fires once records have set it and advanced the watermark. A *rehearsal*
@@ -89,8 +88,8 @@ class _StoreView:
 class Scene:
     """The snapshot of a partition's state on which one trial call runs.
 
-    A retry of the trial sees the same. If it succeeded only because later trials had changed the state, the
-    failure policy would mistake that for the end of an outage.
+    If the trial is retried, it sees the same snapshot again. Otherwise it might succeed only because later
+    trials had changed the state, and the failure policy would mistake that for the end of an outage.
     """
 
     part: PartitionState
@@ -154,8 +153,8 @@ class _Scratch:
         returned.
         """
         part = _copy_of(self._part, _StoreView(self._changes))
-        # A trial call may fire a window's timer before it is due, so advance the copy's watermark past that
-        # timer.
+        # A trial call may fire a window's timer before the timer is due. Advance the watermark of the scratch
+        # copy past the timer, so that the call sees the timer as due.
         if type(record) is TimerRecord:
             part.watermark = max(part.watermark, record.timestamp_ms + 1)
         return Scene(part)
@@ -175,8 +174,9 @@ class _Scratch:
             self._part.note_time(source, scene.event_time)
 
     def _next_timer(self) -> TimerRecord | None:
-        # raftlog's own timers may be tried before they are due. The user's ``on_timer`` may not, because it
-        # could act on the absence of records that have yet to arrive.
+        # Timers of built-in operators, such as windows, may be tried before they are due. A timer of the
+        # user's ``on_timer`` may not, because that function could wrongly conclude that records are missing
+        # when they have simply not arrived yet.
         stored_before = FOREVER if self._call.operator.has_fixed_timers else self._part.watermark
         view, new = _StoreView(self._changes), self._new_timers
         while True:
@@ -190,9 +190,7 @@ class _Scratch:
                 return self._call.timer_record(self._part, at, address)
 
     def _next_record(self, now_ms: int) -> Record | None:
-        """Return the next record to try, which is the oldest usable one at the front of any input, or
-        None.
-        """
+        """Return the oldest of the inputs' next usable records, or None if there is no record to try."""
         inputs = self._part.inputs
         for side, (real, source) in enumerate(zip(self._real.inputs, inputs, strict=True)):
             if not source.waiting and len(real.waiting) > self._copied[side]:
@@ -220,8 +218,9 @@ class _Scratch:
 
 
 class Rehearsal:
-    """Runs later records as trial calls after one call has failed. Timers are tried too if the failed call
-    was a timer's.
+    """Tries later records on a scratch copy of the state after a call has failed, to rule out an outage.
+
+    If the failed call was for a timer, later timers are tried too.
 
     Args:
         call: calls the operator.

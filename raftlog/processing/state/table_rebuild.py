@@ -1,7 +1,8 @@
 """Rebuilds the table of a join after compaction has removed tombstones that the join had not read.
 
-The input stops at the gap while the worker reads the keys that the topic still has. A row whose key is not
-among them has been deleted. The other rows are kept, because the records that change them are still to come.
+The worker pauses reading the table's topic at the missing tombstones, and scans the topic for the keys that
+it still has. A row whose key is not among them must have been deleted. The other rows are kept, because any
+records that change them will still be read.
 
 The deletions are committed like any other change of the state. The same transaction records in the group's
 offsets that the tombstones are no longer needed (``consumer/missed_tombstones.py``).
@@ -56,7 +57,7 @@ class _Applied:
 
 
 class TableRebuilds:
-    """Rebuilds a worker's join tables after compaction has removed tombstones that they had not read."""
+    """Rebuilds a join's table after compaction has removed tombstones that the worker had not yet read."""
 
     def __init__(
         self,
@@ -124,8 +125,9 @@ class TableRebuilds:
         """Delete all rows except those with these keys, and return how many were deleted."""
         count = 0
         for key in sorted(part.store.keys_with_slots - kept):
-            # The real tombstone was compacted away, so its time is unknown. Use the earliest possible time,
-            # so that no record is joined with a row that was already deleted.
+            # The key's real tombstone was removed by compaction, so the time of the deletion is unknown.
+            # Assume the earliest possible time, just after the newest record read so far. That way, no record
+            # is joined with a row that had already been deleted.
             tombstone: Record = Record(*source.place, source.offset, source.newest + 1, key, None, ())
             scope = Scope(part, key, sys.maxsize, lambda record: record, lambda made, record: Effect())
             count += self._operator.delete_row(scope, tombstone)
@@ -134,7 +136,9 @@ class TableRebuilds:
         return count
 
     def roll_back(self, part: PartitionState) -> None:
-        """Note that the partition has returned to its last commit."""
+        """Reset the partition's table rebuild, if it has one, after the partition was rolled back to its last
+        commit.
+        """
         if part in self._running:
             self._running[part].is_at_gap = False
         applied = self._applied.pop(part, None)

@@ -9,16 +9,16 @@ from typing import Final, TypeVar
 T = TypeVar("T", int, bytes)
 
 _BULK_SHARE: Final = 8
-"""If an operation affects at least one in this many of a heap's elements, rebuilding the heap is faster than
-pushing or popping each.
+"""The threshold for changing a heap in bulk. If an operation affects at least ``1 / _BULK_SHARE`` of the
+heap's elements, rebuilding the heap is faster than pushing or popping them one by one.
 """
 
 
 class TimerQueue:
-    """A priority queue of (time, address).
+    """A priority queue of timers, each of which is a due time and the address of a state entry.
 
-    The windows of many keys end at the same time, so the addresses are grouped by their time. Such a timer
-    costs only one reference, and many of them can be added or removed at once.
+    The windows of many keys end at the same time, so the addresses are grouped by due time. Each further
+    timer with the same time then costs only one reference, and many timers can be added or removed at once.
     """
 
     __slots__ = ("_addresses", "count", "times")
@@ -26,7 +26,7 @@ class TimerQueue:
     def __init__(self) -> None:
         self.count = 0
         self.times: Final[list[int]] = []
-        """A heap of the different times."""
+        """A heap of the distinct due times."""
         self._addresses: dict[int, bytes | list[bytes]] = {}
         """For each due time, a heap of the addresses of its timers. A single address is stored without a
         list, to save memory.

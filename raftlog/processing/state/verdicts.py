@@ -32,8 +32,8 @@ class Verdicts:
         self._provisional: dict[tuple[int, bytes], dict[CallId, tuple[int, Item[Record]]]] = {}
         """By partition and key, each outcome with the watermark that its call has seen."""
         self._unused: set[CallId] = set()
-        """The calls that are known to be dead letters, but that processing has not reached yet, or must reach
-        again after a rollback.
+        """The calls whose records will be dead-lettered when processing reaches them, either for the first
+        time or again after a rollback.
         """
 
     @property

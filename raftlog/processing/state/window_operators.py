@@ -187,7 +187,9 @@ class WindowOperator(Window, Operator):
         return rows[:count], rows[count:]
 
     def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
-        """Drop the window that cannot be written. Its dead letter has the only copy."""
+        """Delete a window from the state after its result could not be written. Its dead letter keeps its
+        data.
+        """
         self._store(scope, slot, self._split(self._codec.decode(slot, scope.get(slot)))[1])
 
     def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
@@ -341,9 +343,9 @@ class FixedWindows(WindowOperator):
         if self._size_ms <= self._step_ms:
             return self._add_to_plan(scope, plan, self._add, scope.deserialized(record))
         if not self._needs_copies:
-            # The record belongs to several windows, and copying its value for each would be slow. Share the
-            # value, and switch to copies, starting with this record, if the user's ``add`` mutates it or
-            # reuses an aggregate.
+            # The record belongs to several windows, and copying its value for each window would be slow.
+            # First try passing the same value to all of them. If the user's ``add`` mutates the value or
+            # reuses an aggregate object, process this record again with copies, and use copies from then on.
             shared = scope.deserialized(record)
             before = None if type(shared.value) in IMMUTABLE else fingerprint(shared.value)
             try:
@@ -406,7 +408,7 @@ class FixedWindows(WindowOperator):
     def updater(
         self, part: PartitionState, bytes_max: int, deserialized: Callable[[Record], Record] | None
     ) -> Update | None:
-        """Return a function that adds a record to a tumbling window, unless the record is late."""
+        """Return a fast function for adding a record to a tumbling window, or None if it cannot be used."""
         if not self.is_tumbling or self._early or not self._is_json or part.version < NEW_FORMAT:
             return None
         entries, add = part.store.entries, self._add
@@ -439,7 +441,7 @@ class FixedWindows(WindowOperator):
     def _add_to_block(
         self, scope: Scope, slot: bytes, bounds: _Bounds, add: Add, record: Record
     ) -> list[Output]:
-        """Add a record to those of these windows that are open, and return the early results."""
+        """Add a record to each window in ``bounds`` that is still open, and return any early results."""
         if bounds[0][1] <= scope.watermark:
             bounds = [each for each in bounds if each[1] > scope.watermark]
         if not bounds:
