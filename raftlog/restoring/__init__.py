@@ -1,12 +1,17 @@
-"""Brings one topic or one pipeline back from a *point*, a snapshot of the cluster that its archive keeps.
+"""Restores one topic or one pipeline from a *restore point*, which is a snapshot of the cluster in its
+archive.
 
 Start reading at ``topic.py`` or ``pipeline.py``. Each makes a plan, and then carries it out with the steps of
-``copies.py``::
+``copies.py``:
 
-    mark the point -> create closed topics -> copy records, commit offsets -> open the topics -> unmark
+1. Mark the restore point, which protects it from expiry.
+2. Create the new topics, which clients cannot use yet.
+3. Copy the records, and commit the groups' offsets.
+4. Open the topics to clients, and remove the mark.
 
-The client stores nothing. The metadata says which topics are incomplete and which cut they come from, and
-the end of a partition says how far its copy has come. A repeated call therefore continues the work.
+The client stores nothing. The cluster's metadata says which topics are incomplete and which restore point
+they come from, and each partition's end offset says how far it has been copied. Repeating an interrupted call
+therefore continues the work.
 
 This package may import ``processing`` (for the layout of keyed state), ``queues``, ``client``, ``archive``
 and the foundations.

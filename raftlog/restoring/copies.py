@@ -33,7 +33,7 @@ _BACKOFF_S: Final = 2.0
 
 
 async def in_parallel(work: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
-    """Return the result for each item, working on a few at a time. The first error stops all work."""
+    """Run ``work`` for each item, a few at a time, and return the results. Stop at the first error."""
     waiting, results = enumerate(items), dict[int, R]()
 
     async def take_items() -> None:
@@ -57,20 +57,25 @@ class PartitionCopy:
         self.source: Final = source
         self.records: Final = records
         self._first = int(source.start > 0 and pipeline_of(source.topic) is not None)
-        """The offset of the copy's first record, normally 0. It is 1 for a pipeline's internal topic whose
-        oldest records were deleted, because a pipeline assumes that a topic which starts at 0 is complete.
+        """The offset of the first record in the restored partition, which is normally 0.
+
+        It is 1 for a pipeline's internal topic whose oldest records had been deleted. If that topic started
+        at 0, the pipeline would wrongly assume that no record was ever deleted from it.
         """
         self.copied = 0
         self.last_batch: bytes | None = None
         """A batch of one record to append after the archived records."""
 
     async def translate(self, offsets: Iterable[int]) -> dict[int, int]:
-        """Map offsets of the original to offsets of the copy."""
+        """Map offsets in the original partition to the corresponding offsets in the restored partition."""
         counts = await count_below(self._bucket, self.source, offsets)
         return {offset: self._first + count for offset, count in counts.items()}
 
     async def run(self, cluster: ClusterClient, view: PartitionView, report: Callable[[int], None]) -> None:
-        """Append the records that the copy lacks, and report how many it has gained after each request."""
+        """Append the records that the restored partition still lacks.
+
+        After each request, call ``report`` with the number of newly copied records.
+        """
         clock = asyncio.get_running_loop().time
 
         async def send(batches: Sequence[bytes], log_start: int = self._first) -> int:
@@ -172,7 +177,7 @@ class TopicCopy:
         return found
 
     def creation(self, brokers: int) -> CreateTopicRequest:
-        """Return the request that creates the copy in a cluster with this many brokers."""
+        """Return the request that creates the new topic, with at most ``brokers`` replicas."""
         topic = self.source
         return CreateTopicRequest(
             self.name, len(topic.partitions), min(topic.replication, brokers), topic.config

@@ -19,8 +19,9 @@ _SHORT_RETENTION_MS: Final = 86_400_000
 
 
 def side_name(topic: str, topic_id: bytes) -> str:
-    """Suggest a name under which to restore a topic that reused a deleted topic's name, so that both can
-    exist.
+    """Suggest an alternative name for restoring a topic that reused the name of a deleted topic.
+
+    With that name, both topics can be restored side by side.
     """
     return name_with_suffix(topic, f".{topic_id.hex()[:6]}")
 
@@ -33,16 +34,17 @@ def append_command(target: Target, source: str, topic: str) -> str:
 
 
 async def later_topics(target: Target, name: str, last_cuts: Mapping[bytes, Cut]) -> list[str]:
-    """Return a warning for each topic that reused this name after the restore point and received records,
-    because the restored topic will lack those records.
+    """Return warnings about records that were written under this topic name after the topic was recreated.
+
+    Those records belong to later topics with the same name, so the restored topic will not have them.
     """
     copies = {each.source_id: topic for topic, each in target.restores.items() if each.is_complete}
     warnings = []
     for topic_id, cut in last_cuts.items():
         archived, side = await ArchivedTopics.read(target.bucket, cut), side_name(name, topic_id)
         if archived.origin_of(topic_id) is not None:
-            # This topic was itself a restored copy, which the user has deleted to undo that restore, so it
-            # needs no warning.
+            # This later topic was itself restored from the archive, and the user has since deleted it to undo
+            # that restore. Do not warn that its records will be missing.
             continue
         later = TopicCopy(target.bucket, archived, name, side)
         await later.load()
@@ -87,15 +89,16 @@ async def _first_unfinished(partition: PartitionCopy, group: str) -> int:
     """Return the offset that a task queue's first unfinished record has in the restored partition."""
     finished, offset = partition.source.queues.get(group, ()), 0
     new = await partition.translate(at for each in finished for at in each)
-    # Advance through the finished ranges until there is a gap. Compare offsets in the restored copy, which
-    # has no transaction markers that could look like gaps.
+    # Find the first gap between the queue's ranges of finished tasks. Compare the offsets in the restored
+    # topic instead of the original ones, because the original has transaction markers, which would look like
+    # gaps.
     for start, end in finished:
         offset = new[end] if new[start] <= offset else offset
     return offset
 
 
 async def retention(target: Target, copy: TopicCopy) -> list[str]:
-    """Return a warning for each restored setting that would delete the records again."""
+    """Return a warning for each retention setting that would delete the restored records again."""
     config, warnings = TopicConfig.model_validate(copy.source.config), []
     if not config.has_retention or not copy.records:
         return []

@@ -1,6 +1,4 @@
-"""Takes a pipeline back to a restore point: the state, internal topics and offsets of all its stages
-together.
-"""
+"""Rewinds a pipeline to a restore point, with the state, internal topics and offsets of all its stages."""
 
 from __future__ import annotations
 
@@ -45,8 +43,10 @@ _GROUP_CHARS_MAX: Final = 80
 
 
 def _topics_of(pipeline: str, topics: Collection[str]) -> list[str]:
-    """Return a pipeline's state topics, followed by its ``regroup`` topics. The latter must be deleted last,
-    because the pipeline's stages are discovered from their names.
+    """Return the names of a pipeline's state topics, followed by those of its ``regroup`` topics.
+
+    The ``regroup`` topics come last because they must be deleted last: their names are how the pipeline's
+    stages are discovered.
     """
     stages = stages_in(topics, pipeline)
     names = [*map(state_topic_of, (pipeline, *stages)), *(each + REGROUPED_SUFFIX for each in stages)]
@@ -77,7 +77,7 @@ class PipelineRewind:
 
     @classmethod
     async def plan(cls, cluster: ClusterClient, group: str, at: PointName) -> PipelineRewind:
-        """Make the plan. See :meth:`raftlog.Log.rewind_group` for the arguments and errors."""
+        """Plan the rewind of a group. See :meth:`raftlog.Log.rewind_group` for the arguments and errors."""
         if not isinstance(group, str) or not group:
             raise ConfigError(f"group must be a non-empty string, got {group!r}")
         target = await Target.open(cluster)
@@ -134,8 +134,10 @@ class PipelineRewind:
             )
 
     def _check_not_abandoned(self) -> None:
-        """Raise ConfigError if the cluster has since been restored to a time before this restore point,
-        unless the pipeline's source topics were restored from this point too.
+        """Raise ConfigError if the whole cluster has since been restored to a time before this restore point.
+
+        The pipeline's state at this point may then include records that its source topics no longer have. The
+        rewind is still allowed if those topics have been restored from this same point.
         """
         sources = {place.topic for stage in self._stages for place in stage.offsets} - self._copies.keys()
         restored = {name for name, each in self._target.restores.items() if each.cut == self._point.cut}
@@ -147,8 +149,10 @@ class PipelineRewind:
             )
 
     async def _find_earlier_rewind(self) -> None:
-        """If an earlier rewind was interrupted, add a warning that names the restore point which undoes it.
-        This is needed only if no incomplete topic has that name stored.
+        """If an earlier rewind of the group was interrupted, tell the user which restore point undoes that
+        rewind.
+
+        Usually that point's name is stored with the incomplete topics, and no warning is needed.
         """
         if self._undo is None and await self._target.holds(f"group {self._group}"):
             marks = (await self._target.admin.describe_points()).marks
@@ -157,8 +161,8 @@ class PipelineRewind:
                 self._warnings.append(f"the point {earlier} has the group as it was before an earlier rewind")
 
     async def _find_lasting_effects(self) -> None:
-        """Find the outputs and the retries of dead letters since the restore point, which a rewind does not
-        undo.
+        """Find the effects that a rewind cannot undo: outputs written and dead letters retried since the
+        restore point.
         """
         sinks = {each.sink for each in self._stages[0].progress.values() if each.sink}
         # The pipeline may have switched to another sink since the restore point, so also look at the newest
@@ -182,7 +186,7 @@ class PipelineRewind:
                     )
 
     async def _written_since(self, name: str) -> dict[TopicPartition, tuple[int, int]]:
-        """Return the first and last offset that each partition of a topic has committed since the restore
+        """Return the first and last offset that was written to each partition of a topic since the restore
         point.
         """
         if name not in self._target.topics:
@@ -233,8 +237,9 @@ class PipelineRewind:
             self._undo = self._undo or await self._mark_present()
             await self._check_stages()
             await self._begin(self._undo)
-        # No worker can continue from the old offsets: if one is running, committing the new offsets fails,
-        # and one that starts later gets the new offsets and waits until the topics are restored.
+        # After this loop, no worker can continue from the offsets that the group had before the rewind. If a
+        # worker is still running, committing the rewound offsets fails. A worker that starts later gets the
+        # rewound offsets, and waits until the topics are restored.
         for stage in self._stages:
             await stage.run()
         await copy_records(target.cluster, list(self._copies.values()), on_progress)
@@ -254,9 +259,9 @@ class PipelineRewind:
         target, cut = self._target, self._point.cut
         command = target.command("raftlog groups rewind", self._group, to_point=cut)
         topics = [(each.creation(target.brokers), each.source.topic_id) for each in self._copies.values()]
-        # Topics that did not exist at the restore point will be deleted. Until the offsets are rewound,
-        # replace them with empty topics that block clients, or workers would recreate them and continue from
-        # the present offsets.
+        # The pipeline's topics that did not exist at the restore point must be deleted, but only after the
+        # offsets are rewound. For now, replace them with empty topics that clients cannot use. If they were
+        # deleted now, a worker could recreate them and continue from the offsets that are not yet rewound.
         for row in (target.topics[name] for name in self._deleted):
             topics.append((CreateTopicRequest(row.name, len(row.partitions), 0, row.config), b""))
         await target.begin([(each, Restore(cut, source_id, command, undo)) for each, source_id in topics])

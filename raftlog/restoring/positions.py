@@ -69,8 +69,10 @@ async def progress_now(target: Target, group: str) -> dict[int, Progress]:
 async def moved_input(
     old: InputProgress, topic_id: bytes, translate: Callable[[list[int]], Awaitable[dict[int, int]]]
 ) -> InputProgress:
-    """Translate a position in an input topic to the same position in its restored copy, whose id is
-    ``topic_id``.
+    """Translate a pipeline's position in a source topic to the same position in the restored copy of that
+    topic.
+
+    ``topic_id`` is the id of the restored copy.
     """
     new = await translate([old.offset, old.load_until])
     load_until = new[old.load_until] if new[old.load_until] > new[old.offset] else 0
@@ -80,7 +82,9 @@ async def moved_input(
 
 
 def offsets_in(row: GroupOffset) -> list[int]:
-    """Return a committed offset, followed by the offsets that table sinks have stored in the commit's
+    """Return all offsets in an offset commit that a restore has to translate.
+
+    These are the committed offset itself, and any offsets that a table sink has stored in the commit's
     metadata.
     """
     tables = TABLE_RANGE.findall(row.metadata) if row.metadata.startswith(TABLES_PREFIX) else []
@@ -108,8 +112,9 @@ def moved_offset(old: GroupOffset, topic_id: bytes, new: Mapping[int, int]) -> G
 
 
 def has_missed_records(reader: GroupOffset, partition: ArchivedPartition) -> bool:
-    """Return whether records or tombstones were removed before a group had read them. The group cannot detect
-    this itself after a restore, because the records are renumbered.
+    """Return whether records or tombstones were removed from a partition before a group had read them.
+
+    After a restore, the group could not detect this itself, because the restored records get new offsets.
     """
     watch = TombstoneWatch()
     watch.take_note(reader)
@@ -120,8 +125,11 @@ def has_missed_records(reader: GroupOffset, partition: ArchivedPartition) -> boo
 
 
 class Lineage:
-    """Translates a topic's offsets at a restore point through all deletions and restores of that topic
-    since.
+    """Translates the offsets that a topic had at a restore point to offsets in the present topic of that
+    name.
+
+    The topic may have been deleted and restored several times since then, and each restore renumbers its
+    records.
     """
 
     def __init__(self, target: Target) -> None:
@@ -129,8 +137,11 @@ class Lineage:
         self._cuts: dict[int, ArchivedTopics] = {}
 
     async def _restores_of(self, name: str, topic_id: bytes) -> list[tuple[ArchivedTopics, bytes]]:
-        """Return the chain of restores that led from the topic with this id to the present one, oldest first.
-        Each item has the cluster snapshot that was restored, and the topic's id in it.
+        """Return the chain of restores that led from the topic ``topic_id`` to the present topic called
+        ``name``.
+
+        The oldest restore comes first. Each item holds the restore point that was used, and the id that the
+        topic had at that point.
         """
         target, found = self._target, list[tuple[ArchivedTopics, bytes]]()
         if name not in target.topics:

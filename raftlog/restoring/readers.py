@@ -1,13 +1,12 @@
 """Decides at which offsets the groups that read a deleted topic continue after its restore, and commits them.
 
-=========================  ==================================================================================
-a consumer group           continues at its offsets of the point
-a processor without state  continues at its latest offsets, so that it writes no output twice
-a pipeline with state      continues only if it has not moved since the point. Otherwise its state includes
-                           records that the copy may lack, and its workers stop until it is rewound.
-=========================  ==================================================================================
+- A consumer group continues at the offsets that it had at the restore point.
+- A processor without state continues at its latest offsets, so that it writes no output twice.
+- A pipeline with state continues only if it has not advanced since the restore point. Otherwise its state
+  includes records that the restored topic may lack, and its workers stop until it is rewound.
 
-If the point has every record that the topic ever had, all of them continue at their latest offsets.
+If the restore point has every record that the topic ever had, all three kinds continue at their latest
+offsets.
 """
 
 from __future__ import annotations
@@ -61,11 +60,12 @@ class _Reader:
 
 
 class Readers:
-    """The groups that read a topic which is restored under its own name.
+    """Decides where the groups that read a deleted topic continue when it is restored under its original
+    name.
 
     Attributes:
         offsets: The new offsets of each group that continues, by partition.
-        to_rewind: The pipelines that cannot continue.
+        to_rewind: The pipelines that cannot continue until they are rewound.
     """
 
     def __init__(self, target: Target, archived: ArchivedTopics, copy: TopicCopy) -> None:
@@ -85,8 +85,8 @@ class Readers:
         """Decide where each group continues in the restored topic, without changing anything.
 
         Args:
-            is_abandoned: Whether the cluster has since been restored to an earlier point. The groups'
-                present offsets then count other records than the point has.
+            is_abandoned: Whether the cluster has since been restored to an earlier point. The groups' present
+                offsets then refer to different records than those in this restore point.
             has_all_records: Whether the topic received no record after the point.
 
         Raises:
@@ -100,8 +100,9 @@ class Readers:
             )
         groups = await self._archived.coordinators.groups()
         present = await self._target.admin.groups()
-        # Check for running Kafka consumers only before the restore has created the topic. Consumers that join
-        # after that wait for the restored offsets.
+        # Running Kafka consumers would keep their old offsets, so check for them before the restore creates
+        # the topic. Skip the check when an interrupted restore is resumed, because consumers that joined
+        # after the topic was created are waiting for the restored offsets.
         if self._copy.name not in self._target.topics:
             await self._check_no_kafka_members(present, groups)
         if self._target.serves_kafka:
@@ -213,8 +214,9 @@ class Readers:
                 for (_, index), row in rows.items():
                     source = await first.partition(self._copy.source, index, "read_committed")
                     offset = await offset_after(target.bucket, source, row.offset)
-                    # The group is at the end of the earlier copy, but may have read further in the original
-                    # topic. Use the later position, so that no record is processed twice.
+                    # The topic was restored once before, and the group has read that copy to its end. It may
+                    # have read even further in the original topic. Use the later of the two positions, so
+                    # that no record is processed twice.
                     if offset == source.end and index in reader.offsets:
                         offset = max(offset, reader.offsets[index].offset)
                     reader.offsets[index] = GroupOffset(topic_id, index, offset, metadata=row.metadata)
@@ -226,12 +228,15 @@ class Readers:
             )
 
     async def _load_unmoved_progress(self, name: str, reader: _Reader) -> bool:
-        """Load a stateful pipeline's input positions into ``reader``. Return False if the pipeline has moved
-        since the restore point in a way that requires a rewind.
+        """Load a stateful pipeline's input positions into ``reader``, and return whether it can continue.
+
+        Return False if the pipeline must be rewound first, for example because it has processed records that
+        the restore point lacks.
         """
         target, copy = self._target, self._copy
-        # Workers must be stopped before the restore creates the topic. When an interrupted restore is
-        # resumed, any new workers are already waiting for it.
+        # The pipeline's workers must be stopped before the restore creates the topic. If the topic already
+        # exists, an interrupted restore is being resumed. Any workers that have started since then are
+        # waiting for the restore to finish, so they need not be stopped.
         if copy.name not in target.topics:
             await target.check_stopped(name)
         try:

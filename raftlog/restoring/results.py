@@ -46,7 +46,9 @@ class RewoundGroup(Description, frozen=True):
     deleted: list[str]
     """The pipeline's topics that did not exist at the restore point."""
     offsets: dict[TopicPartition, int]
-    """Where the pipeline continues in its sources. If several stages read a topic, this is the lowest."""
+    """The offsets at which the pipeline continues in its source topics. If several stages read a partition,
+    this is the lowest of their offsets.
+    """
     outputs: dict[TopicPartition, tuple[int, int]]
     """The first and the last offset that each partition of the sink has received since the restore point."""
     undo: str | None

@@ -33,14 +33,15 @@ from raftlog.restoring.target import Target
 
 
 class StageRewind:
-    """The part of a rewind that concerns one group.
+    """Rewinds one stage of a pipeline, or a single consumer group, as part of a rewind to a restore point.
 
     Args:
         copies: The pipeline's topics that are restored, by name.
 
     Attributes:
         offsets: The offsets at which the group continues.
-        progress: The progress of each partition of its state at the point.
+        progress: For each partition of the group's state, the progress record that it had at the restore
+            point.
     """
 
     def __init__(
@@ -81,8 +82,9 @@ class StageRewind:
         for index, progress in self.progress.items():
             for name, stored in progress.inputs.items():
                 place, topic_id = TopicPartition(name, index), bytes.fromhex(stored.topic_id)
-                # Both the state and the group store a position. Use the state's, unless the group's offset is
-                # higher, which means that a user has skipped records on purpose.
+                # A position is stored twice: with the keyed state, and as the group's committed offset.
+                # Prefer the position in the state. If the committed offset is higher, use that instead,
+                # because a user has then skipped records on purpose.
                 known = self._then.get(place)
                 if known is None or known.topic_id != topic_id or known.offset < stored.offset:
                     self._then[place] = GroupOffset(topic_id, index, stored.offset)
@@ -164,8 +166,10 @@ class StageRewind:
             )
 
     async def run(self) -> None:
-        """Commit the rewound offsets, and prepare the records with translated input positions that will be
-        appended to the restored state topic.
+        """Commit the rewound offsets, and prepare updated progress records for the restored state topic.
+
+        The progress records hold the input positions, translated to the offsets of any restored source
+        topics.
 
         Raises:
             GroupNotEmpty: A worker has started, and may have fetched the former offsets.

@@ -44,7 +44,7 @@ class Target:
 
     Attributes:
         topics: The existing topics by name.
-        restores: The origins of those that were restored, or are being restored.
+        restores: For each topic that was restored or is being restored, the restore point that it comes from.
     """
 
     bucket: Bucket
@@ -77,7 +77,7 @@ class Target:
         return target
 
     def command(self, words: str, *arguments: object, **options: object) -> str:
-        """Format a command for this cluster."""
+        """Format a ``raftlog`` command line that addresses this cluster, for use in a hint to the user."""
         return shell_command(words, *arguments, **options, cluster=self.cluster.name)
 
     # -- topics ----------------------------------------------------------------------------------------------
@@ -85,8 +85,8 @@ class Target:
     async def _call_metadata(self, request: rpc.Request[RestoresResponse]) -> None:
         cluster = self.cluster
         response, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=CALL_TIMEOUT_S)
-        # Raise the cache's version, so that the lookup below rejects metadata from a broker that has not yet
-        # applied this request.
+        # Raise the metadata version that the client requires. The lookup below then ignores metadata from a
+        # broker that has not yet applied the change that was just made.
         cluster.cache.version = max(cluster.cache.version, response.version)
         metadata = await cluster.metadata(None, timeout=CALL_TIMEOUT_S)
         self.topics = {row.name: row for row in metadata.topics}
@@ -115,7 +115,7 @@ class Target:
         await self._call_metadata(FinishRestoreRequest([self.topics[name].topic_id for name in names]))
 
     async def last_record_with(self, place: TopicPartition, key: bytes) -> Record | None:
-        """Return the last committed record with this key, which is expected near the end, or None."""
+        """Return the last committed record with this key, or None. The partition is searched from its end."""
         view = await self.cluster.partition(*place, timeout=CALL_TIMEOUT_S)
         finder = OffsetFinder(self.cluster, rpc.READ_UNCOMMITTED)
         first, end = await finder.find(view, rpc.OFFSET_EARLIEST), await finder.find(view, rpc.OFFSET_LATEST)
@@ -170,7 +170,10 @@ class Target:
     async def offsets(
         self, group: str, keys: Sequence[tuple[bytes, int]] | None = None
     ) -> dict[tuple[bytes, int], rpc.GroupOffset]:
-        """Return a group's offsets, also in deleted topics, once no open transaction can change them."""
+        """Return a group's committed offsets, including those in deleted topics.
+
+        The request waits for any open transaction that may change them.
+        """
         response = await self._call_group(group, rpc.OffsetFetchRequest, group, keys)
         return {(each.topic_id, each.partition): each for each in response.offsets}
 

@@ -46,7 +46,7 @@ class TopicRestore:
     async def plan(
         cls, cluster: ClusterClient, source: str, at: PointName | None, name: str | None
     ) -> TopicRestore:
-        """Make the plan. See :meth:`raftlog.Log.restore_topic` for the arguments and errors."""
+        """Plan the restore of a topic. See :meth:`raftlog.Log.restore_topic` for the arguments and errors."""
         validate_topic_name(source)
         name = source if name is None else validate_topic_name(name)
         target = await Target.open(cluster)
@@ -84,8 +84,10 @@ class TopicRestore:
         self._warnings += await omissions.retention(target, copy)
 
     def _check_last_records(self, last: Cut | None) -> bool:
-        """Return whether the restore point has every record that the deleted topic ever had. Add a warning if
-        it is the topic's last restore point and may still lack records.
+        """Return whether the restore point has every record that the deleted topic ever had.
+
+        Add a warning if this is the topic's last restore point, but it may lack the records written just
+        before the deletion.
         """
         copy, cut = self._copy, self._archived.cut
         exists = any(each.topic_id == copy.source.topic_id for each in self._target.topics.values())
@@ -126,8 +128,9 @@ class TopicRestore:
             if origin is None and name == source.name and target.topics[name].topic_id != source.topic_id:
                 raise self._recreated_error()
             again = self._command()
-            # If the user deletes the existing topic, the default restore point will have its present
-            # contents. The advice must therefore ask for an explicit point.
+            # The hint below suggests deleting the existing topic and restoring again. After that deletion,
+            # the default restore point would bring back the topic's present contents, so the suggested
+            # command must name a restore point explicitly.
             if target.topics[name].topic_id == source.topic_id:
                 again = target.command("raftlog topics restore", name, from_="POINT")
             raise TopicExists(
@@ -155,8 +158,9 @@ class TopicRestore:
         )
 
     async def _check_default_point(self) -> None:
-        """Check the restore point that was chosen because the user named none. Raise ConfigError if the topic
-        still exists, and warn if several deleted topics have had its name.
+        """Check that it is safe to use the default restore point, when the user has not chosen one.
+
+        Raise ConfigError if the topic still exists, and warn if several deleted topics have had its name.
         """
         target, source = self._target, self._copy.source
         listing = target.command("raftlog archive points", topic=source.name)
@@ -199,12 +203,13 @@ class TopicRestore:
             )
 
     def _check_is_not_only_queue(self) -> None:
-        """Raise ConfigError if the topic is used only as a task queue, because its finished tasks would run
+        """Raise ConfigError if the topic is used only as a task queue. A restore would run its finished tasks
         again.
         """
         copy, readers = self._copy, self._readers
-        # A processor with order="key" also reads through a queue, but must not prevent the restore. Recognize
-        # a real task queue by its results topic, or by its setting to discard results.
+        # ``log.process(order="key")`` also reads its topic through a queue, but that must not prevent the
+        # restore. A topic counts as a real task queue only if it has a results topic, or is configured to
+        # discard results.
         has_results = name_with_suffix(copy.name, RESULTS_SUFFIX) in self._archived.topics
         has_tasks = has_results or any(each.source.discards_results for each in copy.partitions)
         if copy.queues and has_tasks and not (readers.offsets or readers.to_rewind):
@@ -249,8 +254,8 @@ class TopicRestore:
                 await target.begin([(copy.creation(target.brokers), origin)])
             await copy_records(target.cluster, [copy], on_progress)
             await self._readers.attach()
-            # The user still has to rewind these pipelines to the restore point. Protect the point from expiry
-            # until each rewind has finished.
+            # The pipelines in ``to_rewind`` cannot continue until the user rewinds them to this restore
+            # point. Protect the point from expiry until each of those rewinds has finished.
             for pipeline in sorted(self._readers.to_rewind):
                 await target.hold(f"group {pipeline}", cut)
             await target.finish([copy.name])
@@ -260,8 +265,9 @@ class TopicRestore:
 async def _choose_point(target: Target, topic: str, at: PointName | None) -> tuple[Point, Cut]:
     if at is not None:
         return await resolve_point(target.bucket, at, target.cluster.runtime.wall_ms())
-    # If the topic exists, a program may have recreated it after its deletion. Prefer the last restore point
-    # of the deleted topic, which has another id.
+    # If a topic with this name exists, a program may have recreated it after the original was deleted. The
+    # user most likely wants the deleted topic back, so prefer the last restore point in which the name had a
+    # different topic id.
     if topic in target.topics:
         with suppress(DataNotFound):
             return await last_point_with(target.bucket, topic, other_than=target.topics[topic].topic_id)

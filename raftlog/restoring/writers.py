@@ -16,8 +16,9 @@ from raftlog.restoring.target import Target
 
 
 async def sinks_of(target: Target, archived: ArchivedTopics, group: str) -> set[str]:
-    """Return a group's sink topics, as its workers have reported them, or else as its archived state lists
-    them.
+    """Return the topics that a group's processor writes to.
+
+    The names come from the workers' status reports or, if there are none, from the group's archived state.
 
     Brokers forget the reports when they restart, so the sink of a group without state may be unknown.
     """
