@@ -100,7 +100,11 @@ class DeadLetterRoutes:
         return group
 
     async def _successor_of(self, group: str) -> str:
-        """Return the one stage of the group's pipeline that reads the topic now, or else the group itself."""
+        """Return the group that should process a dead letter of ``group`` when it is retried.
+
+        A pipeline's stages can change between deploys. If exactly one of its stages reads the dead letter's
+        source topic now, return that stage's group. In all other cases, return ``group``.
+        """
         if group not in self._successors:
             pipeline = pipeline_of_stage(group) or group
             topics = (await self._cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics
@@ -108,8 +112,9 @@ class DeadLetterRoutes:
             readers = [
                 each for each in stages if await self._positions_of(self._topic, each) == (True, False)
             ]
-            # Redirect the dead letter only if exactly one stage reads its topic now. Offsets in an internal
-            # topic do not show that, because a pipeline keeps them for removed stages too.
+            # Send the retried dead letter to another stage only if exactly one stage has offsets in the
+            # source topic. Never do so for a pipeline's internal topics: the pipeline keeps offsets there for
+            # removed stages too, so the offsets do not show which stage reads the topic now.
             is_clear = len(readers) == 1 and pipeline_of(self._topic) is None
             self._successors[group] = readers[0] if is_clear else group
         return self._successors[group]

@@ -286,8 +286,8 @@ class TaskLookup:
                 f"task {task_id!r} has not ended within {timeout} s", indeterminate=False
             ) from None
 
-    # The background tasks that read results are shared by many callers, so they time out in an outage. This
-    # decorator retries for a caller that has no deadline.
+    # Results are read by background tasks that many callers share, and those tasks time out during an outage.
+    # If the caller has no deadline, this decorator calls the method again after such a timeout.
     @inherits_deadline
     async def _wait_for_outcome(self, task: TaskId, deadline: float) -> Result:
         while True:

@@ -6,9 +6,9 @@ oldest requested task. No record is written for a task that ends without a resul
 there is no result once the task is finished and all results written until then have been read. If the task
 may have ended so long ago that retention could have deleted a result, the lookup reports an expiry instead.
 
-All groups of a topic share the result topic, and use the same key for the same task. A header says to which
-group and to which life of its queue a result belongs. The topic is therefore not compacted, unless release
-1.0 has created it.
+All groups of a topic share the result topic, and use the same key for the same task. A header says which
+group wrote a result, and to which incarnation of the group's queue it belongs. Compaction would keep only one
+result per key, so the topic is not compacted, unless it was created by release 1.0.
 """
 
 from __future__ import annotations
@@ -353,16 +353,16 @@ class _Reader:
     async def may_have_expired(self, ended_after_ms: int) -> bool:
         """Return whether retention may have deleted the result of a task that ended after this time."""
         config = (await self._cluster.topic(self._topic.name, timeout=CALL_TIMEOUT_S)).config
-        # Assume at most the default retention of one day. A longer setting may have been made only after the
-        # result was deleted.
+        # Assume that results are kept for at most one day, which is the default. Even if the topic has a
+        # longer retention now, the user may have raised it only after the result was deleted.
         retention_ms = config.get("retention_ms")
         kept_ms = retention_ms if retention_ms is not None and 0 <= retention_ms < DAY_MS else DAY_MS
         is_recent = self._cluster.runtime.wall_ms() - ended_after_ms <= kept_ms
         if is_recent and config.get("retention_bytes") in (None, -1):
             return False
         finder, view = OffsetFinder(self._cluster), await self._view()
-        # Retention deletes the oldest records first. If a record from before the task's end still exists, its
-        # result cannot have been deleted.
+        # Retention deletes the oldest records first. If the result topic still has a record that was written
+        # before the task ended, the task's result cannot have been deleted.
         first_newer = await finder.find(view, max(ended_after_ms - _CLOCK_SKEW_MARGINS_MS[1], 0))
         start = await finder.find(view, OFFSET_EARLIEST)
         return start > 0 and first_newer <= start
