@@ -46,8 +46,9 @@ def start_when_ready(options: StartOptions) -> bool:
         False if the cluster already has a metadata actor, which is then left as it is.
     """
     spec, _ = launch.cluster_spec(msgspec.structs.replace(options, recover_only=True), wait_for_ray)
-    # Register the cluster as waiting for its disks, even if a program has just begun its own start. The entry
-    # keeps that start from restoring the cluster from the archive while disks are merely late.
+    # Register the cluster as waiting for its disks, even if some program has just called ``raftlog.start``.
+    # Without the entry, that program could restore the cluster from the archive while the nodes with the
+    # disks are still booting.
     awaited_clusters.add(spec, overwrite=True)
     automatic = msgspec.structs.replace(spec, is_automatic=True)
     with waiting_for("Ray to start the metadata actor"):

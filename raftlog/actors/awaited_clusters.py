@@ -37,8 +37,9 @@ def _ray_errors_as_busy() -> Iterator[None]:
 
 
 def add(spec: ClusterSpec, *, overwrite: bool = False) -> None:
-    """Record that the cluster is waiting for the nodes with its data, together with the arguments with which
-    to start it when they arrive.
+    """Record that the cluster is waiting for the nodes with its data.
+
+    The record also stores the arguments for starting the cluster once those nodes have joined.
     """
     automatic = msgspec.structs.replace(spec.without_one_time_options(), recover_only=True, is_automatic=True)
     with _ray_errors_as_busy():
@@ -70,6 +71,7 @@ def allows_empty_disks(spec: ClusterSpec) -> bool:
     if spec.accepts_lost_disks or spec.ephemeral:
         return True
     awaited = find(spec.name)
-    # A cluster that is waiting for its disks must not start on empty ones. The exception is a wait that this
-    # same start has registered, which happens if Ray restarts the metadata actor halfway.
+    # A cluster that is registered as waiting for its disks must not start on empty ones. The exception is
+    # when the current ``raftlog.start`` call made the registration itself, which happens if Ray restarts the
+    # metadata actor in the middle of that call.
     return awaited is None or awaited.asked_by == spec.asked_by

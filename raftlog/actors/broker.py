@@ -160,8 +160,9 @@ def probe_here(data_dir: str, cluster: str) -> NodeProbe:
 
 
 def _check_access(folder: Path) -> str:
-    """Return why this user cannot store data in a folder, or "" if they can. Without this check, an
-    unreadable folder would look empty.
+    """Return the reason why the current user cannot store data in a folder, or "" if the folder is usable.
+
+    Without this check, an unreadable folder would look empty.
     """
     existing = next(each for each in (folder, *folder.absolute().parents) if os.path.exists(each))
     if os.access(existing, os.W_OK | os.X_OK | (os.R_OK if existing == folder else 0)):
@@ -407,8 +408,8 @@ class BrokerHost:
         open_files.raise_open_file_limit()
         raise_gc_thresholds()
         keep_freed_memory()
-        # A node can require Kafka clients to log in through an environment variable. Apply it on top of the
-        # cluster's settings, so that a start with other options cannot turn the requirement off.
+        # An environment variable on the node can require Kafka clients to log in. The variable overrides the
+        # cluster's settings, so that starting the cluster with other options cannot turn the requirement off.
         of_node = {"kafka_login": "required"} if Environment.read().kafka_login == "required" else {}
         config = BrokerConfig.model_validate(launch.config | of_node)
         log_to_file(broker_name(launch.cluster, launch.broker_id), config)
@@ -480,8 +481,10 @@ class BrokerHost:
         return BrokerInfo(broker.broker_id, broker.address, broker.place.node_id, os.getpid())
 
     async def launch(self) -> BrokerLaunch:
-        """Return this actor's constructor arguments, from which a restarted metadata actor learns the
-        cluster's settings. If the node has broker settings of its own, the result has those.
+        """Return this actor's constructor arguments. A restarted metadata actor reads the cluster's settings
+        from them.
+
+        If the node sets RAFTLOG_BROKER_CONFIG, the result contains the settings from that variable.
         """
         config = settings_on_node(self._launch.config, Environment.read())
         return msgspec.structs.replace(self._launch, config=config)

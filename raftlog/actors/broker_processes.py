@@ -135,8 +135,8 @@ class ClusterSpec(GrowingStruct, frozen=True):
 
     @property
     def accepts_lost_disks(self) -> bool:
-        """Whether the user has asked for a new or restored cluster, and thus accepts that the old disks are
-        not used.
+        """Whether the user has asked for a new or restored cluster, and so accepts that the data on the old
+        disks is ignored.
         """
         return bool(self.new_id or self.restores)
 
@@ -146,10 +146,10 @@ class ClusterSpec(GrowingStruct, frozen=True):
         return self.restores and self.cut is not None
 
     def without_one_time_options(self) -> ClusterSpec:
-        """Return a copy without the options that apply only to the start that the user requested.
+        """Return a copy for automatic restarts, without one-time options such as ``take_over``.
 
-        ``new_id`` is kept: an automatic restart never bootstraps, so there the id only says which cluster to
-        expect.
+        ``new_id`` is kept. An automatic restart never bootstraps a cluster, and uses the id only to check
+        that it has found the right one.
         """
         return msgspec.structs.replace(self, take_over=False, cut=None, moves_archive=False, restores=False)
 
@@ -292,7 +292,9 @@ class RayBrokerProcesses:
         )
 
     def _start_failures_by_node(self) -> dict[str, str]:
-        """Return why a broker keeps failing to start, by the id of each node that has its data."""
+        """Return the error of each broker that keeps failing to start, keyed by the id of the node that has
+        the broker's data.
+        """
         return {
             # Ray's error text is a whole traceback. Show only its last line, which is the broker's own
             # message.
@@ -328,11 +330,12 @@ class RayBrokerProcesses:
         for call in done:
             call.result()
         if done:
-            # One ready broker is enough, because the controller can connect to it and start the others.
+            # At least one broker is ready. That is enough, because the controller can connect to that broker
+            # and then start the remaining brokers.
             return
-        # No broker became ready. After an interrupted start, the running brokers may be a minority that would
-        # wait forever, or actors that hung when Ray's head failed. Stop them all, so that the next attempt
-        # starts afresh from the disks.
+        # No broker became ready in time. The running brokers may be a minority left by an interrupted start,
+        # which would wait forever for a quorum. They may also have hung when Ray's head node failed. Stop all
+        # brokers, so that the next attempt starts afresh from the disks.
         started = ", ".join(map(str, sorted(self.running)))
         failures = "".join(f"; broker {one}: {why}" for one, why in sorted(self.start_errors.items()))
         await self.stop()

@@ -100,8 +100,8 @@ class ClusterArchive:
             return
         takeover = Takeover(bucket, cluster_id, newest, spec.cut)
         await takeover.prepare()
-        # If this cluster already owns the archive, an earlier restore was interrupted. Resume it without
-        # preparing the disks again.
+        # If the archive's newest snapshot already has the new cluster's id, an earlier restore was
+        # interrupted. Resume that restore without preparing the disks again.
         if newest.cluster_id == cluster_id:
             await processes.found(where, is_restored=True)
         else:
@@ -114,7 +114,8 @@ class ClusterArchive:
         self.warnings += cut.missing
 
     async def check_may_replace(self, identities: Collection[Identity]) -> None:
-        """Check that the archive belongs to the cluster on these disks, so that its restore can be undone.
+        """Check, before a restore replaces the data on the disks, that the archive belongs to the same
+        cluster as that data. Otherwise the restore could not be undone.
 
         Raises:
             ForeignDataDir: The archive belongs to another cluster.

@@ -286,8 +286,9 @@ class ClusterHost:
         await self._broker_nodes.after_shutdown()
         spec = self._processes.spec
         if self._controller is not None and not spec.ephemeral:
-            # If `raftlog autostart` ran while the cluster was up, it has registered the cluster as waiting
-            # for its disks. That entry no longer applies after a deliberate shutdown.
+            # `raftlog autostart` registers the cluster as waiting for its disks, even if the cluster is
+            # running at the time. Remove that registration, because the cluster is now being shut down on
+            # purpose.
             awaited_clusters.remove(spec.name)
         if spec.ephemeral:
             removals = [
@@ -460,11 +461,13 @@ class ClusterHost:
         return () if view is None else view.image.removed.keys()
 
     def _allows_empty_disks(self) -> bool:
-        """Return whether this attempt may create a cluster, or restore one from the archive."""
+        """Return whether this start attempt may create a new cluster, or restore one from the archive."""
         return self._is_user_requested_start and awaited_clusters.allows_empty_disks(self._processes.spec)
 
     async def _probe_before_takeover(self) -> list[NodeProbe]:
-        """Probe the nodes again for a restore, including those that join during the probe.
+        """Inspect the data directories of all nodes once more, just before a restore from the archive.
+
+        Nodes that join during the inspection are inspected too.
 
         Raises:
             DataNotFound: An automatic start has been requested in the meantime.
@@ -482,14 +485,16 @@ class ClusterHost:
     async def _plan_with_replaced_disks(
         self, nodes: dict[str, RayNode], probes: list[NodeProbe], known: list[Known]
     ) -> tuple[ClusterPlan, list[str]]:
-        """Plan the start. Also return the ids of the old clusters whose folders must be renamed to make room
-        for a restore.
+        """Return the plan for starting the cluster, and the ids of the old clusters that a restore replaces.
+
+        The folders of the old clusters must be renamed to make room for the restored data.
         """
         if self._processes.spec.replaces_disks and self._allows_empty_disks():
             identities = [each for probe in probes for each in probe.identities.values()]
             await ClusterArchive(self._processes).check_may_replace(identities)
-            # Set aside the folders of every cluster found on the disks. That includes those left by an
-            # interrupted restore, so such a restore starts again from the beginning.
+            # The user has asked to replace the data on the disks, so the folders of every cluster found there
+            # will be renamed. This includes the folders of an interrupted restore, which therefore starts
+            # again from the beginning.
             replaced = sorted({each.cluster_id for each in identities})
         else:
             try:
@@ -704,7 +709,7 @@ def _kill_current_actor() -> None:
 
 
 def _log_bug(task: asyncio.Task[None]) -> None:
-    """Log the exception of a background task that has crashed, but is not essential to the cluster."""
+    """Log the exception of a crashed background task. Use this for tasks that the cluster can run without."""
     if not task.cancelled() and task.exception() is not None:
         logger.error("a background task of the metadata actor has failed", exc_info=task.exception())
 

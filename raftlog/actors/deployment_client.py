@@ -66,8 +66,9 @@ class SupervisorClient:
         arguments = (name, program, package, timeout_s, stop_first, replace, uuid.uuid4().hex)
         ticket: DeployTicket | None = None
         if replace_groups:
-            # A supervisor of release 1.2 raises TypeError for the extra argument. The call below then omits
-            # it, which is fine because that release always allows groups to be replaced.
+            # The deployment supervisor of raftlog 1.2 raises TypeError for the extra ``replace_groups``
+            # argument. In that case the call is repeated below without the argument, which is safe because
+            # 1.2 always allows groups to be replaced.
             with suppress(TypeError):
                 ticket = self._call("deploy", *arguments, True, creates=True, timeout=_UPLOAD_TIMEOUT_S)
         return ticket or self._call("deploy", *arguments, creates=True, timeout=_UPLOAD_TIMEOUT_S)
@@ -81,10 +82,10 @@ class SupervisorClient:
         stop_first: bool = False,
         replace: bool = False,
     ) -> DeployTicket:
-        """Begin to deploy a stored version again, under its old number.
+        """Start rolling a deployment back to a stored version, which keeps its original version number.
 
         Args:
-            to: The version. The default is the one that ran before.
+            to: The version's number. The default is the version that ran before the current one.
         """
         arguments = (name, to, timeout_s, stop_first, replace, uuid.uuid4().hex)
         ticket: DeployTicket = self._call("rollback", *arguments, about=name)

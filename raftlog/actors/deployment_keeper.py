@@ -79,8 +79,8 @@ class DeploymentKeeper:
 
     async def problems(self) -> list[Problem]:
         """Return the problems of the deployments, for the periodic health check."""
-        # Just after the cluster has started, the background task has not created the supervisor yet. That is
-        # not a problem to report.
+        # Just after the cluster has started, the background task has not created the deployment supervisor
+        # yet. A missing supervisor is therefore not reported as a problem.
         actor = self._checked
         if actor is None:
             return []

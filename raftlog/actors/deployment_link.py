@@ -67,8 +67,8 @@ class SupervisorLink:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env={name: value for name, value in os.environ.items() if name != VARIABLE},
-                # Give the relay subprocess its own session, so that it survives a signal to the program's
-                # process group.
+                # This subprocess forwards the deployed program's reports to the supervisor. Give it its own
+                # session, so that it survives a signal to the program's process group.
                 start_new_session=True,
             )
         assert self._relay.stdin is not None, "the relay was started with pipes"
@@ -98,8 +98,9 @@ def _relay(cluster: str) -> None:
     import ray
 
     ray.init(address="auto", logging_level=logging.ERROR, log_to_driver=False)
-    # When Ray stops a job, it sends SIGTERM to all the job's processes, including this one. Ignore it, so
-    # that the program's last report still reaches the supervisor. This process exits when its stdin closes.
+    # When Ray stops a job, it sends SIGTERM to all the job's processes. This process ignores the signal,
+    # because it still has to forward the deployed program's last report to the supervisor. It exits when its
+    # stdin closes.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     link = SupervisorLink(cluster, may_use_own_ray=True)
     with suppress(BrokenPipeError):

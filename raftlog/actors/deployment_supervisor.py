@@ -27,8 +27,9 @@ class DeploymentSupervisor:
     """
 
     def __init__(self, bootstrap: Bootstrap, settings: dict[str, Any]) -> None:
-        # A normal import of ``deployment_host`` would be circular, because it uses ``raftlog.aio``, which
-        # indirectly imports this module. Only the actor's own process needs it, so import it here.
+        # Import ``deployment_host`` here, because only the actor's own process needs it. An import at the top
+        # would be circular: ``deployment_host`` imports ``raftlog.aio``, which indirectly imports this
+        # module.
         host = importlib.import_module("raftlog.actors.deployment_host")
         self._cluster_id = bootstrap.cluster_id
         self._supervisor, self._tasks = host.start_supervisor(bootstrap, settings)

@@ -1,7 +1,8 @@
 """Finds a running cluster and its actors, and calls them.
 
-Every client may need this module, so it must not import ``launch`` or anything else that starts a cluster.
-That code is itself a client, and importing it here would close a cycle through most of the client's modules.
+Every client may need this module, so it must not import ``launch`` or any other module that starts a cluster.
+Those modules use the client themselves, so importing them here would create an import cycle through most of
+the client's modules.
 """
 
 from __future__ import annotations

@@ -1,13 +1,15 @@
-"""Finds the records that an earlier cluster has left on the nodes, and that the running cluster lacks.
+"""Finds leftover broker folders on the nodes, and the records in them that the running cluster lacks.
 
-A restore from the archive lacks whatever was written after the archive's newest cut (cluster snapshot), and a
-cluster that was created with ``new`` lacks everything. If the earlier cluster's disks are still there or come
-back, those records can be saved, so the health check reports them until the folders are moved away.
+A cluster that was restored from the archive lacks whatever was written after the archive's newest snapshot. A
+cluster that was created with ``new`` lacks all records of its predecessor. If the earlier cluster's disks are
+still there or come back, the missing records can be saved, so the health check reports them until the folders
+are moved away.
 
-The same holds for the disks that ``raftlog recover`` has given up. They have the running cluster's own id.
+The health check also reports the disks of brokers that ``raftlog recover`` has declared lost. The folders on
+those disks have the running cluster's own id.
 
-The same scan finds the folders of brokers that were replaced or drained. The cluster has their records, but
-nothing ever deletes these folders, so the health check reports them too.
+The same scan finds the folders of brokers that were replaced or drained. No records are missing in this case,
+but nothing ever deletes these folders, so the health check reports them too.
 """
 
 from __future__ import annotations
@@ -42,8 +44,8 @@ logger = logging.getLogger("raftlog.actors")
 RECHECK_S: Final = 30.0
 """How often to scan a node that has leftover folders, to notice when the operator has removed them."""
 RANGES_MAX: Final = 1_000
-"""The maximum number of partitions to report for an earlier cluster's leftover data. It is limited because
-the controller sends the list with every poll of a broker.
+"""The maximum number of partitions listed in a report about an earlier cluster's leftover records. The list
+must be short, because the controller sends it every time it polls a broker.
 """
 _POLL_S: Final = 2.0
 _CONCURRENT_NODES_MAX: Final = 16
@@ -58,13 +60,13 @@ class FormerFolder(NamedTuple):
     ends: dict[Group, tuple[str, int]]
     """The topic's name and the end offset, for each partition."""
     error: str = ""
-    """Why some or all of the folder could not be read, or empty."""
+    """The reason why some or all of the folder could not be read, or "" if there was no error."""
     broker_id: int = -1
 
 
 class Findings(NamedTuple):
-    """The result of scanning one node: leftover broker folders, and the notes that ``raftlog recover`` has
-    written.
+    """The result of scanning one node: its leftover broker folders, and the stored descriptions of earlier
+    runs of ``raftlog recover``.
     """
 
     folders: list[FormerFolder]
@@ -81,9 +83,10 @@ def find_folders(
     given_up: Collection[int],
     removed: Collection[int],
 ) -> Findings:
-    """Find this node's folders of earlier clusters, and of the brokers that were given up or removed.
+    """Find the leftover broker folders on this node.
 
-    The folders in ``known`` are not read again.
+    A folder is left over if it belongs to an earlier cluster, to a broker that ``raftlog recover`` has
+    declared lost (``given_up``), or to a removed broker. The folders in ``known`` are not read again.
     """
     complete = {(each.path, each.cluster_id): each for each in known if each.ends or not each.error}
     found = Findings([], [], [])
@@ -117,8 +120,8 @@ def _disk_usage(folder: Path) -> int:
 
 
 async def _read_folder(path: Path, cluster_id: str) -> FormerFolder:
-    # Read the folder without taking its lock. No broker runs in it, and nodes that share a file system may be
-    # reading it at the same time.
+    # Read the leftover folder without taking its lock. No broker is using the folder, and other nodes on the
+    # same file system may be reading it at the same time.
     disk = RealDisk(path)
     try:
         store = await read_offline(disk)
@@ -152,8 +155,8 @@ def compare(
     ends: dict[Group, tuple[str, int]] = {}
     places, cluster_id = set(), ""
     for host, folder in folders:
-        # List every folder of the earlier cluster, even one without extra records, because the user needs a
-        # majority of them to start that cluster again.
+        # List every folder of the earlier cluster, even if it has no records that the current cluster lacks.
+        # The user needs a majority of the folders to start the earlier cluster again.
         places.add(f"{host}:{folder.path}")
         cluster_id = folder.cluster_id
         doubt = doubt or (folder.error and f"{folder.path} cannot be read: {folder.error}")
@@ -169,8 +172,10 @@ def compare(
 def compare_with_recoveries(
     folders: Iterable[tuple[str, FormerFolder]], notes: Mapping[int, RecoveryNote]
 ) -> FormerDataRow | None:
-    """Describe the records that the cluster lacks on disks which came back after ``raftlog recover`` had
-    given them up. ``notes`` is keyed by broker id.
+    """Describe the records that exist only on disks that ``raftlog recover`` had declared lost, and that have
+    since come back.
+
+    ``notes`` maps each lost broker's id to the description of the recovery that removed it.
     """
     starts: dict[Group, int] = {}
     reduced = []
@@ -203,24 +208,26 @@ class FormerData:
         self._archive_url = archive_url
         self._removed_ids = removed_ids
         self._removed_count = 0
-        """How many brokers had been removed at the last update."""
+        """The number of removed brokers that the last call of :meth:`update` saw."""
         self._removed_folders: dict[str, list[RemovedFolderRow]] = {}
         """The folders of removed brokers on each node, by node id."""
         self._folders: dict[str, list[FormerFolder]] = {}
         """The leftover folders of earlier clusters on each node, by node id."""
         self._due: dict[str, float] = {}
-        """When each node is scanned next. A node without leftover folders is scanned only once, because every
-        Ray task on it resets the autoscaler's idle timer.
+        """The time of each node's next scan, by node id. A node without leftover folders is scanned only
+        once, because a scan is a Ray task, and every task resets the autoscaler's idle timer for the node.
         """
         self._restored: dict[str, dict[Group, int]] = {}
-        """The offsets with which each earlier cluster was restored, by that cluster's id."""
+        """Maps the id of an earlier cluster to the end offsets with which its partitions were restored from
+        the archive.
+        """
         self._taken_back: set[str] = set()
-        """The ids of the earlier clusters whose newer records the user has discarded on purpose, by restoring
-        an older restore point.
+        """The ids of the earlier clusters that the user has rolled back to an older restore point. Their
+        newer records were discarded on purpose, and are not reported.
         """
         self._notes: dict[int, RecoveryNote] = {}
-        """For each broker that ``raftlog recover`` has removed, the note about that recovery, by broker
-        id.
+        """Maps the id of each broker that ``raftlog recover`` has removed to the description of that
+        recovery.
         """
         self._slots = asyncio.Semaphore(_CONCURRENT_NODES_MAX)
 
@@ -235,8 +242,8 @@ class FormerData:
         url, hosts = self._archive_url(), self._processes.nodes.probed_hosts()
         clock = asyncio.get_running_loop().time
         if (removed_count := len(self._removed_ids())) != self._removed_count:
-            # A broker has been removed since the last pass, so its folder is now a leftover. Check all nodes
-            # again, including those that were checked just before the removal.
+            # A broker has been removed since the last update, so its folder is now a leftover. Scan all nodes
+            # again, including those that were scanned just before the removal.
             self._removed_count, self._due = removed_count, dict.fromkeys(self._due, 0.0)
         due = [node_id for node_id in hosts if self._due.get(node_id, 0.0) <= clock()]
         if url is None or not (due or self._due.keys() - hosts.keys()):
@@ -262,16 +269,17 @@ class FormerData:
             is_watched = is_watched or bool(self._removed_folders[node_id])
             if node_id in due or (is_watched and self._due[node_id] == math.inf):
                 self._due[node_id] = clock() + RECHECK_S if is_watched else math.inf
-        # This pass has learnt of further brokers that a forced recovery gave up. Their disks may be on any
-        # node, so check all nodes again.
+        # If the scan has discovered more brokers that ``raftlog recover`` declared lost, scan all nodes
+        # again, because the disks of those brokers may be on any node.
         if len(self._notes) > given_up:
             self._due.clear()
         else:
             self._report_removed_folders(hosts)
 
     def _report_removed_folders(self, hosts: Mapping[str, str]) -> None:
-        # A broker that a forced recovery gave up also counts as removed, but its folder may have records that
-        # the cluster lacks. Leave such folders out, or the health check would advise deleting them.
+        # The health check advises deleting the folders of removed brokers. A broker that ``raftlog recover``
+        # declared lost also counts as removed, but its folder may have records that the cluster lacks.
+        # Folders with such records must not be listed for deletion.
         needed = {folder for row in self._processes.former_data for folder in row.folders}
         # Nodes that share a file system report the same folders, so remove duplicates by host and path.
         rows = {
@@ -283,7 +291,7 @@ class FormerData:
         self._processes.removed_folders = [rows[place] for place in sorted(rows)]
 
     async def _check_node(self, node_id: str) -> bool:
-        """Update the list of a node's folders, and return whether that has succeeded."""
+        """Scan a node for leftover broker folders, store the result, and return whether the scan worked."""
         spec, plan = self._processes.spec, self._processes.plan
         assert plan is not None, "the cluster must have started"
         try:
@@ -304,8 +312,10 @@ class FormerData:
         return True
 
     async def _restored_offsets(self, url: str, cluster_id: str) -> tuple[dict[Group, int], str]:
-        """Return the end offsets with which an earlier cluster was restored, and a message that is non-empty
-        if they could not be determined.
+        """Return the end offsets with which an earlier cluster's partitions were restored, and an error
+        message.
+
+        The message is empty unless the offsets could not be determined.
         """
         if url and cluster_id not in self._restored:
             try:

@@ -1,9 +1,9 @@
-"""Reads, limits and removes the files in which Ray keeps a job's output. This code runs on the job's node.
+"""Reads, rotates and removes the log files of a Ray job. This code runs on the job's node.
 
-Ray appends the output to ``job-driver-ID.log``, and neither rotates nor deletes that file. The program keeps
-it open, so raftlog rotates it as logrotate's ``copytruncate`` does: the end of the file moves to the *older
-part*, ``job-driver-ID.log.N``. N counts all bytes that have left the file, so a position in the output stays
-valid across rotations.
+Ray appends the job's output to ``job-driver-ID.log``, and neither rotates nor deletes that file. The program
+keeps the file open, so raftlog rotates it as logrotate's ``copytruncate`` does: it copies the end of the file
+to ``job-driver-ID.log.N`` (the *older part*), and truncates the original. N is the total number of bytes
+rotated out so far, so a position in the output stays valid across rotations.
 """
 
 from __future__ import annotations
@@ -67,7 +67,10 @@ def start_of_last_lines(file: _Readable, size: int, lines: int) -> int:
 
 
 def read_chunk(folder: Path, job_id: str, position: int | None, lines: int) -> tuple[int, bytes, int] | None:
-    """Return a chunk's position, its bytes and the position of the output's end, or None if there is no file.
+    """Read a chunk of a job's output.
+
+    Return (the chunk's position, its bytes, the position of the output's end), or None if the job has no
+    output file.
 
     Args:
         position: Where to read, or None to start ``lines`` lines before the end. If the output at that
@@ -98,8 +101,9 @@ def rotate_output(folder: Path, job_id: str) -> None:
             return
         rotated, older = _older_part(path)
         start = file.seek(size - OUTPUT_BYTES_MAX)
-        # Output that the program writes between the read and the truncation is lost, so keep the two calls
-        # together. Read beyond the measured size, because the file may have grown since.
+        # Any output that the program writes between the read and the truncation is lost, so do nothing else
+        # between the two calls. Read more than the measured size, because the file may have grown in the
+        # meantime.
         data = file.read(2 * OUTPUT_BYTES_MAX)
         file.truncate(0)
         older.unlink(missing_ok=True)
@@ -150,8 +154,8 @@ def _older_part(path: Path) -> tuple[int, Path]:
     """Return how many bytes have been rotated out of a log file so far, and the path of the rotated file,
     which may not exist.
     """
-    # Our rotated files are named after a byte count. Ignore small suffixes, as in "….log.1", which come from
-    # an operator's logrotate.
+    # raftlog's rotated files have a large byte count as their suffix. Ignore small suffixes, as in "….log.1",
+    # because they come from an operator's logrotate.
     suffixes = (each.suffix[1:] for each in path.parent.glob(f"{escape(path.name)}.*"))
     numbers = (int(each) for each in suffixes if each.isdecimal())
     rotated = max((each for each in numbers if each > OUTPUT_BYTES_MAX), default=0)

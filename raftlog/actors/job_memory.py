@@ -1,7 +1,8 @@
 """Kills a deployed program that is about to exhaust its node's memory, before Ray's memory monitor acts.
 
-That monitor chooses among Ray's workers by their own memory. A program is a child process of a worker, so the
-monitor would kill the broker and other programs first. The measurements run in the actors of the Ray jobs.
+Ray's monitor picks a worker process to kill by the memory of that process alone. A deployed program is a
+child process of a worker, so its memory is not counted, and the monitor would kill the broker and other
+programs first. The measurements run in the actors of the Ray jobs.
 """
 
 from __future__ import annotations
@@ -22,14 +23,16 @@ from raftlog.util.units import format_rounded_size, format_size
 logger = logging.getLogger("raftlog.actors")
 
 MARGIN: Final = 0.05
-"""raftlog kills a program when its node's memory use comes within this share of Ray's own threshold. Only a
-program that exceeds its reservation by the same share is killed, because killing a smaller one would not
-help.
+"""A safety margin, as a fraction of a node's memory.
+
+raftlog kills a program when the node's memory use is less than this margin below Ray's own kill threshold.
+The program must also exceed its memory reservation by this margin, because killing a smaller program would
+not help.
 """
 _RAY_THRESHOLD: Final = 0.95
 _LEAK_BYTES_PER_S: Final = 500e6
-"""The fastest memory growth to expect. Nodes are checked often enough to catch it before it reaches the
-limit.
+"""The fastest rate at which a program's memory is expected to grow. Nodes are checked often enough to catch a
+leak of this rate before the memory runs out.
 """
 _INTERVAL_S_MIN: Final = 0.5
 _INTERVAL_S_MAX: Final = 10.0
@@ -39,12 +42,12 @@ CallInJob: TypeAlias = Callable[[Job, Callable[[object], Any]], Awaitable[Any]]
 
 
 class NodeMemory(NamedTuple):
-    """The memory of a node or its container."""
+    """The memory usage of a node, or of the container in which the node runs."""
 
     used_bytes: int
     total_bytes: int
     threshold: float
-    """The share of the memory at which Ray begins to kill its workers."""
+    """The fraction of the total memory at which Ray begins to kill its workers."""
 
     @property
     def headroom_bytes(self) -> float:
@@ -53,14 +56,16 @@ class NodeMemory(NamedTuple):
 
 
 class MemoryGuard:
-    """Watches the nodes on which programs run.
+    """Watches the memory of the nodes with deployed programs, and kills a program that is about to exhaust
+    it.
 
     Args:
         running: Returns the running jobs.
         call: Runs a function in a job's actor.
 
     Attributes:
-        reasons: Why each job was killed, by its id. The owner removes the jobs that are gone.
+        reasons: Why each job was killed, by job id. The guard's owner removes the entries of jobs that no
+            longer exist.
     """
 
     def __init__(self, running: Callable[[], Sequence[Job]], call: CallInJob) -> None:
@@ -69,7 +74,9 @@ class MemoryGuard:
         self._call = call
 
     async def run(self) -> None:
-        """Watch until cancelled. Each node has its own task, so that a silent node delays no other."""
+        """Watch the nodes' memory until cancelled. Each node has its own asyncio task, so that an
+        unresponsive node does not delay the checks of other nodes.
+        """
         watchers: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -103,7 +110,7 @@ class MemoryGuard:
         logger.warning("deployment %s: %s", job.deployment, self.reasons[job.id])
         if not await self._call(job, kill_program):
             self.reasons.pop(job.id, None)
-        # Give the killed program time to release its memory, or the next check might kill another one.
+        # Give the killed program time to release its memory, or the next check might kill a second program.
         await asyncio.sleep(1.0)
 
 
@@ -111,7 +118,7 @@ class MemoryGuard:
 
 
 def measure_node(_actor: object) -> NodeMemory:
-    """Measure the memory as Ray does, which observes the limit of a container."""
+    """Measure the node's memory with Ray's own functions, which respect a container's memory limit."""
     total = ray_private("utils", "get_system_memory") or ray._common.utils.get_system_memory
     threshold = float(os.environ.get("RAY_memory_usage_threshold", _RAY_THRESHOLD))  # noqa: SIM112
     return NodeMemory(ray_private("utils", "get_used_memory")(), total(), threshold)

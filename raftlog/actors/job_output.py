@@ -42,10 +42,10 @@ _remove_task: Any = ray.remote(num_cpus=0)(_remove)
 
 
 def rotate_output(job_actor: Any, job_id: str) -> Any:
-    """Start to rotate a running job's output if it is too large, and return the ObjectRef of the call.
+    """Start rotating a running job's output file if it is too large, and return the ObjectRef of the call.
 
-    The call runs in the actor through which Ray runs the job. A task would often need a new worker process,
-    which leaves log files of its own.
+    The rotation runs in Ray's existing actor for the job. A separate Ray task would often need a new worker
+    process, and each worker process leaves more log files behind.
     """
     return job_actor.__ray_call__.remote(_rotate, job_id)
 

@@ -24,11 +24,11 @@ _LAUNCHER: Final = (
     "words[:1] = [sys.executable, path] if python == os.path.realpath(sys.executable) else words[:1]; "
     "path or sys.exit('FileNotFoundError: no such command: ' + words[0]); os.execvp(words[0], words)"
 )
-"""A script that runs the user's command. If the command is a console script such as ``raftlog``, it is run
-with the Python of the job's environment instead of the node's.
+"""A script that runs the user's command. A console script such as ``raftlog`` is run with the Python of the
+job's environment instead of the node's Python.
 
-Ray installs packages into a virtual environment, which lacks the console scripts of the node, such as
-``raftlog``. Their first line would start the node's own Python, which does not see those packages.
+Ray installs a job's packages into a virtual environment, which does not contain the node's console scripts.
+The ``#!`` line of such a script names the node's Python, which cannot import the job's packages.
 """
 
 
@@ -49,15 +49,16 @@ def runtime_env_of(package: Package, variables: Mapping[str, str], timeout_s: fl
         timeout_s: The version's ``--timeout``, which also applies to installing its packages.
     """
     runtime_env: dict[str, Any] = json.loads(package.runtime_env)
-    # Override two defaults of Ray that are too short: it sends SIGKILL three seconds after SIGTERM, and stops
+    # Extend two of Ray's timeouts. By default, Ray sends SIGKILL three seconds after SIGTERM, and gives up
     # installing packages after ten minutes.
     stop_wait = {"RAY_JOB_STOP_WAIT_TIME_S": f"{STOP_S:.0f}"}
     runtime_env["env_vars"] = {**stop_wait, **(runtime_env.get("env_vars") or {}), **variables}
     config = runtime_env.get("config") or {}
     if timeout_s > PREPARE_TIMEOUT_S and 0 < config.get("setup_timeout_seconds", 1) < timeout_s:
         runtime_env["config"] = config | {"setup_timeout_seconds": math.ceil(timeout_s)}
-    # Ray caches an environment by the text of its package list. If the list refers to uploaded files, add
-    # their hash as a comment, so that Ray reinstalls when those files change.
+    # Ray reuses an installed environment as long as the text of its package list is the same. If the list
+    # refers to uploaded files, append a comment with the hash of the files, so that Ray reinstalls the
+    # packages when the files change.
     for settings, packages in _package_lists(runtime_env):
         if package.files is not None and _FOLDER_VARIABLE in json.dumps(settings):
             packages.append(f"# folder {hashlib.sha256(package.files).hexdigest()}")
@@ -65,7 +66,9 @@ def runtime_env_of(package: Package, variables: Mapping[str, str], timeout_s: fl
 
 
 def _package_lists(runtime_env: Mapping[str, Any]) -> Iterator[tuple[object, list[str]]]:
-    """Yield the settings of each installer, and its list in the format of a requirements file."""
+    """Yield (settings, list of requirements) for each of pip, uv and conda's pip section in a
+    ``runtime_env``.
+    """
     for settings in (runtime_env.get("pip"), runtime_env.get("uv")):
         if isinstance(settings, dict | list):
             yield settings, settings["packages"] if isinstance(settings, dict) else settings

@@ -1,7 +1,7 @@
 """Stops a restore from the archive if the cluster's own disks turn up while the restore is being prepared.
 
-A restore may spend minutes on the archive before it takes it over. Nodes can join and disks can be mounted
-during that time, and their data is newer than the archive.
+Preparing a restore can take minutes. During that time, nodes can join and disks can be mounted, and the data
+on those disks is newer than the archive.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ class RestoreSite:
     """The disks onto which a cluster is about to be restored.
 
     Args:
-        processes: The cluster's broker processes, whose plan is that of the restored cluster.
-        probes: What the nodes held when the restore was decided.
-        probe_again: Lists and probes the nodes again. It raises if the restore is no longer allowed.
+        processes: The broker processes. Their ``plan`` describes the restored cluster.
+        probes: The contents of the nodes' data directories when the decision to restore was made.
+        probe_again: Inspects the nodes' data directories again. It raises an error if the restore is no
+            longer allowed.
         replaced: The ids of the old clusters whose folders have to be set aside.
     """
 
@@ -59,8 +60,8 @@ class RestoreSite:
             renamed = {node_id: [*renamed.get(node_id, ()), *paths] for node_id, paths in found.items()}
         try:
             await processes.found(where, is_restored=True)
-            # Starting the brokers' processes took seconds, in which a node with the cluster's old disk may
-            # have joined. Check again before restoring from the archive.
+            # Starting the brokers takes several seconds, and a node with one of the cluster's old disks may
+            # have joined in the meantime. Check for such disks again before restoring from the archive.
             await self._check_no_disk_arrived(cluster_id)
         except RaftlogError:
             await processes.stop()
@@ -82,8 +83,8 @@ class RestoreSite:
         self, cluster_id: str, where: Mapping[int, RayNode], renamed: Mapping[str, list[str]]
     ) -> None:
         data_dir = self._processes.spec.data_dir
-        # Remove the new folders on all nodes before renaming any old folder back. On a shared file system,
-        # another node's new folder could otherwise still occupy the name.
+        # Remove the new folders on all nodes before giving any old folder its original name back. On a shared
+        # file system, another node's new folder could otherwise still be using that name.
         await _on_nodes(
             (node.node_id, remove_unused_folder, (data_dir, broker_id, cluster_id))
             for broker_id, node in where.items()
@@ -92,7 +93,9 @@ class RestoreSite:
 
 
 def _disks(probes: Iterable[NodeProbe], except_cluster_id: str) -> set[bytes | str]:
-    """Return the ids of the disks on these nodes. A folder with a damaged identity is listed by its path."""
+    """Return the ids of the broker disks found on the nodes. If a folder's identity file is damaged, its path
+    stands in for the id.
+    """
     found: set[bytes | str] = set()
     for probe in probes:
         found.update(probe.damaged)
@@ -119,7 +122,7 @@ async def _on_nodes(calls: Iterable[tuple[str, Callable[..., None], tuple[object
 
 
 def remove_unused_folder(data_dir: str, broker_id: int, cluster_id: str) -> None:
-    """Remove a broker's folder if it was only prepared for the restore of this cluster."""
+    """Remove a broker's folder if it was created for a restore of this cluster, and has never been used."""
     folder = broker_folder(data_dir, broker_id)
     if not (folder / IDENTITY_PATH).exists():
         return

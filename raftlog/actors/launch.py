@@ -1,6 +1,7 @@
 """Starts and stops clusters: implements ``raftlog.start`` and ``shutdown``.
 
-The functions of ``discovery`` can be imported from here too, as the examples of earlier releases do.
+The functions of the ``discovery`` module can also be imported from this module, because the examples of
+earlier releases import them from here.
 """
 
 from __future__ import annotations
@@ -213,7 +214,9 @@ def _status_of(actor: Actor, timeout: float) -> StartStatus:
 
 
 def retry_if_actor_dies(attempt: Callable[[], T]) -> T:
-    """Call ``attempt``, and try again if the metadata actor dies, as when another start replaces it."""
+    """Call ``attempt``, and retry if the metadata actor dies. A concurrent ``raftlog.start`` can kill and
+    replace that actor.
+    """
     for _ in range(_REPLACED_RETRIES):
         with contextlib.suppress(ActorDiedError):
             return attempt()
@@ -224,7 +227,8 @@ def retry_if_actor_dies(attempt: Callable[[], T]) -> T:
 def _run(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, Origin]:
     """Find or create the metadata actor, and wait until its cluster is running.
 
-    An existing actor whose cluster is not running is replaced, so that this call gets an attempt of its own.
+    If an actor exists but its cluster is not running, the actor is replaced, so that the start is attempted
+    again for this call.
 
     Returns:
         The connection information, the actor's own start arguments, and its report of how it started the
@@ -239,11 +243,12 @@ def _run(spec: ClusterSpec, default_dir: str) -> tuple[Bootstrap, ClusterSpec, O
             raise
     if attempt.waits_for_nodes:
         waiting = spec_of(actor)
-        # If the actor is waiting for nodes on behalf of an earlier start, continue that wait. An equal
-        # ``asked_by`` means that the actor belongs to this call, and Ray has merely restarted it.
+        # If an earlier ``raftlog.start`` call left the metadata actor waiting for the nodes with the data,
+        # the new actor must keep waiting too. ``asked_by`` identifies the call: if it is equal, the actor
+        # belongs to the current call, and Ray has merely restarted it.
         if waiting.asked_by != spec.asked_by and not waiting.ephemeral:
-            # Record that the cluster is waiting for its disks, in case the actor runs an earlier release that
-            # does not record this itself.
+            # Record that the cluster is waiting for its disks. The waiting metadata actor may run an earlier
+            # raftlog release, which does not write this record itself.
             awaited_clusters.add(waiting)
             spec = _continuing_wait(spec, waiting, default_dir)
     ray.kill(actor)
@@ -289,28 +294,30 @@ def _wait_for_cluster(actor: Actor, spec: ClusterSpec) -> tuple[Bootstrap, Clust
 
 
 def _resume_wait(failed: ClusterSpec) -> None:
-    """After a user's start has failed, resume the automatic start that was waiting for the cluster's
-    nodes.
+    """Go back to waiting for the cluster's nodes. Call this if a user's start interrupted that wait and then
+    failed.
     """
     awaited = awaited_clusters.find(failed.name)
     if awaited is None:
         return
-    # The failed start has registered the wait itself, so there is no earlier wait to resume.
+    # If the failed start call itself registered the cluster as waiting for its nodes, no earlier start was
+    # waiting, and there is nothing to resume.
     if awaited.asked_by == failed.asked_by:
         awaited_clusters.remove(failed.name)
         return
     wait_until_name_is_free(failed.name)
-    # If the new actor dies, a concurrent start has replaced it. That start resumes the wait if it fails too.
+    # If the new metadata actor dies, a concurrent start call has replaced it. The error can be ignored: if
+    # that call fails too, it resumes the wait for the cluster's nodes itself.
     with contextlib.suppress(ActorDiedError):
         spec_of(create_metadata_actor(awaited))
 
 
 def _continuing_wait(spec: ClusterSpec, waiting: ClusterSpec, default_dir: str) -> ClusterSpec:
-    """Return the arguments for a user's start that finds the cluster waiting for its nodes.
+    """Return the arguments to use when a user starts a cluster that is already waiting for its nodes.
 
-    The nodes with the data may still be on their way, so the start only recovers the cluster, unless the user
-    has asked for an empty or a restored one. A start without options of its own takes those of the waiting
-    actor.
+    The nodes with the data may still join. The start is therefore limited to recovering the existing data,
+    unless the user has asked for an empty or a restored cluster. If the user has given no options, the
+    options of the waiting metadata actor are used.
     """
     if spec.ephemeral:
         return spec
@@ -445,8 +452,7 @@ def start_options_of(name: str) -> StartOptions:
 
 
 def restore_options_of(name: str) -> StartOptions | None:
-    """If the cluster is being started from a restore point, return the options of that start. Otherwise
-    return None.
+    """Return the cluster's start options if it is being started from a restore point, and None otherwise.
 
     Raises:
         NotRunning: No cluster with this name is running or starting.

@@ -103,15 +103,19 @@ class NodeSettings(Protocol):
 
 
 class NodeSurvey(NamedTuple):
-    """The state of the nodes in one reconcile pass. Nodes are identified by their Ray ids."""
+    """The state of the Ray nodes, as input for one reconcile pass of the controller. Nodes are identified by
+    their Ray ids.
+    """
 
     usable: dict[str, Node]
     unprobed: set[str]
-    """The nodes for which the caller should run :meth:`NodeInventory.probe_new_node`."""
+    """The nodes whose data directories have not been inspected yet. The caller should pass each one to
+    :meth:`NodeInventory.probe_new_node`.
+    """
     reasons: dict[str, str]
     """For each node that cannot take a new broker, the reason why."""
     is_uncertain: bool
-    """True until it is known which nodes the autoscaler may remove."""
+    """True while raftlog does not yet know which nodes Ray's autoscaler may remove."""
 
 
 class NodeInventory:
@@ -145,7 +149,7 @@ class NodeInventory:
 
     @property
     def spec(self) -> NodeSettings:
-        """The start arguments in effect."""
+        """The cluster's current start arguments."""
         return self._current_spec()
 
     # -- listing ---------------------------------------------------------------------------------------------
@@ -186,11 +190,11 @@ class NodeInventory:
         return nodes
 
     async def refresh(self) -> None:
-        """Update the list of live nodes, from which :meth:`survey` and :meth:`node` work."""
+        """Update the cached list of live nodes, which :meth:`survey` and :meth:`node` use."""
         self._nodes = await self.list_nodes()
 
     def survey(self, running: Mapping[int, str]) -> NodeSurvey:
-        """Forget the nodes that have died, and return the state of the others.
+        """Forget the nodes that have died, and return the state of the live nodes.
 
         Args:
             running: The node of each running broker, by broker id.
@@ -320,8 +324,9 @@ class NodeInventory:
         if cluster_id in clusters:
             return
         if self.predecessor in clusters:
-            # This node has folders of the previous cluster. Hide it from the controller while they are
-            # renamed, so that no new broker starts there in the meantime.
+            # This node has folders of the cluster that the current one has replaced. Hide the node from the
+            # controller while the folders are being renamed, so that no new broker starts there in the
+            # meantime.
             disks = self._brokers_on_node.pop(probe.node_id)
             await self.set_aside([probe.node_id], self.predecessor)
             self._brokers_on_node[probe.node_id] = disks
@@ -406,7 +411,7 @@ class NodeInventory:
         return {node_id: brokers for node_id, brokers in self._brokers_on_node.items() if brokers}
 
     def probed_hosts(self) -> dict[str, str]:
-        """Return the address of each live node whose data directory has been probed, by node id."""
+        """Return the address of each live node whose data directory has been inspected, by node id."""
         probed = self._brokers_on_node.keys() | self._foreign_node_ids
         return {node_id: node.host for node_id, node in self._nodes.items() if node_id in probed}
 
@@ -416,7 +421,9 @@ class NodeInventory:
         self._nodes = self._nodes or alive_nodes()
 
     def forget_broker_data(self, broker_id: int, node_id: str | None = None) -> None:
-        """Record that this node, or by default every node, no longer has usable data of the broker."""
+        """Record that a node no longer has usable data of the broker. Without ``node_id``, this applies to
+        all nodes.
+        """
         for each, broker_ids in self._brokers_on_node.items():
             if node_id in (None, each):
                 broker_ids.discard(broker_id)

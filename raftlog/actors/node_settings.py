@@ -1,7 +1,8 @@
-"""Applies RAFTLOG_BROKER_CONFIG, with which a node chooses the settings of its own brokers.
+"""Applies the environment variable RAFTLOG_BROKER_CONFIG, which sets the broker settings on one node.
 
-Some settings belong to a node's files, as ``tls_cert_file`` does. In a pod's environment, they change
-together with the pod's image and mounts, so no broker gets the settings of one revision in a pod of another.
+Some settings, such as ``tls_cert_file``, refer to files on the node. In Kubernetes, a variable in the pod's
+environment changes together with the pod's image and mounts. During a rollout, a broker's settings therefore
+always match the files in its pod.
 """
 
 from __future__ import annotations
@@ -38,9 +39,9 @@ def settings_on_node(of_cluster: dict[str, object], environment: Environment) ->
 
 
 def check_options_file(path: Path) -> None:
-    """Raise ConfigError if brokers with this installation's packages would reject an options file.
+    """Raise ConfigError if a broker would reject an options file, given the Python packages installed here.
 
-    The Helm chart calls this function before it gives the settings to any pod, so the name must stay.
+    Do not rename this function: the Helm chart calls it before passing the settings to any pod.
     """
     from raftlog.client.cluster.options_file import with_options_file
     from raftlog.client.cluster.start_options import StartOptions
@@ -52,7 +53,7 @@ def check_options_file(path: Path) -> None:
 
 
 def differing_settings(wanted: Mapping[str, object], actual: Mapping[str, object]) -> list[str]:
-    """Return the names of the settings in which two brokers would differ."""
+    """Return the names of the broker settings whose values differ between ``wanted`` and ``actual``."""
     first, second = (BrokerConfig.model_validate(each).comparable() for each in (wanted, actual))
     return [name for name in first if first[name] != second[name]]
 

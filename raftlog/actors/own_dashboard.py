@@ -6,10 +6,10 @@ import os
 
 
 def forget_other_clusters() -> None:
-    """Remove the variables that Ray's Jobs client prefers to the address that it is given.
+    """Remove the environment variables that override the address given to Ray's Jobs client.
 
-    The head inherits them from the shell that starts it, where they may name a production cluster. Only call
-    this in the supervisor's own process.
+    Ray's head node inherits these variables from the shell that starts it, so they may point to another Ray
+    cluster, such as a production one. Call this only in the deployment supervisor's own process.
     """
     for name in ("RAY_API_SERVER_ADDRESS", "RAY_ADDRESS"):
         os.environ.pop(name, None)

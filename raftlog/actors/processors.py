@@ -45,7 +45,7 @@ _DIED: Final = "the worker's process crashed, was killed (for example for lack o
 
 
 class ProcessorHost:
-    """Implements the actor of one worker. See :class:`~raftlog.processing.supervisor.Worker`."""
+    """Runs a ``log.process`` worker in a Ray actor. See :class:`~raftlog.processing.supervisor.Worker`."""
 
     def __init__(self, log: Log, work: Work, function: Callable[..., Any]) -> None:
         self._log = log
@@ -293,7 +293,7 @@ class ActorProcessing(Processing):
 
     @property
     def has_reached_end(self) -> bool:
-        """Whether the workers have processed everything that ``until`` asked for."""
+        """Whether the workers have processed all input up to the end that ``until`` specifies."""
         return self.done() and not self._run.cancelled() and self._supervisor.has_reached_end
 
     def has_ended(self, timeout: float | None) -> bool:

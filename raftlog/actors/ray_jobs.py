@@ -41,13 +41,15 @@ logger = logging.getLogger("raftlog.actors")
 
 ROTATION_INTERVAL_S: Final = 10.0
 LIVENESS_INTERVAL_S: Final = 5.0
-"""How often to check that the jobs which Ray lists as running still have their actors."""
+"""How often to check that the actor of each running Ray job is still alive."""
 
 _CLUSTER_KEY: Final = "raftlog_cluster"
 _NODES_KEY: Final = "raftlog_nodes"
 """The entry of a job's metadata that lists the nodes on which it could start when it was submitted."""
 _HEAD_KEY: Final = "raftlog_head"
-"""The entry of a job's metadata with the id of the head node that accepted it. A restart changes that id."""
+"""The key in a job's metadata that stores the id of the head node that accepted the job. The head node gets a
+new id when it restarts.
+"""
 _JOB_ID: Final = re.compile(r"raftlog-(.+)-([0-9a-f]+)-v(\d+)-r(\d+)-a(\d+)")
 _NODE_ID_CHARS: Final = 12
 _HEAD_RESOURCE: Final = "node:__internal_head__"
@@ -77,7 +79,7 @@ class RayJobs:
         """The node that was chosen for each job that Ray has not listed yet, by job id."""
         self._placing = threading.Lock()
         self._running: Sequence[Job] = ()
-        """The jobs that were running at the latest listing."""
+        """The jobs that were running when Ray's jobs were last listed."""
         self._unrecorded_ends: dict[str, str] = {}
         """The error of each job that has ended although Ray lists it as pending or running, by job id."""
         self._check_actors_at = 0.0
@@ -144,15 +146,15 @@ class RayJobs:
         client = self._connected()
         details = client.get_job_info(job.id)
         if job.error == HEAD_RESTARTED and not details.status.is_terminal():
-            # Ray still considers this job active, and rejects its deletion until it has timed out. The
-            # supervisor tries again later.
+            # A restart of Ray's head node has ended this job, but Ray still considers it active, and will not
+            # delete it until it times out. The deployment supervisor retries the deletion later.
             return
         driver_id = details.job_id
-        # A program that has connected to Ray may have left workers' log files on any node. Any other program
-        # has log files only on its own node.
+        # A program that has connected to Ray (and so has a driver id) may have worker log files on any node.
+        # A program that never connected has log files only on the node where it ran.
         nodes = [each for each in _alive_nodes() if driver_id or job.node_id in (None, each)]
-        # Delete the log files before the job, because nothing would lead to them once Ray has forgotten the
-        # job.
+        # Delete the log files first. Once the job is deleted from Ray, nothing records which files belonged
+        # to it.
         try:
             remove_output(nodes, job.id, driver_id)
         except ray.exceptions.RayError as error:
@@ -217,23 +219,23 @@ class RayJobs:
     def _check_actors(self) -> None:
         """Find the jobs that Ray lists as running although their actors are gone.
 
-        Only the job manager in the head's dashboard agent records the death of a job's actor. After a restart
-        of the head, that manager does not exist until a job is submitted or stopped.
+        When a job's actor dies, only Ray's job manager (in the head node's dashboard agent) updates the job's
+        status. After a restart of the head node, the job manager does not exist until a job is submitted or
+        stopped.
         """
         self._check_actors_at = time.monotonic() + LIVENESS_INTERVAL_S
         gone = _jobs_without_actor([job.id for job in self._running])
         if gone:
-            # Stopping any job makes Ray create its job manager. The manager then marks every job whose actor
-            # is gone as failed, which allows those jobs to be deleted.
+            # After a restart of the head node, Ray does not start its job manager until a job is submitted or
+            # stopped, so stop one of the dead jobs. The manager then marks all jobs without an actor as
+            # failed, which allows them to be deleted.
             self._connected().stop_job(gone[0])
         self._unrecorded_ends.update(dict.fromkeys(gone, _LOST))
 
     def _corrected(self, job: Job) -> Job:
-        """Return the job with a corrected state and error, if raftlog knows more about its end than Ray
-        does.
-        """
-        # Ray still lists the job as live, but its actor is gone. Only that actor would have recorded the
-        # program's end, so report the job as failed.
+        """Return the job with a corrected state and error, if Ray has missed that the job ended, or why."""
+        # Ray may list a job as live although the job's actor has died, because the actor itself is what
+        # records the program's end. Report such a job as failed.
         if job.is_live and job.id in self._unrecorded_ends:
             job = replace(job, state="failed", error=self._unrecorded_ends[job.id])
         return job if job.is_live else replace(job, error=self.memory_guard.reasons.get(job.id, job.error))
@@ -340,8 +342,9 @@ def _connect() -> Any:
             found = _read_job_table()
             if found is None:
                 return super().list_jobs()
-            # Reading the job table bypasses Ray's dashboard. Make one request to the dashboard, so that the
-            # caller gets an error if it is down and jobs cannot be started or stopped.
+            # The jobs were read directly from Ray's key-value store, which works without the dashboard.
+            # Starting and stopping jobs does need the dashboard, so send it one request, which raises an
+            # error if it is down.
             self.get_version()
             return found
 
@@ -350,11 +353,11 @@ def _connect() -> Any:
 
 
 def _read_job_table() -> list[Any] | None:
-    """Read the details of deployments' jobs from Ray's key-value store, or return None if this Ray release
-    does not allow that.
+    """Read the deployments' jobs directly from Ray's key-value store. Return None if this Ray release does
+    not allow that.
 
-    The dashboard's list has no filter. It includes every job and every driver that Ray has ever had, such as
-    each run of a ``raftlog`` command, and the supervisor lists the jobs every second.
+    The supervisor lists the jobs every second, and the dashboard's list is too long for that. It cannot be
+    filtered, and includes every job and driver that Ray has ever run, even each ``raftlog`` command.
     """
     try:
         from ray.dashboard.modules.job.common import JobInfo, JobInfoStorageClient

@@ -171,11 +171,12 @@ class RollingRestart:
             return brokers
 
     def _report_removed_archive(self, archive: str, *, is_error: bool) -> None:
-        """Report that the options file lacks the cluster's archive, which a restart cannot turn off.
+        """Warn that the options file no longer names the cluster's archive. A restart cannot turn the archive
+        off.
 
         Raises:
-            ConfigError: With ``is_error``. Tools that pass ``--if-changed`` take success to mean that the
-                cluster matches the file.
+            ConfigError: Raised instead of the warning if ``is_error`` is set. Tools that pass
+                ``--if-changed`` assume that the cluster matches the file if the command succeeds.
         """
         error = ConfigError(
             f"the options name no archive, but the cluster still depends on {redact_address(archive)}",
@@ -197,8 +198,10 @@ class RollingRestart:
                 )
 
     def _missing_settings(self, broker_id: int, spec: ClusterSpec) -> list[str] | None:
-        """Return the settings in which a broker differs from ``spec``, or None if the broker is down. Such a
-        broker may be starting with the previous settings at this moment.
+        """Return the names of the settings in which a broker differs from ``spec``.
+
+        Return None if the broker is down. Its settings are then unknown, because it may just be starting with
+        the previous ones.
         """
         try:
             actor = launch.broker_actor(self._name, broker_id)

@@ -1,4 +1,4 @@
-"""Finds the archive, the data directory and the options of a stopped cluster, in the records on the nodes."""
+"""Finds the archive, data directory and start options of a stopped cluster, from files saved on the nodes."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ _TIMEOUT_S: Final = 120.0
 def last_start_options(name: str) -> StartOptions:
     """Return the options with which to restore a stopped cluster. Ray must be initialised.
 
-    They are those of the options file if there is one, and otherwise those of the cluster's last start. If no
-    node remembers the cluster, they are the defaults.
+    The options come from the options file if there is one, and otherwise from the cluster's last start. If no
+    node has a record of the cluster, the defaults are used.
 
     Raises:
         RequestTimeout: A node did not respond.
@@ -50,14 +50,16 @@ def last_start_options(name: str) -> StartOptions:
         others = (record.options.keys() - config.keys()) & set(StartOptions.__struct_fields__)
         options = replace(options, **{key: record.options[key] for key in others})
     if record is not None and place is not None and data_dir is None:
-        # Pass the last data directory explicitly. If an interrupted restore has emptied it, a start would
-        # otherwise not choose it again.
+        # Name the cluster's last data directory explicitly. An interrupted restore may have emptied the
+        # directory, and ``raftlog.start`` would then not choose it again by itself.
         options = replace(options, data_dir=place.data_dir)
     return replace(options, config=config | BrokerConfig.given_in(options.config))
 
 
 def _read_records(name: str, data_dir: str | None) -> tuple[KnownDataDir | None, StartRecord | None]:
-    """Return where the cluster last ran on this node, and the record of that start."""
+    """Return the data directory that the cluster last used on this node, and the saved details of its last
+    start.
+    """
     places = [
         each.place for each in recorded_data_dirs(name, data_dir or "") if each.is_asked or not data_dir
     ]

@@ -12,7 +12,8 @@ FIRST_S: Final = 3.0
 _REPEAT_INTERVAL_S: Final = 30.0
 
 tell: Callable[[str], None] | None = None
-"""A function that prints progress messages, which are otherwise logged. The ``raftlog`` command sets it."""
+"""The function that prints progress messages, or None to log them instead. The ``raftlog`` command sets it.
+"""
 
 
 def _report(text: str, level: int) -> None:
