@@ -30,8 +30,9 @@ __all__ = [
 
 
 def count(field: str | None = None, *, optional: bool = False) -> Aggregate:
-    """Count the records, without parsing them. With ``field``, count those in which it is a number, string or
-    boolean.
+    """Count the records, without parsing them.
+
+    With ``field``, count only the records in which that field is a number, string or boolean.
     """
     if field == "*":
         raise ConfigError("field must be the name of a field, got '*'", hint="agg.count() counts all records")
@@ -59,12 +60,18 @@ def max(field: str, *, optional: bool = False) -> Aggregate:
 
 
 def first(field: str, *, optional: bool = False) -> Aggregate:
-    """Keep the number, string or boolean with the lowest event time. In a tie, the first to arrive wins."""
+    """Keep the field's value from the record with the lowest event time.
+
+    The value may be a number, string or boolean. In a tie, the first record to arrive wins.
+    """
     return aggregates.First(field, optional)
 
 
 def last(field: str, *, optional: bool = False) -> Aggregate:
-    """Keep the number, string or boolean with the highest event time. In a tie, the last to arrive wins."""
+    """Keep the field's value from the record with the highest event time.
+
+    The value may be a number, string or boolean. In a tie, the last record to arrive wins.
+    """
     return aggregates.Last(field, optional)
 
 
@@ -82,7 +89,8 @@ def approx_distinct(field: str, *, optional: bool = False) -> Aggregate:
 
 
 def quantile(field: str, q: float, *, optional: bool = False) -> Aggregate:
-    """Estimate the ``q``-quantile of the numbers in a field, within 1%. That is the lowest number which a
-    share ``q`` of the numbers does not exceed.
+    """Estimate the ``q``-quantile of the numbers in a field, within 1%.
+
+    The quantile is the lowest number that is greater than or equal to a fraction ``q`` of the numbers.
     """
     return aggregates.Quantile(field, q, optional)

@@ -67,8 +67,8 @@ class RaftlogError(Exception):
 
     def __reduce__(self) -> tuple[Any, ...]:
         rebuild = _rebuild, (type(self), self.message, self.details)
-        # A hint that was changed after the error was created, for example to name the cluster, is not among
-        # the details, and has to be pickled as an attribute.
+        # Unpickling rebuilds the error from ``details``. If the hint was changed after the error was created,
+        # for example to add the cluster's name, ``details`` lacks the new hint, so pickle it separately.
         is_changed = self.hint != self.details.get("hint", type(self).hint)
         return (*rebuild, {"hint": self.hint}) if is_changed else rebuild
 
@@ -155,8 +155,8 @@ class InvalidRecord(RaftlogError, TypeError):
 
 
 class InvalidField(InvalidRecord):
-    """A field that an aggregate, ``regroup`` or ``EventTime`` names is missing from a record's value, or
-    cannot be used. The record becomes a dead letter if a later one is valid. Otherwise the worker waits.
+    """A record's value lacks a field that an aggregate, ``regroup`` or ``EventTime`` needs, or the field
+    cannot be used. The record becomes a dead letter if a later record is valid. Otherwise the worker waits.
 
     Remedy: Correct the name of the field, or the program that writes the records.
     """
@@ -436,7 +436,8 @@ class ArchiveRefused(RaftlogError, PermissionError):
 
 
 class NoRestorePoint(RaftlogError):
-    """A call with ``require_point=True`` has stopped, because no restore point could be taken before it.
+    """A call with ``require_point=True`` was stopped, because the restore point for undoing it could not be
+    taken.
 
     Remedy: ``raftlog health`` says what is wrong with the archive or the partitions. Repair that, or repeat
     the call without ``require_point`` if you do not need to undo it.

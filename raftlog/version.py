@@ -14,8 +14,8 @@ NOT_INSTALLED: Final = "0+source"
 def software_version() -> str:
     """Return the version of the installed distribution, e.g. "1.0.0"."""
     for distribution in importlib.metadata.distributions(name="raftlog"):
-        # Skip a stale raftlog.egg-info folder, which building release 1.3 or earlier leaves in the clone, and
-        # which has an old version number. Unlike a real installation, it has no METADATA file.
+        # Building raftlog 1.3 or earlier leaves a raftlog.egg-info folder with an old version number in the
+        # source tree. Skip that folder, which, unlike a real installation, has no METADATA file.
         if distribution.read_text("METADATA") is not None:
             return distribution.version
     return NOT_INSTALLED

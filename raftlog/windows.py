@@ -6,7 +6,8 @@
 
 When the watermark reaches the end of a window, the window produces one JSON record with the fields ``start``,
 ``end`` and ``value``, and the timestamp ``end - 1``. Times are milliseconds since the epoch, and ``end`` is
-exclusive. A record counts in each of its windows that is still open, and is late if none is.
+exclusive. A record is added to every open window that covers its time. If all of those windows have closed,
+the record is late.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ def session(
     key: Rekey | None = None,
     early: bool = False,
 ) -> Window:
-    """Return windows that end ``gap`` after the last of their records. See :func:`tumbling`.
+    """Return session windows, which end ``gap`` after their last record. See :func:`tumbling`.
 
     A record that arrives out of order can connect two sessions. ``merge`` is then called with the earlier and
     the later aggregate, and returns their combination. Named aggregates need no ``merge``.
@@ -108,8 +109,9 @@ def session(
 
 
 def _named(add: Any, initial: Any, serde: serdes.Serde[Any], merge: object = None) -> AggregateSet | None:
-    """Return the named aggregates that were passed as ``add``, or None if it is a function. Reject other
-    arguments that conflict with that choice.
+    """Return the ``raftlog.agg`` aggregates that were passed as ``add``, or None if ``add`` is a function.
+
+    Raise ConfigError if the other arguments do not suit that kind of ``add``.
     """
     if not isinstance(add, Aggregate | Mapping):
         if initial is ...:

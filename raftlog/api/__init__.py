@@ -1,10 +1,10 @@
-"""The blocking entry points, which bring the client, the queues and the processor together in one object.
+"""The blocking API, which combines the client, the queues and the processor in one object, ``raftlog.Log``.
 
-Start reading at ``log``, which defines ``raftlog.Log``. Its methods check their arguments, and leave the work
-to the packages below. ``raftlog/aio.py`` is its asyncio counterpart. ``connect`` implements
-``raftlog.start``, ``connect`` and ``shutdown``, and ``extension`` lists the internals that the integrations
-may use.
+Start reading at the ``log`` module, which defines that class. Its methods check their arguments, and delegate
+the work to lower-level packages. ``raftlog/aio.py`` is its asyncio counterpart. The ``connect`` module
+implements ``raftlog.start``, ``connect`` and ``shutdown``, and ``extension`` lists the internals that
+raftlog's integrations may use.
 
-This package may import ``restoring``, ``processing``, ``queues``, ``client`` and the foundations. It imports
-``raftlog.actors`` only inside the functions that need it, so that it works without Ray.
+This package may import ``restoring``, ``processing``, ``queues``, ``client`` and the basic packages beneath
+them. It imports ``raftlog.actors`` only inside the functions that need it, so that the API works without Ray.
 """

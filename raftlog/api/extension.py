@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     from raftlog.client.consumer.sync_consumer import Consumer
 
 __all__ = [  # noqa: RUF022 - by subject
-    # The client's classes, and a helper for the results of windows.
+    # the client's main classes, and a helper that reads the results of windows
     "Log", "Producer", "window_results",
     # connections and metadata
     "client_of", "cluster_of", "connect", "io_thread", "Bootstrap", "ClusterClient", "ProcessClient",
@@ -137,10 +137,12 @@ def send_offsets(
     offsets: Mapping[Any, int],
     tombstones: TombstoneWatch | None = None,
 ) -> None:
-    """Add offset commits to the producer's open transaction, for a pipeline's group, which has no members.
+    """Add offset commits to the producer's open transaction.
+
+    The offsets are for the consumer group of a Ray Data pipeline, which has no members.
 
     Args:
-        tombstones: Tracks which tombstones the group still needs, which the commits store.
+        tombstones: Tracks which tombstones the group still needs to read. This is stored with the offsets.
     """
     client = client_of(log)
     client.io.call(check_topics(client.cluster, offsets, LOOKUP_TIMEOUT_S))
@@ -157,7 +159,10 @@ def keep_group(log: Log, group: str) -> None:
 
 
 def translate_offsets(log: Log, former: Mapping[Any, tuple[str, int]]) -> dict[Any, int]:
-    """Map each partition's (earlier topic id, offset) to an offset in the restored topic, using the archive.
+    """Translate offsets from before a topic was restored into offsets of the restored topic, using the
+    archive.
+
+    ``former`` maps each partition to (the topic's id before the restore, the offset).
 
     Raises:
         RaftlogError: The restored topic lacks an offset, or this process cannot read the restore point.

@@ -50,9 +50,10 @@ def deploy(
         timeout: how long the version may take to become ready, and how long one of its groups may go without
             progress, in seconds.
         stop_first: stop the old version before the new one starts. Use this if there are no resources for
-            both, or if the program never reaches a gate (see :func:`ready`).
+            both, or if the program never signals that it is ready to take over (see :func:`ready`).
         replace: abandon a deploy of the same name that is still in progress.
-        replace_groups: allow a new group in place of an old one on the same topic, although it starts afresh.
+        replace_groups: allow a new group in place of an old one on the same topic, although the new group
+            does not continue at the old group's offsets.
         cluster: the cluster's name. Defaults to the environment variable RAFTLOG_CLUSTER, or "default".
 
     Raises:
