@@ -13,7 +13,7 @@ from raftlog.util.commands import UNKNOWN_CLUSTER, fill_in_cluster, shell_comman
 from raftlog.util.visible import redact_address
 
 _cluster = UNKNOWN_CLUSTER
-"""The value of ``--cluster`` in the running command. Some commands, such as ``verify``, have none."""
+"""The value of ``--cluster`` in the running command. Some commands, such as ``verify``, lack this option."""
 _unnamed_command: Final = partial(shell_command, cluster=UNKNOWN_CLUSTER)
 
 _SHELL_HINTS: Final[dict[type[RaftlogError], str]] = {
@@ -63,8 +63,9 @@ _SHELL_REWRITES: Final = (
 
 
 def remember_cluster(name: str) -> str:
-    """The callback of ``--cluster``. Store the value for use in suggested commands, and return it
-    unchanged.
+    """Store the value of ``--cluster`` for use in suggested commands, and return it unchanged.
+
+    Typer calls this function when it parses the option.
     """
     global _cluster
     _cluster = name
@@ -72,13 +73,16 @@ def remember_cluster(name: str) -> str:
 
 
 def suggest(command: str, /, *arguments: object, **options: object) -> str:
-    """Format a command that acts on the same cluster as the running one. See ``shell_command``."""
+    """Format a command to suggest to the user, for the same cluster as the current command.
+
+    See ``shell_command`` for the arguments.
+    """
     return shell_command(command, *arguments, cluster=_addressed_cluster(), **options)
 
 
 def _addressed_cluster() -> str:
-    # If the user passed --servers, it is in this environment variable, and takes precedence over the
-    # cluster's name.
+    # If the user passed --servers, its value is in RAFTLOG_SERVERS, and takes precedence over the cluster's
+    # name.
     return redact_address(os.environ.get("RAFTLOG_SERVERS", "")) or _cluster
 
 
@@ -101,7 +105,8 @@ def format_error_for_shell(error: BaseException) -> str:
         hint = _SHELL_HINTS.get(type(error), hint)
     elif "(--" in hint:  # The hint names a Python argument and its command-line option. Keep only the option.
         hint = _rewrite_for_shell(hint)
-    # Only line breaks are removed. Collapsing all spaces would change a quoted name in a suggested command.
+    # Join the message into one line, but leave the spaces within each line alone. Collapsing repeated spaces
+    # could change a quoted name in a suggested command.
     lines = (f"{text} ({hint})" if hint else text).splitlines()
     return fill_in_cluster(" ".join(filter(None, map(str.strip, lines))), _addressed_cluster())
 

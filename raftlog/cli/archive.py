@@ -92,7 +92,8 @@ def check(
 def status(ctx: typer.Context, cluster: ClusterOption = "default", as_json: JsonOption = False) -> None:
     """Show how much data would be lost if all disks failed now. Exit with 1 if the archive has a problem.
 
-    Also show how long restore points are kept, the oldest one, and the bytes that only the points still need.
+    Also show how long restore points are kept, the oldest point, and how much archived data is kept only for
+    restore points.
 
     If another cluster has taken over the archive, also list the records that only this cluster has. Having no
     archive is not an error: the exit code is 0, and unsaved_s in --json is null.
@@ -176,9 +177,9 @@ def restore(
 
     With --to, a cluster that you have shut down goes back to a restore point, and `--to before-restore`
     undoes that. Without --to, a cluster that has permanently lost most of its disks continues from the newest
-    cut, and its remaining brokers are stopped first.
+    restore point, and its remaining brokers are stopped first.
 
-    The command first describes the restore. The cluster keeps its options, if a node still has them or
+    The command first describes the restore. The cluster keeps its start options, if a node still has them or
     RAFTLOG_OPTIONS is set.
     """
     import asyncio
@@ -216,8 +217,9 @@ def restore(
     if point is not None:
         plan = _show_plan(bucket, point)
         lines = _describe_undo(plan)
-        # Take the archive over at once only if its cluster is known to have stopped. Otherwise that cluster
-        # may be running elsewhere, so the start first watches the archive for new cluster snapshots.
+        # Take ownership of the archive at once only if the cluster that wrote it is known to have stopped.
+        # Otherwise that cluster may still be running elsewhere, so the restore first watches whether new
+        # snapshots appear in the archive.
         take_over = plan.was_shut_down or bool(running_id) or cut is not None
         cut = plan.point.cut
     say("\n".join(lines))
@@ -235,8 +237,9 @@ def restore(
 
 
 def _await_earlier_restore(ctx: typer.Context, earlier: StartOptions, point: str | int) -> None:
-    """Wait for a restore that an interrupted command has started, and that is still running in the metadata
-    actor.
+    """Wait for an earlier restore to finish.
+
+    The command that started that restore was interrupted, but the restore continues in the metadata actor.
     """
     import asyncio
 
@@ -257,8 +260,9 @@ def _await_earlier_restore(ctx: typer.Context, earlier: StartOptions, point: str
 
 
 def _with_archive(ctx: typer.Context, options: StartOptions) -> StartOptions:
-    """Return the options with the archive's URL filled in. The last start may have omitted it, because a
-    cluster remembers its archive.
+    """Return the start options with the archive's URL filled in.
+
+    The URL may be missing, because a cluster remembers its archive and can be restarted without naming it.
     """
     return options if dict(options.config or {}).get("archive") else session(ctx).last_options(options.name)
 
@@ -294,7 +298,7 @@ def _describe_undo(plan: RestorePlan) -> list[str]:
 def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str | None:
     """Return the id of a running cluster that has lost the majority of its brokers.
 
-    The result is "" if the cluster is waiting for its disks, and None if nothing of it is running.
+    The result is "" if the cluster is waiting for its disks, and None if no part of the cluster is running.
 
     Raises:
         AlreadyRunning: The cluster is running and has a majority.
@@ -303,8 +307,8 @@ def _find_minority_cluster_id(ctx: typer.Context, cluster: str) -> str | None:
         with connected(ctx, cluster, explain=False) as log:
             described = log.describe_cluster()
     except DataDirError:
-        # The cluster is not running: Ray has restarted its metadata actor, which found too few disks to
-        # recover it.
+        # The cluster is not running. Ray has restarted the metadata actor, but the actor found too few disks
+        # to recover the cluster.
         return ""
     except (NotRunning, ConnectionLost, RequestTimeout) as error:
         return "" if error.details.get("is_waiting") else None

@@ -175,7 +175,7 @@ def warn_if_kafka_port_is_open(log: Log, described: ClusterDescription) -> None:
 
 
 def is_kafka_port_exposed(described: ClusterDescription) -> bool:
-    """Return whether other machines may reach the Kafka port of a broker that does not insist on logins."""
+    """Return whether any broker's Kafka port listens beyond localhost without ``kafka_login="required"``."""
     settings = [each.settings or {} for each in described.brokers]
     hosts = {
         str(each.get("kafka_host", "localhost")) for each in settings if each.get("kafka_login") != "required"

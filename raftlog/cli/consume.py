@@ -318,7 +318,10 @@ def _seek_offset(log: Log, consumer: Consumer, place: TopicPartition, offset: in
 
 
 def _only_look(consumer: Consumer) -> None:
-    """Turn off the warning about removed tombstones, because the command does not resume an earlier read."""
+    """Turn off the consumer's warning that compaction has removed unread tombstones.
+
+    The warning matters only to a consumer that resumes an earlier read, which this command does not do.
+    """
     # Imported here, because importing the client would slow down the start of every command.
     from raftlog.api.extension import ignore_missed_tombstones
 

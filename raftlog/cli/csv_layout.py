@@ -1,8 +1,8 @@
 """Decides which separator a CSV file has, which line is its header, and whether spaces pad its cells.
 
 The default is that of Python's ``csv`` module: commas, and the header in the first line. Another layout is
-chosen only if the first rows show it clearly. If they allow several readings, the error names the option that
-decides, because a wrong guess would drop rows or give every record the wrong field names.
+chosen only if the first rows show it clearly. If several layouts fit, an error tells the user which option to
+pass, because a wrong guess would drop rows or give every record the wrong field names.
 """
 
 from __future__ import annotations
@@ -189,8 +189,8 @@ def find_layout(
         return [Layout(each, first_line, trims) for each in (separator or SEPARATORS.values())]
 
     if trims_spaces is None:
-        # First try to read the input as cells that are padded with spaces. If that fails, ignore the error,
-        # and read it as standard CSV below.
+        # First try parsing the file as if its cells were padded with spaces (``a, b, c``). If that fails,
+        # ignore the error, and parse the file as standard CSV below.
         with contextlib.suppress(BadLine, ConfigError):
             trimmed = _choose_reading(read_lines, layouts(True), is_header_known)
             if trimmed is not None and _is_padded(trimmed, read_lines(), first_line):
@@ -244,10 +244,10 @@ def _read_sample(read_lines: Callable[[], Iterator[str]], layout: Layout) -> _Re
 
 
 def _is_padded(reading: _Reading, lines: Iterator[str], first_line: int) -> bool:
-    """Return whether a space follows each separator of the header, and at least half of those below it.
+    """Return whether the file pads its cells with spaces, as in ``a, b, c``.
 
-    The header is the evidence that the spaces are not data. The rows count too, because a header that a
-    person has typed may stand above rows that a program has written.
+    A space must follow every separator in the header, and at least half of the separators in the data rows.
+    The header alone is not enough, because a person may have typed it above rows that a program wrote.
     """
     header, last_row = reading.header, (reading.data or [reading.header])[-1]
     sample = list(itertools.islice(lines, header.line - first_line, last_row.last_line - first_line + 1))

@@ -134,7 +134,7 @@ class Rows:
     def _rows_with_warning_of_spaces(
         self, layout: Layout, lines: Iterator[str]
     ) -> Iterator[tuple[int, list[str]]]:
-        """Yield the rows unchanged, and warn of the first value that has a space after its separator."""
+        """Yield the rows unchanged, and warn about the first row that has a space after a separator."""
         lines, copies = itertools.tee(lines)
         previous, has_warned = layout.header_line - 1, False
         for index, (number, cells) in enumerate(layout.reader(lines)):

@@ -13,7 +13,9 @@ from collections.abc import Iterable, Iterator
 
 @functools.cache
 def _cell_pattern(separator: str) -> re.Pattern[str]:
-    """Return a pattern that matches a cell. A quoted cell that is not closed extends to the text's end."""
+    """Return a regex that matches one CSV cell. If a closing quote is missing, the match extends to the end
+    of the text.
+    """
     ordinary = rf"[^{re.escape(separator)}\r\n]"
     spaces = "" if separator == " " else " *"
     quoted = r'"[^"]*(?:""[^"]*)*(?P<closing>"?)'
@@ -21,7 +23,9 @@ def _cell_pattern(separator: str) -> re.Pattern[str]:
 
 
 def spaces_after_separators(text: str, separator: str) -> list[bool]:
-    """Return, for each separator before a cell that is not empty, whether a space follows it.
+    """Return one bool for each separator in the text, which says whether a space follows the separator.
+
+    Separators before empty cells are left out.
 
     Args:
         text: One or more complete rows.
@@ -35,7 +39,7 @@ def spaces_after_separators(text: str, separator: str) -> list[bool]:
 
 
 def trim_cells(lines: Iterable[str], separator: str) -> Iterator[str]:
-    """Yield each line without the spaces that stand outside quotes at the start or the end of a cell."""
+    """Yield each line with the spaces around its cells removed. Spaces inside quotes are kept."""
     pattern = _cell_pattern(separator)
     is_in_quotes = False
 

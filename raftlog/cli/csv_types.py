@@ -25,8 +25,8 @@ _KINDS: Final = re.compile(
 )
 _NUMBERS: Final = frozenset({"integer", "float", "thousands"})
 _PARSERS: Final[dict[str, Callable[[str], Any]]] = {
-    # pandas writes integers as "7.0" if their column has an empty cell. Parse them as integers, because a
-    # float cannot be used as a key.
+    # pandas writes integers as "7.0" if their column has an empty cell. Parse such cells as integers, because
+    # a float cannot be used as a record key.
     "integer": lambda cell: int(cell.removesuffix(".0")),
     "float": float,
     "boolean": lambda cell: cell.lower() == "true",
@@ -39,10 +39,10 @@ def _kind_of(cell: str) -> str:
 
 
 class ColumnTypes:
-    """The types of a file's columns.
+    """Infers the type of each column of a CSV file, and converts cells to those types.
 
     Args:
-        rows: The number of each row's line, and its cells by column.
+        rows: Each row as (line number, cells by column name).
         warn: Is called with a message for each column whose type may not be the intended one.
     """
 
@@ -61,17 +61,21 @@ class ColumnTypes:
         return ", ".join(f"{name!r} {kind}" for name, kind in self._types.items())
 
     def convert(self, row: Mapping[str, str]) -> dict[str, Any]:
-        """Return the values of one of the rows."""
+        """Convert each cell of a row to the type of its column."""
         return {name: _value_of(cell, self._types.get(name, "string")) for name, cell in row.items()}
 
     def key_of(self, name: str, cell: str) -> str:
-        """Return a cell as a key. Integers and booleans are spelt as in ``regroup``, so that joins match."""
+        """Convert a cell to a record key.
+
+        Integers and booleans are formatted in the same way as ``raftlog.regroup`` formats them, so that the
+        keys match in a join.
+        """
         value = _value_of(cell, self._types.get(name, "string"))
         return str(value).lower() if isinstance(value, int) else cell
 
 
 def _type_of(name: str, examples: Mapping[str, str], warn: Callable[[str], None]) -> str:
-    """Return the type of a column, given the first example of each kind of cell in it."""
+    """Choose a column's type. ``examples`` has one example for each kind of value found in the column."""
     kinds = examples.keys() - {"missing"}
     if kinds in ({"boolean"}, {"integer"}):
         return kinds.pop()

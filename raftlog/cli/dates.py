@@ -47,8 +47,8 @@ class NumericDate(NamedTuple):
 
     match: re.Match[str]
     readings: dict[Order, int]
-    """The date in milliseconds since 1970, for each order of day and month in which it is valid. There is at
-    least one.
+    """Maps each valid interpretation (day first or month first) to the date in milliseconds since 1970. There
+    is at least one entry.
     """
 
     @property
@@ -70,8 +70,8 @@ class NumericDate(NamedTuple):
         codes = {"left": left, "right": right, "year": "%Y", "hour": "%I" if self.match["half"] else "%H"}
         codes |= {"minute": "%M", "second": "%S", "fraction": "%f", "half": "%p", "offset": "%z"}
         text = self.match.string
-        # Replace the fields from right to left, so that a replacement does not shift the positions of the
-        # remaining ones.
+        # Replace the date's fields with format codes from right to left, so that a replacement does not shift
+        # the positions of the fields that are still to be replaced.
         for group, code in reversed(codes.items()):
             if self.match[group]:
                 text = text[: self.match.start(group)] + code + text[self.match.end(group) :]
@@ -92,7 +92,10 @@ def parse_clear_date(text: str) -> int | None:
 
 
 def parse_numeric_date(text: str) -> NumericDate | None:
-    """Parse a date such as ``15.03.2024`` or ``3/15/2024``. Return None if neither order makes it valid."""
+    """Parse a date such as ``15.03.2024`` or ``3/15/2024``.
+
+    Return None if the text is not a valid date with either the day or the month first.
+    """
     found = _NUMERIC_DATE.fullmatch(_with_plain_spaces(text))
     if found is None:
         return None
@@ -116,7 +119,7 @@ def parse_with_format(text: str, time_format: str) -> int:
 
 
 def check_time_format(time_format: str) -> None:
-    """Reject a format that is invalid, or with which ``strptime`` would return wrong times without an error.
+    """Reject a time format that is invalid, or that would make ``strptime`` silently return wrong times.
 
     Raises:
         ConfigError: The format cannot be used.
@@ -138,8 +141,9 @@ def check_time_format(time_format: str) -> None:
 
 
 def _keeps_leading_fields(time_format: str) -> bool:
-    """Return whether the format has the year, and omits only the smallest units. For example, it may omit the
-    seconds, but not just the month.
+    """Return whether the format has every unit from the year down to the smallest unit that it uses.
+
+    For example, a format may omit the seconds, but it may not have the day without the month.
 
     Raises:
         ConfigError: ``strptime`` does not accept the format.
@@ -155,7 +159,7 @@ def _keeps_leading_fields(time_format: str) -> bool:
 
 
 def _with_plain_spaces(text: str) -> str:
-    """Replace each run of white space, such as the narrow space that some programs put before PM."""
+    """Collapse all white space to single ordinary spaces. Some programs put a narrow space before "PM"."""
     return " ".join(text.split())
 
 
@@ -166,7 +170,7 @@ def _month_number(text: str) -> int:
 
 
 def _milliseconds(found: re.Match[str], month: int, day: int) -> int:
-    """Combine a month and a day with the year and the time of day in a match.
+    """Return a timestamp in milliseconds. The year and the time of day come from the regex match ``found``.
 
     Raises:
         ValueError: There is no such date or time.

@@ -124,8 +124,8 @@ def deploy(
     """Store a program in the cluster and keep it running, in place of its previous version.
 
     The command waits until the new version has run for 30 seconds, and each of its groups has shown progress.
-    If the version fails, the exit code is 1. The previous one then keeps running or is started again, unless
-    the new one may have changed state. If nothing has changed, nothing happens.
+    If the new version fails, the exit code is 1. The previous version then keeps running or is started again,
+    unless the new version may have changed state. If nothing has changed, nothing happens.
 
     The upload leaves out .git, .env, virtual environments and whatever .gitignore lists.
     """

@@ -95,7 +95,8 @@ def describe(
     with connected(ctx, cluster) as log:
         described = [log.describe_group(group)]
         for stage in [] if as_json else stages_in(log.topics(), group):
-            # A stage that has not started yet has no consumer group to describe.
+            # Each ``regroup`` stage of a pipeline has its own consumer group. Skip a stage that has not
+            # started yet, because its group does not exist.
             with suppress(UnknownGroup):
                 described.append(log.describe_group(stage))
     if as_json:
@@ -333,9 +334,10 @@ def rewind(
     cluster: ClusterOption = "default",
     yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Take a pipeline back to a restore point, or move it and delete its state. Stop its workers first.
+    """Rewind a pipeline to a restore point, or to other offsets with empty state. Stop its workers first.
 
-    With --to-point, the pipeline gets the state that it had then. With --to, it starts with empty state.
+    With --to-point, the pipeline gets the state that it had at that point. With --to, it starts with empty
+    state.
     """
     from raftlog.cli.rewinding import Rewind
 

@@ -131,8 +131,8 @@ def acknowledge(
 ) -> None:
     """Clear the reports of skipped records, or of wrong values in a table, from `raftlog health`.
 
-    The command then lists the losses that remain, including whatever was lost after an id was printed.
-    Without ids, it only lists them.
+    The command then lists the losses that are still unacknowledged, including any further loss since `raftlog
+    health` printed the id. Without ids, the command only lists the losses.
     """
     from raftlog.client.admin.health.wrong_results import acknowledge_command, explain_loss
     from raftlog.errors import RaftlogError

@@ -103,7 +103,7 @@ class QuietGroup(PlainFlagsGroup):
     """The root command group, which reports the expected errors of all subcommands without a traceback."""
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """Return the names in the order of ``COMMANDS``. Typer would list those with subcommands last."""
+        """Return the command names in the order of ``COMMANDS``. Typer would list command groups last."""
         return [name for commands in COMMANDS.values() for name in commands]
 
     def invoke(self, ctx: Any) -> Any:

@@ -57,11 +57,13 @@ def keep(
 ) -> None:
     """Keep a restore point for each hour, and one before each destructive command.
 
-    Deleted records stay in the archive for as long as the points. Shortening the duration asks first.
+    Deleted records stay in the archive for as long as the points are kept. The command asks for confirmation
+    before it shortens the duration.
     """
     shown = format_duration((keep_ms := _parse_duration(duration)) / 1000)
     with connected(ctx, cluster) as log:
-        # Continue if the stored retention policy is damaged, because users run this command to replace it.
+        # If the stored retention policy for restore points is damaged, ignore the error and continue, because
+        # this command is how users replace the policy.
         with contextlib.suppress(DamagedData):
             before = log.describe_points()
             if before.keeps_points and keep_ms < before.keep_ms:
@@ -104,7 +106,7 @@ def mark(
 
 
 def unmark(ctx: typer.Context, name: _NameArgument, cluster: ClusterOption = "default") -> None:
-    """Remove a restore point's name. The point is then kept only as long as one without a name."""
+    """Remove a restore point's name. The point then expires like any other unnamed point."""
     with connected(ctx, cluster) as log:
         log.unmark_point(name)
     say(f"the name {name} is removed")
@@ -118,7 +120,7 @@ def expire(
     cluster: ClusterOption = "default",
     yes: _YesOption = False,
 ) -> None:
-    """Give up all restore points before a time, including those with names. This cannot be undone."""
+    """Delete all restore points before a time, including named points. This cannot be undone."""
     from raftlog.util.times import format_time, parse_past_time
 
     before_ms = parse_past_time(before, now_ms())
@@ -226,7 +228,7 @@ def verify(
 
 
 def summarize_points(log: Log, cluster: ClusterDescription) -> tuple[dict[str, int | None], str]:
-    """Return what ``archive status`` says about the restore points, as JSON fields and as a line."""
+    """Summarize the restore points for ``raftlog archive status``, as JSON fields and as a line of text."""
     from raftlog.util.times import format_time
 
     oldest_ms = max((each.archive_oldest_time_ms for each in cluster.brokers), default=0) or None
@@ -243,7 +245,7 @@ def summarize_points(log: Log, cluster: ClusterDescription) -> tuple[dict[str, i
 
 
 class Progress:
-    """Holds the latest progress of an operation, for the message that says what a command is waiting for."""
+    """Holds an operation's latest progress text, which is appended to a "waiting for ..." message."""
 
     def __init__(self) -> None:
         self._text = ""
@@ -257,7 +259,10 @@ class Progress:
 
 
 def find_archive(ctx: typer.Context, cluster: str, url: str | None) -> Bucket:
-    """Return the cluster's folder in the given archive, or else in the one that it uses or last used."""
+    """Return the cluster's folder in the archive at ``url``.
+
+    Without a URL, use the archive that the cluster is using, or last used before it stopped.
+    """
     from raftlog.archive.open_bucket import open_bucket, open_cluster_folder
 
     if url is not None:
@@ -277,7 +282,9 @@ def find_archive(ctx: typer.Context, cluster: str, url: str | None) -> Bucket:
 
 
 def archive_of(options: StartOptions) -> str:
-    """Return the URL of the archive that these options or the options file name. Raises ConfigError."""
+    """Return the archive's URL from the start options or the options file. Raise ConfigError if neither has
+    one.
+    """
     from raftlog.client.cluster.options_file import with_options_file
 
     if url := dict(with_options_file(options).config or {}).get("archive"):
@@ -289,7 +296,7 @@ def archive_of(options: StartOptions) -> str:
 
 
 def now_ms() -> int:
-    """Return the time from which a relative time, such as "2h ago", counts back."""
+    """Return the current time in milliseconds, as the reference for relative times such as "2h ago"."""
     return int(time.time() * 1000)
 
 

@@ -271,9 +271,9 @@ def produce(
         if names_partitions and stream.seekable():
             _check_partitions(log, topic, partitions_needed(stream))
         if typed:
-            # Inferring the columns' types takes a pass over all rows. Check that the topic exists, and then
-            # copy the input to a temporary file, because a pipe cannot be read twice and a file may still
-            # grow.
+            # Inferring the column types needs an extra pass over all rows. A pipe cannot be read twice, and a
+            # file may grow between the passes, so copy the input to a temporary file. Before copying, check
+            # that the topic exists.
             log.describe_topic(topic)
             stream = files.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(sys.stdin.buffer, stream)
@@ -304,8 +304,8 @@ def produce(
         sent, has_failures = SentLines(), producer._core.sender.failed.has_unreported
         try:
             for line in lines:
-                # If a record has failed, flush now to raise its error. Input from a pipe may never end, so
-                # the final flush may never come.
+                # If an earlier record has failed, flush now, which raises that record's error. Waiting for
+                # the final flush is not enough, because input from a pipe may never end.
                 if has_failures():
                     producer.flush()
                 to = line.partition if partition is None and not by_key else partition

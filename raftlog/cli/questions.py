@@ -24,7 +24,7 @@ def ask(question: str) -> None:
         except typer.Abort as abort:
             if sys.stdin.isatty() or not isinstance(abort.__context__, EOFError):
                 raise
-        typer.echo(err=True)  # End the question's line, so that the error begins on a new one.
+        typer.echo(err=True)  # Print a newline after the prompt, so that the error has its own line.
     raise RaftlogError(
         "this command needs a confirmation, but has no terminal to ask on", hint="pass --yes to proceed"
     )

@@ -31,7 +31,7 @@ _PLANNING: Final = "the restore point to be read"
 
 
 class CopyProgress:
-    """Prints how far a copy has come, every few seconds."""
+    """Prints every few seconds how many records a restore has copied."""
 
     def __init__(self) -> None:
         self._printed_s = time.monotonic()
@@ -50,7 +50,7 @@ def _show(lines: Iterable[str], warnings: Iterable[str] = ()) -> None:
 
 
 def restore_topic(log: Log, topic: str, point: str | None, name: str | None, *, yes: bool) -> None:
-    """Show the plan for restoring a topic, ask unless ``yes`` is set, and restore it."""
+    """Restore a topic. First show the plan, and ask for confirmation unless ``yes`` is set."""
     from raftlog.restoring.topic import TopicRestore
 
     client = log._connected()
@@ -60,7 +60,8 @@ def restore_topic(log: Log, topic: str, point: str | None, name: str | None, *, 
     _show(_topic_plan(shown), shown.warnings)
     if not yes:
         ask(f"Restore topic {shown.name}?")
-        # Plan again, because the cluster may have changed while the prompt was waiting for the user.
+        # Compute the restore plan again, because the cluster may have changed while the prompt was waiting
+        # for the user.
         with waiting_for(_PLANNING):
             plan = client.io.call(TopicRestore.plan(client.cluster, topic, shown.cut, name))
     client.io.call(plan.run(CopyProgress()))
@@ -82,7 +83,10 @@ def _topic_plan(plan: RestoredTopic) -> Iterator[str]:
 
 
 def rewind_group(log: Log, group: str, point: str, *, yes: bool) -> None:
-    """Show the plan for taking a group back to a restore point, ask unless ``yes`` is set, and rewind it."""
+    """Rewind a group to a restore point.
+
+    First show the plan, and ask for confirmation unless ``yes`` is set.
+    """
     from raftlog.restoring.pipeline import PipelineRewind
 
     client = log._connected()
@@ -92,7 +96,8 @@ def rewind_group(log: Log, group: str, point: str, *, yes: bool) -> None:
     _show([*_group_plan(shown), *_outputs(shown)], shown.warnings)
     if not yes:
         ask(f"Mark the present, and take group {visible(group)} back to this point?")
-        # Plan again, because the cluster may have changed while the prompt was waiting for the user.
+        # Compute the rewind plan again, because the cluster may have changed while the prompt was waiting for
+        # the user.
         with waiting_for(_PLANNING):
             plan = client.io.call(PipelineRewind.plan(client.cluster, group, shown.cut))
     client.io.call(plan.run(CopyProgress()))
@@ -143,8 +148,9 @@ def is_at_terminal() -> bool:
 
 
 def with_restore_point(change: Callable[..., T], *, asks: bool) -> T:
-    """Call a destructive method, and require a restore point before it. If none can be taken, ask the user
-    whether to continue, or only warn if ``asks`` is False.
+    """Call the destructive operation ``change``, which first takes a restore point so that it can be undone.
+
+    If no restore point can be taken, ask the user whether to continue. If ``asks`` is False, only warn.
     """
     try:
         return change(require_point=asks)
@@ -155,7 +161,7 @@ def with_restore_point(change: Callable[..., T], *, asks: bool) -> T:
 
 
 def restorable_until(log: Log, topic: str, *, is_whole: bool) -> str:
-    """Say whether and until when a topic, or some of its records, can be restored after their deletion."""
+    """Return a message that says whether and until when a deleted topic or its records can be restored."""
     try:
         points = log.describe_points(_LOOKUP_S)
         is_queue = bool(points.archive and log.describe_queues(topic))

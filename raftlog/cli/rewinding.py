@@ -54,11 +54,11 @@ class Rewind:
         own = {name_with_suffix(each, STATE_SUFFIX) for each in (group, *self._stages)}
         own.update(each + REGROUPED_SUFFIX for each in self._stages)
         self._is_incomplete = any(log.describe_topic(name).restoring for name in own & existing)
-        """Whether a rewind to a restore point was interrupted, so that the pipeline's topics cannot be
-        read.
+        """True if an earlier rewind to a restore point was interrupted. The pipeline's own topics are then
+        only partly restored, and cannot be read.
         """
         self._running: dict[str, list[str]] = {}
-        """The ids of the running workers, for each stage that has any."""
+        """The member ids of the running workers, by consumer group. Groups without members are left out."""
         self._offsets: dict[str, dict[TopicPartition, int]] = {}
         for each in (group, *self._stages):
             offsets = self._committed_offsets(each) or self._stored_offsets(each)
@@ -78,8 +78,9 @@ class Rewind:
         }
 
     def _progress_of(self, group: str) -> Iterator[tuple[int, Progress]]:
-        """Yield the records in which a stage has stored its input positions, oldest first, each with its
-        partition.
+        """Yield (partition, progress) for each progress record in the group's state topic, oldest first.
+
+        A progress record stores how far the group had read its input.
         """
         if (name := name_with_suffix(group, STATE_SUFFIX)) not in self._existing or self._is_incomplete:
             return
@@ -99,17 +100,18 @@ class Rewind:
         ids = {
             self._log.describe_topic(name).topic_id for name in {name for name, _ in inputs} & self._existing
         }
-        # If a topic was deleted and recreated, start at 0, because the stored offset would skip records of
-        # the new topic.
+        # If an input topic was deleted and recreated, its id has changed. Start at offset 0 in that case,
+        # because the offset stored for the old topic would skip records of the new one.
         return {place: each.offset if each.topic_id in ids else 0 for place, each in inputs.items()}
 
     def run(
         self, to: ResetTo | Literal["current"], *, require_point: bool = False
     ) -> dict[TopicPartition, int]:
-        """Rewind the pipeline, and return its new offsets in its original sources.
+        """Rewind the pipeline, and return its new offsets in the source topics.
 
-        The offsets move first, which fails if a worker is running. If the command is interrupted after that,
-        workers stop with StateMismatch, and the command can be repeated.
+        The offsets are reset before the state is emptied, and the reset fails if a worker is running. If the
+        command is interrupted between the two steps, workers stop with StateMismatch, and the user can repeat
+        the command.
         """
         if self._is_incomplete and to == "current":
             raise ConfigError(
@@ -144,10 +146,11 @@ class Rewind:
         return found
 
     def _is_due(self, stage: str) -> bool:
-        """Return whether a stage has written records that the next one still has to process.
+        """Return whether a pipeline stage has written records that the next stage has yet to process.
 
-        Watermark records do not count, and those from ``until="drain"`` would even close the next stage's
-        windows again. A join's table does not count either, because it is read again from its original topic.
+        Watermark records do not count. Keeping the watermarks written by ``until="drain"`` would even close
+        the next stage's windows again. The records of a join's table do not count either, because the table
+        is read again from its original topic.
         """
         topic = stage + REGROUPED_SUFFIX
         with self._log.consumer(topic) as consumer:
@@ -170,8 +173,10 @@ class Rewind:
         return pipeline_of(topic) == self._group
 
     def _empty(self, name: str, partitions: int | None) -> None:
-        """Empty a topic by deleting and recreating it. Leaving the creation to the workers would lose its
-        settings, and they may lack the permission.
+        """Empty a topic by deleting and recreating it.
+
+        The pipeline's workers could recreate the topic instead, but it would lose its settings, and the
+        workers may lack permission to create topics.
         """
         topic = self._log.describe_topic(name)
         replicas = len(topic.partitions[0].replicas)

@@ -14,7 +14,7 @@ _PRUNE_EVERY: Final = 4096
 
 
 class SentLines:
-    """Remembers the deliveries of the lines that are not known to be written."""
+    """Keeps the ``Delivery`` of each input line until the line is known to be written to the topic."""
 
     def __init__(self) -> None:
         self._pending: deque[tuple[int, Delivery]] = deque()
@@ -30,7 +30,10 @@ class SentLines:
         pending.append((number, delivery))
 
     def describe_failures(self) -> str:
-        """Return which lines were written. All deliveries must have ended, and at least one has failed."""
+        """Return a message that says which input lines were written and which were not.
+
+        Call this only after all deliveries have finished and at least one has failed.
+        """
         ranges: dict[str, list[list[int]]] = {"not written": [], "perhaps written": []}
         previous = ""
         for number, delivery in self._pending:

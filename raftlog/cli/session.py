@@ -40,8 +40,8 @@ slow. A second check follows after the same delay.
 EXPLAIN_TIMEOUT_S: Final = 3.0
 """How long the health check that explains a slow command waits for brokers to respond."""
 HEAD_OUTAGE_MAX_S: Final = 7 * 86_400
-"""How long ``console`` and ``status --watch`` keep running while Ray's head is down. The Helm chart gives
-brokers the same limit.
+"""How long ``raftlog console`` and ``raftlog status --watch`` keep running while Ray's head node is down. The
+Helm chart sets the same limit for brokers.
 """
 PIPE_WIDTH = 200
 """The width of tables written to pipes and files. It is large so that nothing is wrapped or truncated."""
@@ -129,10 +129,10 @@ def session(ctx: typer.Context) -> Session:
 
 
 def outlive_ray_head() -> None:
-    """Keep this process running while Ray's head is down. Call this before Ray is imported.
+    """Keep this process running while Ray's head node is down. Call this before Ray is imported.
 
-    By default, Ray ends an attached process after a minute without its head. A command that watches a cluster
-    needs only the brokers, and matters most during such an outage.
+    By default, Ray terminates a connected process after the head node has been unreachable for a minute.
+    Monitoring commands need only the brokers, and are most useful during such an outage.
     """
     os.environ["RAY_gcs_rpc_server_reconnect_timeout_s"] = str(HEAD_OUTAGE_MAX_S)  # noqa: SIM112
 
@@ -378,16 +378,16 @@ def _explain_if_slow(log: Log, ended: threading.Event, progress: Callable[[], in
             found = check(log, timeout=EXPLAIN_TIMEOUT_S)
         except RaftlogError:
             return  # Print nothing. The running command will hit the same error and report it.
-        # A pending repair does not make the cluster's health "failing", but it does block reads of the
-        # damaged records, so it also explains a stalled command.
+        # Damaged records that are waiting for repair cannot be read. That can stall a command, although the
+        # health check does not rate the cluster as "failing".
         is_blocked = found.state == "failing" or any(each.kind == "repair" for each in found.problems)
         if is_blocked and was_blocked and not ended.is_set():
             say(f"still waiting: {found}")
             return
         if not is_blocked and progress is None:
             return
-        # Check less and less often while the cluster is healthy. The command may just be blocked on its
-        # output for hours, for example in `less`.
+        # While the cluster is healthy, double the wait between health checks. The command may be stalled for
+        # hours for a harmless reason, such as output that is piped into `less`.
         wait_s, was_blocked = LATE_S if is_blocked else 2 * wait_s, is_blocked
 
 

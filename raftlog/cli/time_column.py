@@ -27,8 +27,8 @@ from raftlog.cli.lines import BadLine, Line, parse_timestamp_ms
 from raftlog.util.visible import shell_word
 
 LOOK_AHEAD_ROWS: Final = 50
-"""How many rows to read ahead in a pipe, to find a date that shows whether the day or the month comes first.
-The number is small, because it delays live records.
+"""How many rows of piped input to read ahead, in search of a date that shows whether the day or the month
+comes first. The number is small, because reading ahead delays the records of a live stream.
 """
 
 
@@ -36,10 +36,10 @@ class UntimedRow(NamedTuple):
     """A record whose timestamp has not been parsed yet."""
 
     number: int
-    """The number of the row's last line."""
+    """The line number at which the row ends in the input."""
     record: Line
     time: str | None
-    """The text of the time, or None without ``--time``."""
+    """The row's timestamp as written in the input, or None if ``--time`` was not given."""
 
 
 class _Proof(NamedTuple):
@@ -52,7 +52,7 @@ class MixedOrders(BadLine):
 
 
 class TimeColumn:
-    """Parses the times of one input.
+    """Parses the timestamp column of one input file or stream.
 
     Args:
         time_format: The ``strptime`` format of all times, or None to recognise the common formats.
@@ -74,10 +74,10 @@ class TimeColumn:
         self._has_inferred = False
 
     def scan(self, rows: Iterable[UntimedRow]) -> None:
-        """Learn the order of day and month from a whole file, before any of its records is written.
+        """Scan a whole file to find out whether its dates put the day or the month first.
 
-        The scan ends at once if the first time does not begin with a day and a month, so that other files
-        are read only once.
+        Call this before any record is written. If the first row's date is not of the ambiguous kind that
+        starts with two numbers (``05/06/2024``), the scan stops at once, so that the file is not read twice.
 
         Raises:
             MixedOrders: The file has dates in both orders.
@@ -96,7 +96,7 @@ class TimeColumn:
             return
 
     def add_timestamps(self, rows: Iterable[UntimedRow]) -> Iterator[tuple[int, Line]]:
-        """Yield each record with its timestamp, together with the number of its last line.
+        """Parse each row's timestamp, and yield (the row's last line number, the record with its timestamp).
 
         Raises:
             BadLine: A time is invalid or ambiguous, or contradicts the order of another date.
@@ -136,8 +136,9 @@ class TimeColumn:
         )
 
     def _learn_from(self, row: UntimedRow) -> NumericDate | None:
-        """Record whether a row's date shows that the day or the month comes first. Return the date, or None
-        if it does not begin with those two numbers.
+        """Parse a row's date, and remember whether the day or the month comes first if the date shows that.
+
+        Return the date, or None if it does not begin with a numeric day and month.
 
         Raises:
             MixedOrders: Another date has proved the opposite order.

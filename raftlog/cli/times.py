@@ -1,4 +1,4 @@
-"""Formats times for the commands, always in UTC, and describes the forms that ``util/times.py`` parses."""
+"""Formats times in UTC for command output, and describes the time formats that ``util/times.py`` accepts."""
 
 from __future__ import annotations
 

@@ -79,7 +79,9 @@ class Row(msgspec.Struct, omit_defaults=True):
     key: DisplayData | None = None
     value: DisplayData | None = None
     windows: DisplayData | None = None
-    """If this is a record of a state topic with open windows, their current results as JSON."""
+    """The current results of the open windows that this record stores, as JSON. Only records of a pipeline's
+    state topic have them.
+    """
     headers: list[tuple[str, DisplayData | None]] = []
     more_headers: int = 0
     """The number of headers that were omitted from ``headers``."""
