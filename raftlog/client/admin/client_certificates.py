@@ -18,10 +18,10 @@ class ClientCertificateDescription(Description, frozen=True):
 def describe_client_certificates(
     statuses: Sequence[BrokerStatusResponse],
 ) -> list[ClientCertificateDescription]:
-    """Return the certificates that are in use, starting with the one that expires first.
+    """Return the client certificates that are in use, starting with the one that expires first.
 
-    A certificate counts as replaced once it has no connection, and any broker has seen a later one of the
-    same user.
+    A certificate is left out as replaced if no client is connected with it, and some broker has seen a
+    certificate of the same user that expires later.
     """
     rows = [row for status in statuses for row in status.client_certificates]
     latest = {user: expires_ms for user, expires_ms, _ in sorted(rows)}

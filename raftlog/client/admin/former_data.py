@@ -9,10 +9,14 @@ from raftlog.net.rpc import BrokerStatusResponse
 
 
 class FormerDataDescription(Description, frozen=True):
-    """Describes the records that only the disks of an earlier cluster with the same name have."""
+    """Describes records that this cluster lacks, but that are still on the disks of an earlier cluster with
+    the same name.
+    """
 
     cluster_id: str
-    """The id of the earlier cluster, or this cluster's id if ``raftlog recover`` gave the disks up."""
+    """The id of the earlier cluster. For disks that ``raftlog recover`` declared lost, it is this cluster's
+    own id.
+    """
     folders: list[str]
     """The folders of the earlier cluster's brokers, each as "HOST:PATH"."""
     partitions: int
@@ -20,7 +24,7 @@ class FormerDataDescription(Description, frozen=True):
     ranges: list[tuple[str, int, int, int]]
     """The (topic, partition, first offset, end offset) of the records, for up to 1,000 partitions."""
     doubt: str
-    """Why the ranges may be wrong or incomplete, or an empty string."""
+    """The reason why ``ranges`` may be wrong or incomplete, or an empty string if it is reliable."""
 
 
 class RemovedFolderDescription(Description, frozen=True):
@@ -49,7 +53,7 @@ def describe_removed_folders(statuses: Sequence[BrokerStatusResponse]) -> list[R
 
 
 def describe_former_data(statuses: Sequence[BrokerStatusResponse]) -> list[FormerDataDescription]:
-    """Return the records of earlier clusters that the controller has reported."""
+    """Describe the records that exist only on earlier clusters' disks, as reported by the controller."""
     newest = _best_informed(statuses)
     return [
         FormerDataDescription(row.cluster_id, row.folders, row.partitions, row.ranges, row.doubt)

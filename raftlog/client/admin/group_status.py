@@ -115,8 +115,9 @@ def with_status(
         if each.topic_id in topics
     }
     for each in group.offsets:
-        # Without lag, ignore the coordinator's report of unread records, which may have been deleted since.
-        # Keep it for a mirror, which can be stalled although its last known lag is 0.
+        # If the group has no lag in this partition, ignore the coordinator's report of unread records,
+        # because those records may have been deleted since. The exception is a ``log.mirror`` group, which
+        # can be stalled although its last known lag is 0.
         if not each.lag and not mirrored_topic(group.name):
             unread.pop((each.topic, each.partition), None)
     offsets = [

@@ -108,7 +108,9 @@ class EmptyGroupCommitter:
     cluster: ClusterClient
     group: str
     tombstones: TombstoneWatch | None = None
-    """Tracks which tombstones the consumer still needs, so that commits can store that in their metadata."""
+    """Tracks which tombstones the consumer still needs to read. Each commit stores this information in the
+    offsets' metadata.
+    """
 
     async def call(self, make: CommitRequest, *, timeout: float) -> None:
         """Build a request with ``make`` and send it to the group's coordinator.
@@ -275,8 +277,8 @@ class GroupMethods(ClusterMethods):
         stages, has_used_stages = stages_in(names, group), False
         for stage in stages:
             described = await self._describe_consumer_group(stage)
-            # A stage that was removed from the program may still have a topic, but has no group, and does not
-            # count as used.
+            # A ``regroup`` stage counts as used only if its consumer group exists. A stage that was removed
+            # from the program may have left its internal topic behind, but has no group.
             has_used_stages |= described is not None
             if described is not None and described.members:
                 raise GroupNotEmpty(
@@ -286,13 +288,14 @@ class GroupMethods(ClusterMethods):
         try:
             await self._delete_group(group, timeout, point)
         except UnknownGroup:
-            # If the pipeline has stages, delete them even though its main group is missing. An earlier
-            # deletion may have been interrupted, or the last stage may never have started.
+            # The pipeline's main group does not exist, but its ``regroup`` stages may still have to be
+            # deleted. That happens if an earlier deletion was interrupted, or if the main group never
+            # started.
             if not stages:
                 raise
         if has_used_stages and (state := name_with_suffix(group, STATE_SUFFIX)) in names:
-            # Delete the state topic too, because its positions refer to the internal topics that are deleted
-            # below.
+            # Delete the pipeline's state topic too. It stores offsets in the pipeline's internal topics,
+            # which become invalid when those topics are deleted below.
             try:
                 await remove_topic(self._cluster, state, timeout, point)
             except PermissionDenied as error:
@@ -303,8 +306,10 @@ class GroupMethods(ClusterMethods):
     async def _delete_stage(
         self, stage: str, timeout: float, point: PointWanted = NO_POINT, *, keeps_records: bool = False
     ) -> None:
-        """Delete one ``regroup`` stage of a pipeline. Its internal topic is deleted last, because a repeated
-        call finds the stage through that topic.
+        """Delete one ``regroup`` stage of a pipeline.
+
+        The stage's internal topic is deleted last. If the deletion is interrupted, the next attempt needs
+        that topic to find the stage.
         """
         with suppress(UnknownGroup):
             await self._delete_group(stage, timeout, point)
@@ -377,8 +382,9 @@ class GroupMethods(ClusterMethods):
         )
 
     async def _check_no_stage_reads(self, group: str, places: list[TopicPartition], timeout: float) -> None:
-        """Reject an offset reset in a pipeline with ``regroup``, if it would move only one stage or would
-        have no effect.
+        """Reject an offset reset that cannot work in a pipeline with ``regroup``.
+
+        Such a reset would either move only one stage of the pipeline, or have no effect at all.
         """
         reject_stage(group, "raftlog groups rewind", self._cluster.name)
         topics = (await self._cluster.metadata(None, timeout=timeout)).topics
@@ -423,8 +429,9 @@ class GroupMethods(ClusterMethods):
         """
         check_timeout(timeout)
         offsets = await self._targets(topic, to)
-        # Reject a reset that would make a pipeline's stages inconsistent. raftlog's own rewinds and workers
-        # skip this check by passing create=True.
+        # In a pipeline with ``regroup``, each stage has its own group, and resetting just one of them would
+        # make the stages inconsistent. raftlog's own rewind code and workers pass create=True, which skips
+        # this check.
         if not create:
             await self._check_no_stage_reads(group, list(offsets), timeout)
         if not create and await self._is_missing(group, timeout):
@@ -638,7 +645,7 @@ class GroupAdmin(GroupMethods, OfCluster):
         return {by_key[each.topic_id, each.partition]: each for each in answer.offsets}
 
     async def commit_rows(self, group: str, rows: list[GroupOffset]) -> None:
-        """Commit offsets like :meth:`commit_offsets`, but in topics that are given by their ids."""
+        """Commit offsets like :meth:`commit_offsets`, but identify the topics by id instead of by name."""
         await self._commit_rows(group, rows, CALL_TIMEOUT_S, NO_POINT)
 
     async def targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:

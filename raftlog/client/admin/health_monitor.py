@@ -1,7 +1,8 @@
 """Repeats the health check in the background, and turns its result into metrics.
 
-The metadata actor runs the monitor, so every problem reaches Prometheus without a call of ``raftlog health``.
-A check takes a few requests for each broker and coordinator, and larger clusters are checked less often.
+The metadata actor runs the monitor, so every problem reaches Prometheus even if nobody runs ``raftlog
+health``. A check sends a few requests to each broker and coordinator, and larger clusters are checked less
+often.
 """
 
 from __future__ import annotations
@@ -27,15 +28,17 @@ log = logging.getLogger("raftlog.client")
 
 INTERVAL_MIN_S: Final = 60.0
 INTERVAL_MAX_S: Final = 240.0
-"""The longest pause between two checks. It is shorter than the time after which ``RaftlogHealthProblem``
-fires, so that no alert rests on a single check.
+"""The longest interval between two health checks. The Prometheus alert ``RaftlogHealthProblem`` waits longer
+than this before it fires, so a single check never triggers it.
 """
 _ITEMS_PER_S: Final = 100
-"""The pause between health checks is one second for every this many partitions and committed offsets."""
+"""Larger clusters are checked less often. The interval in seconds is the number of partitions and committed
+offsets, divided by this constant.
+"""
 _STEP_TIMEOUT_S: Final = 25.0
 _REQUEST_TIMEOUT_S: Final = 30.0
-"""The timeout of each request of a health check. It exceeds the timeout of the whole step, so that a slow
-response fails the check instead of silently being left out.
+"""The timeout of each request of a health check. It is deliberately longer than ``_STEP_TIMEOUT_S``, so that
+a slow response makes the whole check fail, instead of being silently left out of the result.
 """
 
 
@@ -43,7 +46,7 @@ class HealthMonitor:
     """Checks the health of one cluster until it is cancelled.
 
     Args:
-        client: A client of the monitor's own, because a timeout closes the connection on which it occurs.
+        client: A client that only the monitor uses, because a request that times out closes its connection.
         deployment_problems: Returns the problems of the deployments.
     """
 
@@ -61,7 +64,9 @@ class HealthMonitor:
         self._empty_span_cache: dict[Span, bool] = {}
 
     async def run(self) -> None:
-        """Check repeatedly. A check that fails leaves the previous result in place, which then ages."""
+        """Run health checks until cancelled. If a check fails, the previous result stays in place, and the
+        metric for its age keeps growing.
+        """
         while True:
             try:
                 await self._check()
@@ -87,14 +92,16 @@ class HealthMonitor:
         partitions = [each for topic in (*topics, *cluster.internal) for each in topic.partitions]
         internal = [cluster.metadata, *(each for topic in cluster.internal for each in topic.partitions)]
         if any(each is None or each.leader is None for each in internal):
-            # An internal log has no leader, so groups and data losses cannot be checked. Keep the problems
-            # found earlier, or their alerts would resolve now and fire again later.
+            # The metadata or an internal topic has no leader, so consumer groups and data losses cannot be
+            # checked. Keep the problems that earlier checks found. Dropping them would resolve their alerts
+            # now, only for the alerts to fire again later.
             health = judge(cluster, topics)
             self._counts = Counter(each.kind for each in health.problems) | (self._counts or Counter())
             self._is_failing = health.state == "failing"
             return
         groups: list[GroupDescription] = []
-        # List the groups only if their internal topic exists, because the request would otherwise create it.
+        # List the consumer groups only if the internal topic that stores groups exists. Otherwise the request
+        # would create that topic as a side effect.
         if any(topic.name == GROUPS_TOPIC for topic in cluster.internal):
             async with asyncio.timeout(_STEP_TIMEOUT_S):
                 groups = await GroupAdmin(self._client).describe_all(topics, self._empty_span_cache)

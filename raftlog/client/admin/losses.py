@@ -30,23 +30,23 @@ class LossDescription(Description, frozen=True):
     id: str
     """The id to pass to ``log.acknowledge``. It changes whenever further losses are added to this report."""
     cause: str
-    """Either "skipped" for skipped records, or the name of the ``WriteResult`` field that has warned of wrong
-    values.
+    """The kind of loss. It is "skipped" for skipped records. For wrong values in a table, it is the name of
+    the ``WriteResult`` field that gave the warning.
     """
     group: str
-    """The group's name. It is empty in the report that combines further groups once the limit on reports is
-    reached.
+    """The group's name. The number of reports is limited, so the losses of all further groups are combined in
+    one report, whose group is empty.
     """
     records: int | None
     """An upper bound on the number of skipped records, or None if this report is about a table's values."""
     start_ms: int
-    """When the first of these losses happened."""
+    """When the first loss in this report happened."""
 
 
 def describe_losses(
     statuses: Sequence[BrokerStatusResponse], leader: int | None
 ) -> list[LossDescription] | None:
-    """Return the reports of data loss from the metadata leader's status, or None if no status has them."""
+    """Return the reports of data loss from the metadata leader's status, or None if they are unavailable."""
     listed = next((each.losses for each in statuses if each.broker.id == leader), None)
     if listed is None:
         return None

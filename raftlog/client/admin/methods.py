@@ -27,7 +27,9 @@ class ClusterMethods(ABC):
     """Base class for mixins whose methods send requests to a cluster."""
 
     _takes_points: ClassVar[bool] = True
-    """Whether destructive methods take a restore point first. It is False for raftlog's internal cleanup."""
+    """Whether destructive methods take a restore point first. raftlog turns this off for its own internal
+    cleanup.
+    """
 
     @property
     @abstractmethod
@@ -37,8 +39,10 @@ class ClusterMethods(ABC):
     async def _with_point(
         self, change: Callable[[PointWanted], Awaitable[T]], timeout: float, *, is_required: bool
     ) -> T:
-        """Take a restore point, and then make a destructive change. If no point can be taken, raise if one is
-        required, and otherwise warn and continue.
+        """Take a restore point, and then make a destructive change.
+
+        If no restore point can be taken, raise NoRestorePoint if ``is_required`` is set. Otherwise log a
+        warning and make the change anyway.
         """
         if not self._takes_points:
             return await change(NO_POINT)
@@ -48,8 +52,8 @@ class ClusterMethods(ABC):
         except NoRestorePoint as error:
             if is_required:
                 raise
-            # A program may delete old records every second, but gets only one restore point an hour. Log that
-            # warning once instead of on every call.
+            # A program may call ``delete_records`` every second, but such calls take at most one restore
+            # point an hour. Warn about the missing restore points only once, instead of on every call.
             warn = _warn_once if error.details.get("is_repeated_trim") else log.warning
             warn("%s. Continuing without one, so an undo may lack the newest data", error.message)
         return await change(NO_POINT)

@@ -16,16 +16,16 @@ from raftlog.record.mirror_notes import Note, decode_note, mirror_group
 async def fetch_notes(
     cluster: ClusterClient, topic: TopicView, *, includes_inherited: bool = False
 ) -> dict[int, Note] | None:
-    """Return the progress note that the topic's mirror has committed for each partition, or None if the topic
-    has no mirror.
+    """Return how far ``log.mirror`` has copied each partition of a topic from Kafka, or None if the topic is
+    not mirrored.
 
     Args:
-        includes_inherited: Whether to include the notes that a restored topic has from its original.
+        includes_inherited: Whether to include progress that was committed before the topic was restored.
     """
     group = mirror_group(topic.name)
     view = await coordinator(cluster, GROUPS_TOPIC, group, timeout=LOOKUP_TIMEOUT_S)
-    # Describe the group instead of fetching its offsets. An offset fetch waits for open transactions, and a
-    # busy mirror almost always has one.
+    # Read the mirror's offsets with DescribeGroups instead of an offset fetch. An offset fetch waits for open
+    # transactions to end, and a busy mirror almost always has an open transaction.
     request = DescribeGroupsRequest(view.topic_id, view.index, [group])
     response, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
     if not response.groups:

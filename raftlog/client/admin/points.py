@@ -31,7 +31,7 @@ class PointsDescription(Description, frozen=True):
     keep_ms: int
     """How long restore points are kept. The default is an hour, and the value is 0 without an archive."""
     marks: dict[str, int]
-    """The number of the restore point that each name stands for."""
+    """Maps the name of each named restore point to the point's number."""
 
     @property
     def keeps_points(self) -> bool:
@@ -49,16 +49,16 @@ class MarkedPoint(Description, frozen=True):
     cut: int
     """The number of the restore point."""
     time_ms: int
-    """The restore point has everything that was acknowledged before this time."""
+    """The restore point contains everything that was acknowledged before this time."""
     expires_ms: int
-    """When the name expires."""
+    """When the restore point's name expires, in milliseconds since the epoch."""
 
 
 class PointMethods(ClusterMethods):
     """The methods for restore points. Only an administrator may call those that change something."""
 
     async def describe_points(self, timeout: float = CALL_TIMEOUT_S) -> PointsDescription:
-        """Return how long the archive keeps restore points, and their names."""
+        """Return how long the archive keeps restore points, and the names that have been given to points."""
         found = await _call(self._cluster, rpc.DescribePointsRequest(), timeout)
         return PointsDescription(found.archive, found.keep_ms, found.marks)
 
@@ -91,7 +91,7 @@ class PointMethods(ClusterMethods):
 
         Args:
             duration: How long each point is kept, such as "7d", or in seconds. The minimum is "1h".
-                Shortening the duration gives up the older points that have no name.
+                Shortening the duration deletes the older points that have no name.
             timeout: The timeout in seconds.
         """
         await _call(self._cluster, rpc.KeepPointsRequest(duration_ms(duration, "duration")), timeout)
@@ -108,7 +108,8 @@ class PointMethods(ClusterMethods):
 
         Args:
             name: A letter, followed by any of the characters a-z A-Z 0-9 . _ -
-            at: Name this existing point instead of the present. If it has the name already, that is renewed.
+            at: Give the name to this existing restore point, instead of taking a new one. If the point
+                already has this name, its expiry is renewed.
             keep: How long the point is kept from now on, such as "30d", or in seconds. The default is the
                 duration of ``keep_points``, but at least a day.
             timeout: The timeout in seconds.
@@ -138,7 +139,7 @@ class PointMethods(ClusterMethods):
     async def unmark_point(
         self, name: str, *, missing_ok: bool = False, timeout: float = CALL_TIMEOUT_S
     ) -> None:
-        """Remove a restore point's name. The point is then kept only as long as one without a name.
+        """Remove a restore point's name. The point then expires like any other unnamed point.
 
         Raises:
             DataNotFound: No point has this name, and ``missing_ok`` is False.
@@ -160,8 +161,8 @@ class PointMethods(ClusterMethods):
             timeout: The timeout in seconds.
         """
         before_ms = parse_past_time(before, self._cluster.runtime.wall_ms())
-        # Expiry never removes the newest cluster snapshot. Take a new one first, or a quiet cluster would
-        # keep the snapshot that the user wants to expire.
+        # Expiry never removes the newest restore point. Take a new one first, because on an idle cluster the
+        # newest point may be one that the user wants to expire.
         await _take_cut(self._cluster, timeout)
         await _call(self._cluster, rpc.ExpirePointsRequest(before_ms), timeout)
 
@@ -183,7 +184,7 @@ async def open_archive(cluster: ClusterClient) -> Bucket:
 
 
 def duration_ms(given: Span, name: str) -> int:
-    """Convert the time for which restore points are kept to milliseconds. Raises ConfigError."""
+    """Convert a retention period for restore points to milliseconds. Raise ConfigError if it is invalid."""
     seconds = seconds_of(given, name)
     if not isinstance(seconds, int | float) or not 0 < seconds < _SECONDS_MAX:
         raise ConfigError(f"{name} must be a positive, finite duration such as '7d', got {given!r}")

@@ -1,4 +1,4 @@
-"""Presents the stages of a pipeline with ``regroup`` as one pipeline."""
+"""Presents a ``log.process`` pipeline as one unit, although each ``regroup`` stage has its own group."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ _TROUBLE: Final = (FAILED, LOST, STUCK, WAITING)
 
 
 def stages_in(topics: Iterable[str], pipeline: str) -> list[str]:
-    """Return the consumer groups of a pipeline's ``regroup`` stages, which are derived from the names of all
-    topics.
+    """Return the consumer groups of a pipeline's ``regroup`` stages.
+
+    Each stage has an internal topic, so the stages are found by their topics' names in ``topics``.
     """
     return sorted(stage_of(name) for name in topics if pipeline_of(name) == pipeline)
 
@@ -51,14 +52,14 @@ def by_pipeline(groups: Sequence[GroupDescription]) -> list[list[GroupDescriptio
 
 
 def processor_state(stages: Sequence[GroupDescription]) -> str | None:
-    """Return the state of the stage that is worst off, or None if no stage has a processor."""
+    """Return the worst processor state among a pipeline's stages, or None if no stage has a processor."""
     states = [each.processor.state for each in stages if each.processor is not None]
     return next((each for each in (*_TROUBLE, "working", *states) if each in states), None)
 
 
 def describe_kept(topic: str, cluster: str) -> tuple[str, str]:
-    """Return the problem and the remedy for an internal topic that still has records, although its stage was
-    removed from the program.
+    """Return (problem, remedy) messages for a removed pipeline stage that has left records in its internal
+    topic.
     """
     return (
         f"group {pipeline_of(topic)} has unprocessed records in {topic}, whose stage was removed before "

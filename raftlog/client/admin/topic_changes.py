@@ -1,4 +1,6 @@
-"""Sends the requests that create and delete topics, for the methods of both topics and groups."""
+"""Sends the requests that create and delete topics. The admin methods for topics and for groups share this
+code.
+"""
 
 from __future__ import annotations
 

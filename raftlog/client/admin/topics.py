@@ -377,8 +377,8 @@ class TopicMethods(ClusterMethods):
                 time. A mapping {(topic, partition): offset} deletes the records below these offsets.
             timeout: The timeout in seconds.
             require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
-                but cannot take a restore point first. Without this, the calls for one topic take at most one
-                restore point an hour, and the first call without one logs a warning.
+                but cannot take a restore point first. If this is False, repeated calls for one topic take at
+                most one restore point an hour, and the first call that goes without one logs a warning.
 
         Returns:
             The first readable offset of each affected partition.
@@ -470,8 +470,8 @@ class TopicMethods(ClusterMethods):
         """Acknowledge reports of skipped records or of wrong values in tables, so that the health check stops
         listing them.
 
-        An id stands for a loss as it was when the id was read. If the loss has grown since then, the rest is
-        still reported. Acknowledging an id twice changes nothing.
+        An id covers only what had been lost when you read the id. Anything that was lost after that is still
+        reported. Acknowledging an id twice changes nothing.
 
         Args:
             losses: One id or several, from the health check or from ``describe_cluster().losses``.
@@ -571,8 +571,9 @@ class TopicMethods(ClusterMethods):
         answers = await asyncio.gather(*(self._status(each.id, topics, timeout) for each in brokers))
         statuses = [answer for answer in answers if answer is not None]
         if find_unreachable(statuses):
-            # A broker did not respond, although the others report it as alive. It may have died a moment ago,
-            # so ask the others again before concluding that only this client cannot reach it.
+            # A broker did not respond, although the other brokers report it as alive. It may have died a
+            # moment ago, so query the other brokers again before concluding that only this client cannot
+            # reach it.
             answers = await asyncio.gather(
                 *(self._status(each.broker.id, topics, timeout) for each in statuses)
             )

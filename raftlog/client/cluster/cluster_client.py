@@ -119,7 +119,7 @@ class ClusterClient:
         self.runtime = runtime
         self.bootstrap = bootstrap
         self.name: Final = bootstrap.name
-        """The name of the cluster, for messages and the commands that they suggest."""
+        """The name of the cluster, for use in error messages and in the shell commands that they suggest."""
         self.client_id = client_id
         self.identities = identities or ProducerIdPool()
         self.cache = MetadataCache()
@@ -234,10 +234,10 @@ class ClusterClient:
             )
 
     async def current_topic(self, name: str, *, timeout: float) -> TopicView:
-        """Return a topic like :meth:`topic`, but refresh a cached one first.
+        """Return a topic like :meth:`topic`, but refresh its cached metadata first.
 
         Use this for an operation on a whole topic. Another client may just have recreated the topic or added
-        partitions, and the operation would then fail or leave partitions out.
+        partitions. With stale metadata, the operation would fail or miss partitions.
         """
         if name in self.cache.topics:
             await self.metadata([name], timeout=timeout)
@@ -377,7 +377,9 @@ class ClusterClient:
             self._set_age_timer()
 
     def error_from(self, sent: WireError) -> RaftlogError:
-        """Rebuild an error that is part of a response, with this cluster's name in its suggested commands."""
+        """Rebuild the exception that a broker has sent in a response. If its hint suggests a shell command,
+        fill in this cluster's name.
+        """
         return for_cluster(from_wire(sent.name, sent.message, sent.details), self.name)
 
     def raise_if_denied(self, response: MetadataResponse, topic: str) -> None:

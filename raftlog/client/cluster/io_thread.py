@@ -276,10 +276,13 @@ def _new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asy
 class _FreezeAfterExitFunctions:
     """Freezes the I/O thread between the last ``atexit`` function and the interpreter's teardown.
 
-    uvloop waits in C. If a timer or a socket woke it after the teardown, it would call into an interpreter
-    that no longer exists, and the process would crash with SIGSEGV. Our own ``atexit`` function cannot stop
-    the thread, because later ones may still send records. Python releases the arguments of these functions
-    once all of them have run, which calls ``__del__`` at the right moment.
+    uvloop waits for events in C code. If a timer or a socket woke it after the teardown, it would call into
+    an interpreter that no longer exists, and the process would crash with SIGSEGV.
+
+    raftlog's own ``atexit`` function cannot stop the thread, because ``atexit`` functions that run later may
+    still send records. Instead, an instance of this class is registered as the argument of an ``atexit``
+    function. Python releases such arguments after all the functions have run, so ``__del__`` runs at the
+    right moment.
     """
 
     def __del__(self) -> None:

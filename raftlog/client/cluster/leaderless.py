@@ -51,7 +51,9 @@ RECOVER_ADVICE: Final = "or see `raftlog recover --help` if their disks are lost
 
 
 def find_unreachable(statuses: Collection[BrokerStatusResponse]) -> set[int]:
-    """Return the brokers that have not responded to this client, although the others say that they run."""
+    """Return the brokers that have not responded to this client, although the other brokers report them as
+    alive.
+    """
     reports = [set(each.alive_brokers) for each in statuses if each.alive_brokers]
     return set.intersection(*reports) - {each.broker.id for each in statuses} if reports else set()
 

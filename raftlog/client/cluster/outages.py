@@ -1,9 +1,9 @@
 """Lets long-running callers, such as streams and workers, wait out a broker outage instead of timing out.
 
-Each request has a timeout of its own, which suits a program that calls it directly. A stream or a worker has
-no deadline, and must not end because one of its lookups has timed out. Such a caller says so once, with
-:func:`no_deadline`, and all requests that it makes inherit that, also on the I/O thread. Their timeouts then
-only determine how often a warning is logged.
+Each request has its own timeout, which suits a program that makes the request directly. A stream or a worker
+has no deadline, and must not end because one of its lookups has timed out. Such a caller wraps its work in
+:func:`no_deadline`, which applies to all requests made inside the block, even those that run on the I/O
+thread. Their timeouts then only determine how often a warning is logged.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ _keeps_waiting: ContextVar[Callable[[], bool] | None] = ContextVar("raftlog_keep
 
 @contextmanager
 def no_deadline(is_stopped: Callable[[], bool] = lambda: False) -> Iterator[None]:
-    """Make the requests within this block wait for the brokers, until ``is_stopped`` returns True."""
-    # Callbacks that are scheduled inside the block copy its context, and may run after it. This flag makes
-    # their requests time out normally once the block has ended.
+    """Make the requests within this block wait out a broker outage, until ``is_stopped`` returns True."""
+    # An asyncio callback that is scheduled inside the ``with`` block copies the block's context variables,
+    # and may run after the block has ended. This flag is cleared on exit, so that the requests of such a
+    # callback time out normally.
     is_open = True
     token = _keeps_waiting.set(lambda: is_open and not is_stopped())
     try:

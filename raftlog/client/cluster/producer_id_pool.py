@@ -42,7 +42,7 @@ class Lease:
     def __init__(self, identity: Identity, began_s: float) -> None:
         self.identity = identity
         self.began_s = began_s
-        """When the epoch began, on the monotonic clock."""
+        """When the producer epoch began, on the monotonic clock."""
         self.sequences: dict[PartitionKey, int] = {}
 
 

@@ -55,8 +55,8 @@ def has_time_to_retry(delay_s: float, left_s: float) -> bool:
     An attempt that starts just before the deadline would time out even on a healthy broker. Its timeout would
     hide the error of the earlier attempts, and close a connection that other requests are using.
     """
-    # The first backoffs are short. Reserve less time after them, so that a call with a short timeout is
-    # retried too.
+    # Reserve time for the response to the next attempt, but no more than the backoff itself. The first
+    # backoffs are short, so even a call with a short timeout gets retried.
     return delay_s + min(delay_s, _RESPONSE_TIME_S) < left_s
 
 

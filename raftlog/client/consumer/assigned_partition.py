@@ -85,7 +85,9 @@ class FetchBuffer:
         self.error = error
         """An error to raise once all records before it have been returned to the user."""
         self.is_new_read = False
-        """Whether the user begins to read at ``start``, as opposed to resuming an earlier read there."""
+        """True if the user starts a new read at offset ``start``, and False if an earlier read is being
+        resumed.
+        """
         self.looking_up = False
         self.pause_until = 0.0
         self.failures = 0
@@ -183,7 +185,7 @@ class AssignedPartition:
     ) -> None:
         """Move the position to another offset, and discard the prefetched data.
 
-        The arguments are those of :class:`FetchBuffer`, and its attribute ``is_new_read``.
+        The arguments initialise the new :class:`FetchBuffer`, and are documented there.
         """
         buffer = FetchBuffer(offset, reset, last_term, error)
         buffer.is_new_read = is_new_read

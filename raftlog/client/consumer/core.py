@@ -58,7 +58,9 @@ PARTITIONS_UNBOUNDED: Final = 1 << 31
 AUTO_COMMIT_S: Final = 5.0
 """The interval between commits with ``auto_commit``. Kafka's clients use the same default."""
 _COMMIT_WAIT_S_MIN: Final = 0.001
-"""The shortest wait for the next commit. A timer may fire a rounding error before its time."""
+"""The minimum wait for the next automatic commit. A timer can fire slightly early because of rounding, and
+the remaining wait would then be almost zero.
+"""
 ARROW_RECORDS: Final = 100_000
 """The default maximum number of rows that ``poll_arrow`` returns."""
 HandOut: TypeAlias = Callable[[AssignedPartition, int], bool]
@@ -108,10 +110,11 @@ class ConsumerCore:
         """Called with the start and the end of the offsets that are skipped because records were deleted."""
         self.tombstones: Final = TombstoneWatch()
         self.on_missed_tombstones: Callable[[MissedTombstones], None] | None = None
-        """An optional callback for when the consumer reaches offsets at which compaction has removed unread
-        tombstones. It replaces the default, :meth:`continue_without`.
+        """An optional callback for when compaction has removed tombstones that the consumer had not read yet.
+        It replaces the default handler, :meth:`continue_without`.
 
-        The function must raise, pause the partition or call that method, or else it is called again.
+        The callback must raise an exception, pause the partition, or call :meth:`continue_without`. Otherwise
+        it is called again.
         """
         self.may_need_update = config.group is not None
         """Whether :attr:`needs_update` has to be checked before records are taken."""
@@ -465,8 +468,8 @@ class ConsumerCore:
     def commit_processed(self) -> Actions[None]:
         """With ``auto_commit``, start a background commit of the returned records every few seconds.
 
-        This is called when the user requests more records, which implies that the earlier ones were
-        processed, and again while that request waits.
+        This is called when the user polls for more records, which implies that the earlier records were
+        processed. It is called again while that poll is waiting.
         """
         if self.rebalance is not None and self.rebalance.auto_commits and self._clock() >= self._commit_at:
             self._commit_at = self._clock() + AUTO_COMMIT_S
@@ -499,8 +502,10 @@ class ConsumerCore:
             await self._cluster.metadata(list(self._whole_topics), timeout=LOOKUP_TIMEOUT_S)
 
     def follow_topic_changes(self) -> Actions[None]:
-        """Refresh the metadata of a consumer without a group, and switch to recreated topics and added
-        partitions. Even a new consumer needs this, because it starts from the client's cached metadata.
+        """Refresh the metadata, and switch to recreated topics and added partitions.
+
+        This applies only to a consumer without a group. Even a new consumer needs it, because a new consumer
+        starts from the client's cached metadata, which may be stale.
         """
         if self.rebalance is not None:
             return

@@ -389,8 +389,8 @@ class Fetcher:
         if row.tombstones is not None and self._tombstones is not None:
             is_new_read = buffer.is_new_read and buffer.fetch_offset == buffer.start
             missed = self._tombstones.check(each.view, buffer.fetch_offset, row, is_new_read=is_new_read)
-            # Compaction has removed tombstones that this consumer had not read. Report that before delivering
-            # any later records.
+            # If compaction has removed tombstones that this consumer had not read, report the missed
+            # tombstones before delivering any later records.
             if missed is not None:
                 self._fail(each, buffer, missed)
                 return

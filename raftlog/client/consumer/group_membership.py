@@ -138,7 +138,7 @@ class OwnedPositions(NamedTuple):
 
 
 class Membership:
-    """One member of one group.
+    """Manages one consumer's membership in a consumer group.
 
     Args:
         cluster: The client on whose event loop the member runs.

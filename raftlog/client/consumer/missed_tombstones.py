@@ -1,15 +1,16 @@
 """Detects that compaction has removed tombstones which a reader had not reached yet.
 
-A fetch from the compacted part of a partition says where the removed tombstones end. A reader below that
-offset has not necessarily missed anything, because it needs only the tombstones of values that it has seen,
-and compaction removes a deleted value long before its tombstone. Each reader therefore remembers how far
-compaction had come when it began, and *needs* tombstones only from that offset on::
+A fetch response for the compacted part of a partition includes the offset at which the removed tombstones
+end. A reader below that offset has not necessarily missed anything. It needs only the tombstones of values
+that it has seen, and compaction removes a deleted value long before the value's tombstone. Each reader
+therefore remembers how far compaction had progressed when the reader started, and *needs* tombstones only
+from that offset on::
 
     offsets    0 ……… position ……… needed from ……… end of the removed tombstones ………
                                   └──────────── missed ────────────┘
 
-Until its position has passed that offset, a group stores the offset as a *note* in the metadata of its
-commits. A group that restarts during its first read thus raises no false alarm.
+Until a group's position has passed the "needed from" offset, the group stores that offset in the metadata of
+its commits, as a *note*. This prevents a false alarm if the group restarts during its first read.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ _NOTE: Final = re.compile(re.escape(_NOTE_PREFIX) + r"([0-9]{1,19})")
 
 
 class MissedTombstones(Exception):
-    """Compaction has removed at least one unread tombstone at these offsets. Users never get this error."""
+    """Signals that compaction has removed at least one unread tombstone in a range of offsets.
+
+    This exception is internal, and never reaches users.
+    """
 
     def __init__(self, view: PartitionView, offsets: range) -> None:
         super().__init__(
@@ -43,7 +47,7 @@ class MissedTombstones(Exception):
 
     @property
     def warning(self) -> str:
-        """The message for a reader that continues without the tombstones."""
+        """The warning to log if the reader continues although it has missed the tombstones."""
         return (
             f"{self}, so keys that were read earlier may have been deleted. If you keep a copy of the topic, "
             "rebuild it from the beginning. To prevent this, raise the topic's delete_retention_ms"
@@ -51,14 +55,18 @@ class MissedTombstones(Exception):
 
 
 def raise_missed(missed: MissedTombstones) -> None:
-    """Raise ``missed``. Readers that reload the topic after missing tombstones use this as
-    ``on_missed_tombstones``.
+    """Raise ``missed``.
+
+    This is the ``on_missed_tombstones`` callback of readers that respond by reloading the whole topic.
     """
     raise missed
 
 
 class TombstoneWatch:
-    """Tracks the offset from which one reader needs the tombstones of each partition."""
+    """Detects when compaction has removed tombstones that one reader still needed.
+
+    For each partition, it tracks the offset from which the reader must see every tombstone.
+    """
 
     def __init__(self) -> None:
         self.is_enabled = True
@@ -68,7 +76,9 @@ class TombstoneWatch:
         self._needed_from: dict[tuple[bytes, int], int] = {}
 
     def needed_from(self, topic_id: bytes, partition: int) -> int:
-        """Return the offset below which removed tombstones do not concern the reader."""
+        """Return the offset from which the reader must see every tombstone. Earlier ones may safely be
+        removed.
+        """
         return self._needed_from.get((topic_id, partition), 0)
 
     def set_needed_from(self, topic_id: bytes, partition: int, offset: int) -> None:
@@ -78,11 +88,14 @@ class TombstoneWatch:
     def check(
         self, view: PartitionView, offset: int, row: FetchedPartition, *, is_new_read: bool = False
     ) -> MissedTombstones | None:
-        """Return the tombstones that compaction removed before a reader at ``offset`` got them, according to
-        a fetch response, or None.
+        """Check a fetch response for tombstones that compaction removed before a reader at ``offset`` got
+        them.
+
+        Return the missed tombstones, or None if there are none.
 
         Args:
-            is_new_read: Whether the reader begins here. That is assumed at the start of the partition.
+            is_new_read: Whether the reader starts at ``offset``, instead of resuming an earlier read. A read
+                from the start of the partition always counts as new.
         """
         if row.tombstones is None or not self.is_enabled:
             return None
@@ -95,19 +108,22 @@ class TombstoneWatch:
         return MissedTombstones(view, missed) if missed else None
 
     def accept(self, missed: MissedTombstones) -> None:
-        """Let the reader continue without these tombstones."""
+        """Stop reporting these missed tombstones, so that the reader can continue."""
         self.set_needed_from(missed.view.topic_id, missed.view.index, missed.offsets.stop)
 
     def note_for(self, topic_id: bytes, partition: int, offset: int) -> str:
-        """Return the commit metadata that stores from which offset the reader needs tombstones. It is empty
-        once the reader has passed that offset.
+        """Return the metadata string to commit with ``offset``, which records the value of
+        :meth:`needed_from`.
+
+        The string is empty once the reader has reached that value, because it no longer matters then.
         """
         needed_from = self.needed_from(topic_id, partition)
         return f"{_NOTE_PREFIX}{needed_from}" if needed_from > offset else ""
 
     def add_notes(self, request: _Commit) -> _Commit:
-        """Return the commit request with metadata that says from which offsets the reader needs tombstones.
-        Metadata that the user has set takes precedence.
+        """Return a copy of a commit request that also records from which offsets the reader needs tombstones.
+
+        The information goes into each offset's metadata string, unless the user has set that string.
         """
         if not self._needed_from:
             return request
@@ -118,8 +134,9 @@ class TombstoneWatch:
         return replace(request, offsets=offsets)
 
     def take_note(self, committed: GroupOffset) -> GroupOffset:
-        """Load from a committed offset's metadata which tombstones the reader needs, and return the offset
-        without that metadata.
+        """Restore the value of :meth:`needed_from` from a committed offset's metadata, if it is stored there.
+
+        Return the committed offset with that internal metadata removed.
         """
         note = _NOTE.fullmatch(committed.metadata)
         if note is None:

@@ -202,9 +202,10 @@ class RunCore:
             ) from error
 
     async def keep(self, step: str, kept: StoredResult) -> None:
-        """Commit a step's result, together with those of other steps that have finished meanwhile.
+        """Commit a step's result, together with the results of any other steps that are waiting to be
+        committed.
 
-        The call waits out an outage of any length, because the step may have taken hours.
+        The call waits out a broker outage of any length, because the step may have taken hours to compute.
 
         Raises:
             ProducerFenced: another program has taken over the run.

@@ -40,8 +40,8 @@ PROCESSOR_HEADER: Final = "dead.kind", b"processor"
 TIMER_OFFSET: Final = -1
 """The offset of the record that stands for a timer, in an item and in a dead letter."""
 TIMER_HEADER: Final = "dead.timer"
-"""The header in a failed timer's dead letter that says what had set the timer: "function", "window" or
-"join".
+"""A header of the dead letter that is written when a timer fails. Its value says what set the timer:
+"function", "window" or "join".
 """
 _FIRST_ADDED_HEADER: Final = "dead.topic"
 _LEFT_OUT: Final = "dead.left_out"
@@ -104,8 +104,9 @@ def plain_dead_letter(record: Record, topic: str, group: str, error: BaseExcepti
 
 
 def format_error(error: BaseException) -> str:
-    """Format an error as its type name and the start of its message, without the secrets in URLs, and
-    escaping characters that cannot be encoded.
+    """Format an error as its type name and the start of its message.
+
+    Secrets in URLs are redacted, and characters that UTF-8 cannot encode are escaped.
     """
     name = type(error).__name__
     try:
@@ -247,8 +248,9 @@ def dead_letter_headers(letter: Record) -> dict[str, str]:
 def revived(letter: Record) -> Output:
     """Rebuild the original record from a dead letter, for writing back to its source topic.
 
-    In a queue the record is a new task: it is due immediately, and a caller-supplied id still refers to the
-    old task. A mirror's header is removed, or the mirror could take the record for its latest copy.
+    In a queue, the record becomes a new task. That task is due immediately, and does not inherit an id that
+    the caller gave to the old task. The header that ``log.mirror`` adds is removed too, or the mirror could
+    mistake the record for the last one that it copied.
     """
     headers = tuple(
         each

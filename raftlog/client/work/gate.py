@@ -46,7 +46,9 @@ _WAIT_POLL_S: Final = 0.02
 _REPORT_GAP_S: Final = 0.05
 """The minimum interval between a deployed program's status reports, however often its state changes."""
 _EXIT_S: Final = 10.0
-"""How long a process may outlive the death of its main thread before it counts as failed."""
+"""If a deployed program's main thread has crashed, other threads may keep the process alive. After this many
+seconds, the program counts as failed anyway.
+"""
 _LAST_REPORT_S: Final = 10.0
 """The longest time by which the last report may delay the end of the process."""
 
@@ -129,7 +131,7 @@ class GatedLoop:
             await asyncio.sleep(_WAIT_POLL_S)
 
     def end(self, error: BaseException | None = None, *, is_finished: bool = True) -> None:
-        """Note that the processing loop has ended, or with an error that it has failed.
+        """Record that the processing loop has ended. If ``error`` is given, the loop counts as failed.
 
         Args:
             is_finished: Whether the loop has reached the end of its input, or the program has stopped it.
@@ -139,7 +141,8 @@ class GatedLoop:
                 self._error = None if error is None else describe_error(error)
                 self._is_finished = is_finished and error is None
                 last = self._progress()
-                # Replace the callbacks, which refer to the ended loop, so that it can be garbage-collected.
+                # The two callbacks hold references to the processing loop that has just ended. Replace them,
+                # so that the loop can be garbage-collected.
                 self._progress, self._stop = lambda: last, lambda: None
                 self._enter("ended" if error is None else "failed")
 
@@ -161,15 +164,18 @@ class GatedLoop:
             self.end()
 
     def note_retrieved(self) -> None:
-        """Note that the program has received the processing loop's error, and may create the loop again."""
+        """Record that the user's program has received the failed loop's exception, and so may recreate the
+        loop.
+        """
         with self._gate.lock:
             if self.state == "failed" and not self._is_retrieved:
                 self._is_retrieved = True
                 self._enter("failed")
 
     def end_with_this_thread(self) -> None:
-        """Make the processing loop fail if the calling thread dies, because the loop's body runs on that
-        thread.
+        """Tie the processing loop to the calling thread, which runs the loop's body.
+
+        If the thread dies of an exception, the loop is reported as failed.
         """
         self._gate.loop_of_thread[threading.current_thread()] = self
 
@@ -227,7 +233,9 @@ class Gate:
         self.has_changed = True
         """Whether the program's state has changed since its latest report to the deployment supervisor."""
         self.wakeups: Final[queue.SimpleQueue[None]] = queue.SimpleQueue()
-        """Wakes the reporting thread. Unlike an Event, this is safe to use from the garbage collector."""
+        """Putting an item here wakes the thread that reports to the supervisor. Unlike ``Event.set``,
+        ``SimpleQueue.put`` is safe to call during garbage collection.
+        """
         self.loop_of_thread: Final[weakref.WeakKeyDictionary[threading.Thread, GatedLoop]] = (
             weakref.WeakKeyDictionary()
         )
@@ -237,26 +245,29 @@ class Gate:
         self._is_closed_for_good = False
         self._loops: list[GatedLoop] = []
         self._ended: dict[LoopId, tuple[Progress, GatedLoop]] = {}
-        """For each loop id, the summed counters of the processing loops that have ended, and the last such
-        loop. Only sums are kept, because a program may create any number of loops.
+        """Maps each loop id to (the summed counters of its ended processing loops, the loop that ended last).
+        The other ended loops are not kept, because a program may create any number of them.
         """
 
     def note_change(self) -> None:
-        """Have the next report sent at once."""
+        """Wake the reporting thread, so that it reports a change of state to the deployment supervisor at
+        once.
+        """
         if not self.has_changed:
             self.has_changed = True
             self.wakeups.put(None)
 
     def note_death(self, thread: threading.Thread, error: BaseException) -> None:
-        """Note that a thread has died of an uncaught exception."""
+        """Record that a thread has died of an uncaught exception."""
         with self.lock:
             if thread is threading.main_thread():
                 self.error, self._error_at = describe_error(error), self.clock()
                 self.note_change()
             elif (loop := self.loop_of_thread.pop(thread, None)) is not None:
-                # A thread that ran a processing loop has crashed. The loop may already have unregistered
-                # while the exception unwound the stack, in which case it is registered again below to report
-                # the error.
+                # A thread that ran a processing loop has crashed. The loop may already have been marked as
+                # ended, without an error, while the exception unwound the stack. To report the error, a
+                # failed loop with the same id is registered below, unless another loop with that id is still
+                # live.
                 loop.end(is_finished=False)
                 if not any(
                     each.id == loop.id and each.state not in ("ended", "failed") for each in self._loops
@@ -273,8 +284,9 @@ class Gate:
         with self.lock:
             for each in self._loops:
                 if each.id == loop_id and each.state == "failed" and each._is_retrieved:
-                    # The program has handled this loop's failure and is restarting it, so stop reporting the
-                    # failure.
+                    # An earlier processing loop with the same id has failed, and the program has received the
+                    # error and is now recreating the loop. Stop reporting the earlier failure to the
+                    # supervisor.
                     each._enter("ended")
             self._loops.append(loop)
             self.note_change()
@@ -429,10 +441,11 @@ def report_exit() -> None:
 
 
 def watch_program() -> None:
-    """Install hooks that report this process's uncaught exceptions to the deployment supervisor. The exit
-    status is not enough, because other threads may keep the process alive.
+    """Install hooks that report this process's uncaught exceptions to the deployment supervisor.
 
-    ``import raftlog`` calls this in a deployment, so that it also covers errors before the first loop.
+    The supervisor cannot rely on the exit status, because other threads may keep the process alive after a
+    crash. In a deployed program, ``import raftlog`` calls this function, so that errors before the first
+    processing loop are reported too.
     """
     former_hook, former_thread_hook = sys.excepthook, threading.excepthook
 

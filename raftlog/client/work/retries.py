@@ -1,8 +1,9 @@
 """Names and finds retry topics, and converts their records.
 
-Retrying a processor's dead letter copies it to the *retry topic* of its group and source topic, into the
-partition with the number of its original partition. The first retry creates that topic. The group reads it as
-a task queue, so which retries are finished is remembered even if the group's offsets are reset or deleted.
+To retry a processor's dead letter, raftlog copies it to a *retry topic*. There is one such topic for each
+group and source topic, which the first retry creates. The copy keeps its original partition number. The group
+reads the retry topic as a task queue, so finished retries stay finished even if the group's offsets are reset
+or deleted.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ _listings: WeakKeyDictionary[ClusterClient, tuple[int, set[str]]] = WeakKeyDicti
 
 def retry_topic_for(group: str, source: str) -> str:
     """Return the name of the topic that holds a group's retried dead letters of one source topic."""
-    # Name a stage's retry topic after its pipeline, so that one ACL for the pipeline's prefix covers all its
-    # stages.
+    # If the group is a ``regroup`` stage of a pipeline, start the topic's name with the pipeline's name. One
+    # prefix ACL then covers the retry topics of all the pipeline's stages.
     if (pipeline := pipeline_of_stage(group)) is not None:
         group, source = pipeline, f"{group}.{source}"
     # The group's part has no dots, so that an ACL for the prefix of one group covers no other group.
@@ -70,20 +71,22 @@ async def find_retry_topic(cluster: ClusterClient, group: str, source: str) -> T
 
 
 def timer_kind_of(letter: Record) -> str | None:
-    """Return "function", "window" or "join" for the dead letter of a timer, and None for any other.
+    """Return what set the timer whose failure caused this dead letter: "function", "window" or "join".
 
-    Return "" if the dead letter of a timer does not say, because release 1.2 or older wrote it.
+    Return None if the dead letter is not from a timer. Return "" if it was written by release 1.2 or older,
+    which did not record the timer's kind.
     """
     why = dead_letter_headers(letter)
     return why.get("timer", "") if why.get("offset") == str(TIMER_OFFSET) else None
 
 
 def retry_of(letter: Record, topic: str, partition: int) -> Output:
-    """Return the copy of a dead letter for a retry topic."""
+    """Convert a dead letter to the record that is written to a retry topic."""
     key, headers = letter.key, letter.headers
     if timer_kind_of(letter) == "window":
-        # This dead letter holds a failed window, which a worker of release 1.2 would mistake for an input
-        # record. Move the key into a header, because such a worker rejects records without a key.
+        # This dead letter holds a window whose processing failed. A worker of release 1.2 would mistake it
+        # for an ordinary input record. Such a worker rejects records without a key, so move the key into a
+        # header.
         key, headers = None, ((WINDOW_KEY_HEADER, key), *headers)
     return Output(letter.value, key, topic, headers, partition, letter.timestamp_ms)
 

@@ -89,7 +89,10 @@ async def await_guarded(function: Callable[[Any], Any], argument: Any, convert: 
 
 
 def chain_of(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception, its causes and contexts even if they are suppressed, and the members of groups."""
+    """Yield an exception and, recursively, every exception linked to it.
+
+    This follows ``__cause__``, ``__context__`` (even if suppressed) and the members of exception groups.
+    """
     left, seen = [error], set()
     while left:
         if id(each := left.pop()) not in seen:

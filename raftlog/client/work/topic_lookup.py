@@ -17,8 +17,9 @@ async def look_up_topics(
 ) -> None:
     """Check that the topics exist, and wait for the brokers if they are unreachable.
 
-    During a deploy, the old version is still running at this time, so the check must change nothing. Opening
-    the source instead would join the group or replace the queue's settings.
+    During a deploy, this runs while the old version is still processing, so it must have no side effects.
+    Simply opening the consumer or queue would not do, because that joins the group or replaces the queue's
+    settings.
 
     Raises:
         UnknownTopic, PermissionDenied, Closed.
@@ -29,7 +30,7 @@ async def look_up_topics(
                 if not is_stopped():
                     await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
     except RaftlogError as error:
-        # The lookup waits out outages, so it raises an outage's error only if the caller was stopped. Ignore
-        # that case.
+        # The topic lookup keeps retrying during a broker outage, and gives up only when the caller is being
+        # stopped. An outage error therefore just means "stopped", and can be ignored.
         if not is_outage(error):
             raise

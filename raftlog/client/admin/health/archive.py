@@ -64,7 +64,9 @@ def archive_faults(survey: Survey) -> Iterator[Problem]:
 
 
 def long_volume_lists(survey: Survey) -> Iterator[Problem]:
-    """Report topics in which a partition's list of archived volumes is approaching its limit."""
+    """Report topics in which a partition has almost the maximum number of volumes (files of archived
+    records).
+    """
     for topic in survey.topics:
         longest = max((each.listed_volumes for each in topic.partitions), default=0)
         if longest < LISTED_VOLUMES_WARNING:
@@ -84,7 +86,7 @@ def long_volume_lists(survey: Survey) -> Iterator[Problem]:
 
 
 def archive_problems(cluster: ClusterDescription) -> Iterator[Problem]:
-    """Return only the problems of the archive, for the command and the page that show its status."""
+    """Return only the archive's problems, for ``raftlog archive status`` and the web console."""
     return archive_faults(Survey(cluster))
 
 

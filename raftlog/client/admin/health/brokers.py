@@ -62,8 +62,9 @@ def unresponsive_brokers(survey: Survey) -> Iterator[Problem]:
             f"check that Ray is running on {nodes_phrase(lost)}; a permanently lost broker is replaced "
             "automatically"
         )
-        # The default advice is to check Ray. If the node has reported a more specific cause, such as an
-        # inaccessible disk or another raftlog version, show that instead.
+        # By default, the user is advised to check that Ray is running. If the broker's node has reported a
+        # more specific cause, such as an inaccessible disk or a different raftlog version, show that cause
+        # instead.
         causes = (
             "same raftlog version",
             "is not accessible",

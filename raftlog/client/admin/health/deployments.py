@@ -1,7 +1,8 @@
 """Finds the deployments that are down or have failed.
 
-Their statuses come from a Ray actor and not from the brokers. The command line, the console and the metadata
-actor each call that actor in their own way, and pass the resulting problems to ``judge``.
+The statuses of deployments come from a Ray actor (the deployment supervisor), not from the brokers. The
+command line, the console and the metadata actor each call the supervisor in their own way, and pass the
+resulting problems to ``judge``.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ if TYPE_CHECKING:
 
 
 def troubled_deployments(survey: Survey) -> Iterator[Problem]:
-    """Report the problems that the caller of ``judge`` has obtained from the deployment supervisor."""
+    """Report the problems of deployments, which the caller has already fetched and put into the survey."""
     yield from survey.deployments
 
 
 def find_deployment_problems(
     bootstrap: Bootstrap, topics: Iterable[TopicDescription], timeout: float
 ) -> list[Problem]:
-    """Ask the deployment supervisor, and return the problems of the deployments.
+    """Query the deployment supervisor, and return the problems of the deployments.
 
-    Deployments can be inspected only through Ray, so a client that has logged in as a user or has connected
-    to given servers learns nothing about them.
+    The supervisor can be reached only through Ray. The result is therefore empty for a client that has logged
+    in as a user, or that has connected directly to broker addresses.
     """
     # Attaching to Ray takes a second, which clusters that have never had a deployment should not pay.
     has_code = any(topic.name == CODE_TOPIC for topic in topics)

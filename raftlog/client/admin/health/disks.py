@@ -17,7 +17,9 @@ ROOM_MIN_BYTES: Final = 256 * 1024 * 1024
 DISK_FULL_MIN_S: Final = 4 * 3_600
 """A broker is reported as a problem if its disk will be full within this time."""
 SCRUB_AGE_MAX_S: Final = 7 * 86_400
-"""A broker is reported if it has not finished scrubbing its disk for this time."""
+"""The health check reports a broker that has not completed a scrub (a check of its disk for damage) for this
+many seconds.
+"""
 FREE_SPACE_ADVICE: Final = "free some space, add a node, or delete unused topics"
 
 
@@ -94,7 +96,8 @@ def former_data(survey: Survey) -> Iterator[Problem]:
     """Report disks of an earlier cluster that have records which this cluster lacks."""
     for each in survey.cluster.former_data:
         ranges = [f"{topic}[{index}] from offset {start}" for topic, index, start, _ in each.ranges]
-        # A user who may not see any of the topics receives no ranges, but only the number of partitions.
+        # If the user is not allowed to see any of the affected topics, ``ranges`` is empty, so show only the
+        # number of partitions.
         listed = format_names(ranges, each.partitions) if ranges else counted(each.partitions, "partition")
         which = each.doubt or listed
         yield Problem(

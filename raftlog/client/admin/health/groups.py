@@ -29,7 +29,9 @@ STOPPED_STALL_MAX_S: Final = 25 * 3_600
 it.
 """
 BACKLOG_MAX_S: Final = 300.0
-"""A running stage has a backlog if its oldest unread record has been in an internal topic for this long."""
+"""The health check reports a backlog if a running pipeline stage has left a record unread in an internal
+topic for this many seconds.
+"""
 _STALL_MAX_S: Final[dict[str | None, int]] = {
     LOST: LOST_STALL_MAX_S,
     RUNNING: RUNNING_STALL_MAX_S,
@@ -141,7 +143,7 @@ def scattered_keys(survey: Survey) -> Iterator[Problem]:
 
 
 def backlogs(survey: Survey) -> Iterator[Problem]:
-    """Report stages of a pipeline that do not keep up, or were removed with records still unprocessed."""
+    """Report pipeline stages that are falling behind, and removed stages that left unprocessed records."""
     names = {group.name for group in survey.groups}
     for group in survey.groups:
         internal = [each for each in group.offsets if pipeline_of(each.topic) is not None]

@@ -13,7 +13,9 @@ _ERROR_CHARS_MAX: Final = 200
 
 
 def format_names(names: Iterable[str], total: int | None = None) -> str:
-    """List the first few names, and count the rest. Pass ``total`` if ``names`` is already incomplete."""
+    """Format the first few names, followed by "and N more". If ``names`` is already truncated, pass the full
+    count as ``total``.
+    """
     names = list(names)
     shown = names[:_LISTED_NAMES_MAX]
     more = (len(names) if total is None else total) - len(shown)

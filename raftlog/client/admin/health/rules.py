@@ -69,11 +69,13 @@ RULES: Final[tuple[Rule, ...]] = (
     topics.mixed_partitioners,
     queues.dead_letters,
     disks.removed_folders,
-    # A cluster of two nodes always has this problem. List it last, so that the summary shows any other
-    # problem first.
+    # A cluster of two nodes always fails the following rule. The rule comes last, so that the one-line health
+    # summary shows any other problem in preference.
     brokers.single_node_risks,
 )
-"""All rules. Problems of equal severity are reported in this order, and the summary describes the first."""
+"""All health rules. Problems of equal severity are reported in this order, and the one-line health summary
+describes the first problem.
+"""
 
 
 def judge(

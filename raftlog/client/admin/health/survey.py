@@ -1,4 +1,4 @@
-"""The form of a health rule, and the input that every rule receives."""
+"""Defines the type of a health rule, and the input that every rule receives."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ records.
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The descriptions of one cluster, from which every rule works. See ``judge`` for the fields."""
+    """The input of every health rule: the descriptions of one cluster. The fields are the arguments of
+    ``judge``.
+    """
 
     cluster: ClusterDescription
     topics: Sequence[TopicDescription] = ()
@@ -40,9 +42,11 @@ class Survey:
         return [*self.topics, *self.cluster.internal]
 
     def command(self, words: str, /, *arguments: object, **options: object) -> str:
-        """Format a command that acts on this cluster. The arguments are those of ``shell_command``."""
+        """Format a shell command for this cluster, to suggest as a remedy. See ``shell_command`` for the
+        arguments.
+        """
         return shell_command(words, *arguments, cluster=self.cluster.name, **options)
 
 
 Rule: TypeAlias = Callable[[Survey], Iterator[Problem]]
-"""A function that yields the problems of one sort that it finds in a survey. It does no I/O."""
+"""A health rule: a function that inspects a ``Survey`` and yields one kind of problem. It does no I/O."""

@@ -54,5 +54,7 @@ def client_certificates(survey: Survey) -> Iterator[Problem]:
 
 
 def certificates(cluster: ClusterDescription) -> Iterator[Problem]:
-    """Return only the problems of the brokers' certificates, which a start prints as warnings."""
+    """Return only the problems of the brokers' certificates. They are printed as warnings when a cluster is
+    started.
+    """
     return broker_certificates(Survey(cluster))

@@ -24,9 +24,9 @@ def incomplete_topics(survey: Survey) -> Iterator[Problem]:
 def overdue_transactions(survey: Survey) -> Iterator[Problem]:
     """Report topics in which a transaction is still open long after its timeout.
 
-    A batch that arrives after its partition has forgotten the producer opens a *hanging* transaction, which
-    no coordinator will end. No other rule notices that, because readers have no lag behind an open
-    transaction.
+    If a batch arrives after its partition has forgotten the producer, the batch opens a *hanging*
+    transaction, which no coordinator will end. The lag rules do not notice this, because records behind an
+    open transaction do not count as lag.
     """
     for topic in survey.topics:
         if any(each.has_overdue_transaction for each in topic.partitions):

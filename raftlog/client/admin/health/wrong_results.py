@@ -48,8 +48,8 @@ _SKIPPED_ADVICE: Final = (
 
 
 def stored_losses(survey: Survey) -> Iterator[Problem]:
-    """Report the lost or skipped data that is recorded in the cluster's metadata, until a user acknowledges
-    it.
+    """Report each data loss that is recorded in the cluster's metadata, and that no user has acknowledged
+    yet.
     """
     for loss in survey.cluster.losses or ():
         found, acknowledge = explain_loss(loss), acknowledge_command([loss], survey.cluster.name)
@@ -57,13 +57,16 @@ def stored_losses(survey: Survey) -> Iterator[Problem]:
 
 
 def explain_loss(loss: LossDescription) -> Problem:
-    """Explain a report of lost data and its remedy. The caller adds how to acknowledge it."""
+    """Turn a report of lost data into a Problem with its remedy. The caller appends the command that
+    acknowledges the report.
+    """
     group = f"group {visible(loss.group)}" if loss.group else "another group"
     since = f"since {datetime.fromtimestamp(loss.start_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
     if loss.records is not None:
         what = f"{group} has skipped up to {loss.records:,} records that were deleted unread ({since})"
         return Problem("skipped", "attention", what, _SKIPPED_ADVICE)
-    # Use a generic message for an unknown cause, which a newer release may have reported.
+    # A newer raftlog release may report a cause that this release does not know. Use a generic message for
+    # such a cause.
     what, do = _TABLE_FINDINGS.get(loss.cause, (f"has reported {visible(loss.cause)}", "see its log"))
     return Problem("table", "attention", f"the table pipeline of {group} {what} ({since})", do)
 
@@ -74,7 +77,9 @@ def acknowledge_command(losses: Sequence[LossDescription], cluster: str) -> str:
 
 
 def unstored_skipped_records(survey: Survey) -> Iterator[Problem]:
-    """Report skipped records that are not recorded in the cluster's metadata, for example because its feature
+    """Report skipped records that ``stored_losses`` does not cover.
+
+    These losses could not be recorded in the cluster's metadata, for example because the cluster's feature
     level is too low.
     """
     counts = [
@@ -82,8 +87,9 @@ def unstored_skipped_records(survey: Survey) -> Iterator[Problem]:
         for each in survey.groups
         if each.processor is not None
     ]
-    # If the cluster stores reports of data loss, ``stored_losses`` already covers the records that queues
-    # have skipped. Check the queues directly only on older clusters.
+    # If the cluster records data losses in its metadata, the rule ``stored_losses`` already reports the
+    # records that queues have skipped. Check the queues here only if that list of losses is unavailable, as
+    # on older clusters.
     queues = survey.queues if survey.cluster.losses is None else ()
     processors = {each.name for each in survey.groups if each.protocol == QUEUE_PROTOCOL}
     # A plain queue that is protected from retention loses tasks only if a user deletes them on purpose.
@@ -95,8 +101,10 @@ def unstored_skipped_records(survey: Survey) -> Iterator[Problem]:
 
 
 def unstored_table_findings(survey: Survey) -> Iterator[Problem]:
-    """Report possibly wrong values in tables, if the warning is stored only with a group's offsets and not in
-    the cluster's metadata.
+    """Report warnings about possibly wrong values in tables that ``stored_losses`` does not cover.
+
+    These warnings could not be stored in the cluster's metadata, and exist only in a group's committed
+    offsets.
     """
     for group in survey.groups:
         for kind, at in parse_findings((each.metadata for each in group.offsets), only_unstored=True).items():
@@ -110,8 +118,8 @@ def unstored_table_findings(survey: Survey) -> Iterator[Problem]:
 def long_table_histories(survey: Survey) -> Iterator[Problem]:
     """Report pipelines whose writes are slow because their table has too many versions."""
     for group in survey.groups:
-        # Only a recent report of a long table history counts. An old one means that the pipeline has stopped,
-        # or now writes to another table.
+        # A pipeline records in its committed offsets when it last found that its table has too many versions.
+        # Ignore old reports: they mean that the pipeline has stopped, or now writes to another table.
         reports = filter(None, (parse_long_history(each.metadata) for each in group.offsets))
         if any(time.time() - each.seen_s < REMEMBERED_S for each in reports):
             yield Problem(
@@ -137,7 +145,9 @@ def unmatched_inputs(survey: Survey) -> Iterator[Problem]:
 
 
 def expiring_tombstones(survey: Survey) -> Iterator[Problem]:
-    """Report table pipelines that are so far behind that compaction may remove tombstones unread."""
+    """Report pipelines that write to a table, and lag so far that compaction may remove tombstones before
+    they are read.
+    """
     by_name = {topic.name: topic for topic in survey.topics}
     for group in survey.groups:
         yield from _expiring_tombstones(group, by_name)
