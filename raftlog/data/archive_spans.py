@@ -70,7 +70,7 @@ async def find_archived(
         archive: The URL of the archive.
         cluster: The name of the cluster that wrote the archive.
         topics, start, end, isolation: See :func:`~raftlog.data.planning.find_spans`.
-        at: The restore point to read. The default is the newest cut.
+        at: The restore point to read. The default is the newest one.
 
     Raises:
         DataNotFound: The archive has no complete data for that cluster.

@@ -168,8 +168,9 @@ async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
         OffsetOutOfRange, UnknownTopic: The archive no longer has the whole span.
         ArchiveUnavailable, ArchiveRefused, DamagedData.
     """
-    # If the user asked for a specific restore point, do not fall back to the newest one. ``getattr`` is
-    # needed because drivers of older releases do not set ``cut``.
+    # ``span.cut`` is the number of the restore point that the user asked to read. If it is set, fail instead
+    # of falling back to the newest restore point. Spans from Ray drivers that run an older raftlog release
+    # lack the attribute.
     if (cut := getattr(span, "cut", None)) is not None:
         raise OffsetOutOfRange(
             f"the archive no longer has {span.topic}[{span.partition}] as of restore point {cut}",

@@ -1,18 +1,19 @@
 """Records which tables (Iceberg, Delta or Parquet) a consumer group's pipeline writes to. The list is kept in
 the metadata string of the group's committed offsets.
 
-Each table stores its own offsets, and the group only mirrors (*follows*) them. That is not enough in two
-cases. A table that was recreated has no offsets, and so cannot say where it must start. And a stream does not
-know which tables its batches go to. The metadata of the group's offsets therefore lists the tables, each as
-``digest of its name=first offset-last known position``::
+Each table stores its own offsets, and the group's committed offsets only mirror (*follow*) them. That is not
+enough in two cases. A table that was recreated has no offsets, and so cannot say where it must start. Also, a
+stream does not know which tables its batches go to. The metadata of the group's offsets therefore lists the
+tables, each as ``digest of its name=first offset-last known position``::
 
     tables:5f1c09aa77b2=0-120~900,c3d41e0b96f8=100-110
 
-A number after "~" is the offset from which the table needs tombstones, while that is beyond its position.
-After a topic has been restored, "^topic id.offset" is the same position as the table itself still stores it.
+An entry can have two suffixes. "~offset" is the offset from which the table must see all tombstones, and is
+present only while the table has not reached it. "^topic id.offset" appears after a topic has been restored,
+and gives the same position in the old topic, which is what the table itself still stores.
 
-Any other commit for the group drops this metadata. That is how an offset reset is distinguished from a commit
-that follows a table.
+Any other commit for the group drops this metadata. That is how raftlog distinguishes an offset reset from a
+commit that mirrors a table.
 """
 
 from __future__ import annotations
@@ -81,14 +82,17 @@ class GroupProgress:
     findings: Mapping[str, int] = field(default_factory=dict)
     """The Unix time at which each kind of finding last occurred. See ``record/table_findings.py``."""
     unstored: frozenset[str] = frozenset()
-    """The kinds of write warning whose latest occurrence could not be stored in the cluster's metadata."""
+    """The kinds of warning about wrong table values whose latest occurrence could not be stored in the
+    cluster's metadata.
+    """
     long_history: LongHistory | None = None
     former_ids: tuple[str, ...] = ()
     """The ids that the topic had before it was restored, newest first."""
 
     def with_history(self, table: str, is_long: bool, now_s: int) -> GroupProgress:
-        """Return a copy that records whether this table has too many versions. A warning about another table
-        is not cleared.
+        """Return a copy that sets or clears the warning that ``table`` has too many versions.
+
+        If ``is_long`` is False, an existing warning about a different table is kept.
         """
         if is_long:
             return replace(self, long_history=LongHistory(table, now_s))
@@ -101,8 +105,9 @@ class GroupProgress:
         return replace(self, offset=offset, tables=dict([*others, (table, extent)][-TABLES_MAX:]))
 
     def with_findings(self, found: Mapping[str, bool], now_s: int) -> GroupProgress:
-        """Return a copy that also records a write's warnings about wrong values, as :func:`store_findings`
-        has returned them.
+        """Return a copy that also records a table write's warnings about wrong values.
+
+        ``found`` is the result of :func:`store_findings`.
         """
         unstored = self.unstored.difference(found).union(kind for kind in found if not found[kind])
         return replace(self, findings={**self.findings, **dict.fromkeys(found, now_s)}, unstored=unstored)
@@ -148,8 +153,9 @@ def read_group_tables(log: Log, group: str, places: Sequence[Any]) -> dict[Any, 
 
 
 def store_findings(log: Log, group: str, result: WriteResult) -> dict[str, bool]:
-    """Store a write's warnings about wrong values in the cluster's metadata, for the health check. Return for
-    each kind of warning whether storing it succeeded.
+    """Store a table write's warnings about wrong values in the cluster's metadata, for the health check.
+
+    Return a dict that maps each kind of warning to whether it was stored successfully.
     """
     client, kinds = client_of(log), [kind for kind in KINDS if getattr(result, kind)]
     return {kind: client.io.call(store_loss(client.cluster, group, kind)) for kind in kinds}
@@ -198,8 +204,8 @@ class OpenBatch:
     def __init__(self, group: str, offsets: Offsets, tombstones: TombstoneWatch | None = None) -> None:
         self.group = group
         self.tombstones = tombstones
-        """Tracks which tombstones the group still needs. A write stores that with the offsets that it
-        commits.
+        """Tracks which tombstones the group still needs to read. This information is stored with the offsets
+        when a write commits them.
         """
         self.offsets = offsets
         self.reached: dict[str, Mapping[Any, int]] = {}

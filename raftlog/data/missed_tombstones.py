@@ -1,7 +1,8 @@
-"""Detects that compaction has removed tombstones which a pipeline had not read.
+"""Detects that compaction has removed tombstones which a Ray Data pipeline had not read.
 
-``client/consumer/missed_tombstones.py`` explains the rule. Read tasks do not know the pipeline's history, so
-the driver applies that rule, with one small fetch at the start of each range of a compacted topic.
+``client/consumer/missed_tombstones.py`` explains how the detection works. Ray's read tasks do not know what
+the pipeline has read before, so the check runs in the driver. It makes one small fetch at the start of each
+offset range of a compacted topic.
 """
 
 from __future__ import annotations
@@ -39,12 +40,15 @@ class TombstoneCheck:
         self.watch: Final = TombstoneWatch()
         self._client = client_of(log)
         self._at_risk: dict[TopicPartition, int] = {}
-        """The start offset of the current read, for each partition in which it resumes within the compacted
-        records.
+        """The partitions in which the current read resumes inside the compacted part of the log, and so could
+        miss tombstones. Each value is the read's start offset.
         """
 
     def before_read(self, offsets: Offsets, resumed: Collection[TopicPartition]) -> list[MissedTombstones]:
-        """Return the tombstones that a read of these ranges misses. Each gap is returned only once.
+        """Return the tombstones that a read of these offset ranges will miss, because compaction has removed
+        them.
+
+        Each range of missed tombstones is reported only once.
 
         Args:
             resumed: The partitions in which the read continues an earlier one.
@@ -88,8 +92,10 @@ class TombstoneCheck:
 
 
 class GroupTombstoneCheck:
-    """Warns when the reads of a group miss tombstones. A group that writes tables leaves that to the writes,
-    because each table has offsets of its own.
+    """Logs a warning when a consumer group's reads miss tombstones that compaction has removed.
+
+    If the group writes to tables, each table write does this check instead, because each table has its own
+    offsets.
 
     Args:
         places: The partitions that the group reads.
@@ -121,8 +127,9 @@ class GroupTombstoneCheck:
             self._warn(self._check.after_read())
 
     def with_notes(self, rows: Mapping[Any, tuple[int, str]], read: Offsets) -> dict[Any, tuple[int, str]]:
-        """Return the (offset, metadata) pairs to commit, with metadata that says from which offset the group
-        needs tombstones.
+        """Return the (offset, metadata) pairs to commit.
+
+        Empty metadata is filled in with the offset from which the group must see all tombstones.
         """
         return {
             name: (

@@ -1,7 +1,7 @@
-"""Gives guarded access to what is private to Ray Data: a Dataset's logical plan, and the id of its runs.
+"""Wraps raftlog's uses of Ray Data's private API: a Dataset's logical plan, and the ids of its executions.
 
-A Ray release may change these at any time. Missing such a change could lose or repeat records, so every
-function here raises an error instead of guessing.
+Any Ray release may change this API. An unnoticed change could lose or repeat records, so every function here
+raises an error instead of guessing.
 """
 
 from __future__ import annotations
@@ -99,15 +99,16 @@ def intercept_runs(
     release_id: Callable[[str], None],
     is_logged: Callable[[Any], bool],
 ) -> None:
-    """Give the runs of selected Datasets reusable ids, and do not report them to Ray Data's statistics actor.
+    """Patch Ray Data so that executions of selected Datasets reuse their ids, and skip Ray's statistics
+    actor.
 
     Call this at most once in a process.
 
     Args:
         prefix: The beginning of all ids that ``take_id`` returns.
-        is_selected: Gets the context and the datasources of a Dataset.
-        take_id: Returns the id for a run that starts.
-        release_id: Gets that id when the run has ended. The garbage collector may call this function.
+        is_selected: Takes a Dataset's context and datasources, and returns whether the patch applies to it.
+        take_id: Returns the id for an execution that is starting.
+        release_id: Is called with that id when the execution has ended, possibly by the garbage collector.
         is_logged: Returns whether a log record is written to Ray Data's log files.
 
     Raises:
@@ -145,7 +146,8 @@ def intercept_runs(
     @wraps(shutdown)
     def shutdown_and_release(self: Any, *args: Any, **kwargs: Any) -> None:
         # Ray calls ``shutdown`` several times and from several threads, but only the first call does the
-        # work. Let only that call release the dataset's id, after it has finished.
+        # work. Pop the Dataset's reusable id, so that only the first call releases the id, once the shutdown
+        # has finished.
         taken = vars(self).pop("raftlog_id", None)
         try:
             shutdown(self, *args, **kwargs)
@@ -177,7 +179,10 @@ def _skip_for_prefix(prefix: str, report: Callable[..., None]) -> Callable[..., 
 
 
 def share_remote_definitions() -> None:
-    """Keep Ray Data from defining remote functions and actor classes for every run. Ray never frees these.
+    """Patch Ray Data to reuse its remote functions and actor classes.
+
+    By default, Ray Data defines them again for every execution of a Dataset, and Ray never frees the
+    definitions.
 
     Call this at most once in a process. It applies to all Datasets, and does not change what they do.
 
@@ -197,8 +202,9 @@ def share_remote_definitions() -> None:
 
     def find_coordinator() -> Any:
         actor = _find_actor("AutoscalingCoordinator", create_coordinator)
-        # Ray's autoscaling coordinator logs debug messages for every Dataset run, to a file that is never
-        # rotated. Raise its log level each time, because the actor may have restarted.
+        # Ray's autoscaling coordinator logs debug messages for every Dataset execution, to a file that is
+        # never rotated. Turn those messages off. Do so on every lookup of the actor, because a restart resets
+        # its log level.
         actor.__ray_call__.remote(lambda _: logging.getLogger(_AUTOSCALING).setLevel(logging.INFO))
         return actor
 
@@ -208,9 +214,11 @@ def share_remote_definitions() -> None:
 
 
 def _share_usage_actor_class() -> None:
-    """Make Ray Data look up its actor for usage statistics, instead of defining the actor's class again.
+    """Patch Ray Data to look up its existing usage-statistics actor, instead of defining the actor's class
+    again.
 
-    Ray Data calls that actor twice in every run, unless the user has disabled usage statistics.
+    Ray Data calls that actor twice in every execution of a Dataset, unless the user has disabled usage
+    statistics.
     """
     try:
         collector: Any = import_module("ray.data._internal.usage.collector")
@@ -235,10 +243,11 @@ _AUTOSCALING = "ray.data._internal.cluster_autoscaler.default_autoscaling_coordi
 
 @dataclass(frozen=True, slots=True)
 class _LabelledFunction:
-    """A remote function that adds labels to each call.
+    """Wraps a shared Ray remote function, and adds one operator's labels to each call.
 
-    Ray Data defines a new remote function for every map operator, only to label its tasks with the operator's
-    id. The driver, the GCS and every worker keep all of these functions until the job ends.
+    Without this wrapper, Ray Data defines a new remote function for every map operator, only to label the
+    tasks with the operator's id. The driver, the GCS and every worker keep all those functions until the job
+    ends.
     """
 
     function: Any

@@ -240,8 +240,9 @@ def _send_all(
         try:
             identity = send()
         except TransactionAborted as aborted:
-            # The transaction may have timed out during an outage of the brokers, so retry once. A second
-            # abort is raised, because it suggests that the timeout is too short for this much data.
+            # The transaction may have timed out during a broker outage, so retry once. If the retry is
+            # aborted too, let the error propagate, because the transaction timeout is probably too short for
+            # this much data.
             logger.warning(
                 "writing to %r again, because the transaction was aborted: %s", layout.topic, aborted
             )

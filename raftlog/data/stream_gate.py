@@ -23,15 +23,15 @@ class StreamGate:
     def __init__(self, group: str, topics: Sequence[str], stop: Callable[[], None]) -> None:
         self._id = LoopId("stream", group, tuple(topics))
         self._is_stopped: Callable[[], bool] = lambda: False
-        # If the stream is garbage-collected, report that it has ended. It counts as finished only if it was
-        # stopped, because an exception may have ended the user's loop.
+        # Report the stream as ended when it is garbage-collected. Report it as finished only if it had been
+        # stopped, because otherwise the user's ``for`` loop may have been left through an exception.
         self._stop = weakref.WeakMethod(stop, lambda _: self._end(is_finished=self._is_stopped()))
         self._gated: GatedLoop | None = None
         self._succeeded = self._in_batch = self._dead_letters = self._idle_checks = 0
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether the program has finished a batch with a record in it."""
+        """Whether the user's program has finished processing at least one batch that contained a record."""
         return self._succeeded > 0
 
     def wait(self, is_stopped: Callable[[], bool]) -> bool:
@@ -62,24 +62,28 @@ class StreamGate:
         self._idle_checks += 1
 
     def note_batch(self, offsets: int, dead_letters: int, row_counts: Iterable[int]) -> None:
-        """Remember the size of the batch that the program is about to get, to count it once it is committed.
+        """Remember the size of the batch that the user's program is about to receive.
+
+        The batch's records count as succeeded once the batch is committed.
 
         Args:
             offsets: How many offsets the batch covers, including transaction markers and aborted records.
-            dead_letters: How many of its records do not match the schema.
-            row_counts: Reads the batch piece by piece. That is only worth its cost until the first success,
-                which decides whether a deploy is confirmed and whether the old version may return.
+            dead_letters: How many of the batch's records do not match the schema.
+            row_counts: Lazily reads the batch, and yields the number of rows in each piece. Reading is
+                expensive, so it is done only until the first record has succeeded. That first success decides
+                whether a deploy is confirmed, and whether the old version may be restarted.
         """
         self._dead_letters += dead_letters
         has_rows = self.has_succeeded or any(rows > dead_letters for rows in accumulate(row_counts))
         self._in_batch = max(offsets - dead_letters, 0) if has_rows else 0
 
     def note_committed(self) -> None:
-        """Count the batch that the program has finished."""
+        """Count the records of the current batch as succeeded, now that the batch has been committed."""
         self._succeeded, self._in_batch = self._succeeded + self._in_batch, 0
 
     def end(self, error: BaseException, *, is_bounded: bool) -> None:
-        """Record that the iteration has raised this exception, which the user's loop is about to receive.
+        """Record that the stream is ending with this exception, which the user's ``for`` loop is about to
+        receive.
 
         Args:
             is_bounded: Whether the user's loop treats StopIteration as the end of its input.

@@ -49,7 +49,8 @@ class ActorPoolWarning:
 
 
 def prepare_batch(ds: ray.data.Dataset) -> None:
-    """Keep Ray Data's routine messages about this batch off the console, and watch for actor pools.
+    """Keep Ray Data's routine messages about a stream's batch off the console, and warn if the batch uses an
+    actor pool.
 
     Warnings and errors are still shown.
     """

@@ -1,13 +1,13 @@
 """Keeps Ray from accumulating metrics and log files for every micro-batch of ``raftlog.stream``.
 
-Ray Data gives each run of a Dataset a new id. The id labels hundreds of metrics, which the statistics actor,
-the driver and the dashboard agent never forget, and it names a log file that is never deleted. Ray has no
-setting for either, and a stream starts a run every second. Therefore, the runs of a batch, and of every
-Dataset that is derived from one:
+Ray Data gives each run (execution) of a Dataset a new id. The id labels hundreds of metrics, which the
+statistics actor, the driver and the dashboard agent never forget. The id also names a log file that is never
+deleted. Ray has no setting to prevent this, and a stream starts a run every second. raftlog therefore changes
+how Ray runs a stream's batches, and all Datasets derived from them. These runs:
 
 - reuse a few ids, which bounds the metrics of the driver and the number of log files;
 - are not reported to the statistics actor, which would label its metrics with their start times too;
-- share their remote functions, of which the GCS and the workers would otherwise keep new ones for each run;
+- share their remote functions, because the GCS and the workers would otherwise keep new ones for each run;
 - write only warnings and errors to Ray Data's log files, which Ray does not rotate.
 """
 
@@ -45,7 +45,7 @@ class RunIds:
         self.in_use: set[str] = set()
 
     def take(self) -> str:
-        """Return an id that no run is using."""
+        """Return an id that no Dataset execution is currently using."""
         try:
             taken = self._idle.pop()
         except IndexError:
@@ -54,12 +54,12 @@ class RunIds:
         return taken
 
     def release(self, taken: str) -> None:
-        """Make an id available to the next run."""
+        """Return an id to the pool, for a later Dataset execution."""
         self.in_use.discard(taken)
         self._idle.append(taken)
 
     def forget(self) -> None:
-        """Drop all ids. A forked process must not use those of its parent."""
+        """Drop all ids. This is called after a fork, because the child must not reuse its parent's ids."""
         self._idle.clear()
         self.in_use.clear()
 
@@ -79,8 +79,8 @@ class _BatchMark:
 _ids: Final = RunIds()
 _first_call: Final = threading.Lock()
 _has_received_batch: Final = threading.Event()
-"""Set once this Ray worker has run a task for a stream's batch. From then on all routine log messages of Ray
-Data are dropped, because they do not name their Dataset.
+"""Set once this Ray worker has run a task for a stream's batch. From then on, the worker drops all of Ray
+Data's routine log messages, because a message does not say which Dataset it belongs to.
 """
 
 if hasattr(os, "register_at_fork"):
@@ -101,8 +101,9 @@ def _mark_in_worker() -> _BatchMark:
 
 
 def _is_batch(context: Any, sources: list[Any]) -> bool:
-    # Recognize a stream's batch by its context or by its sources. Neither is enough alone: a materialized
-    # Dataset has lost its sources, and a union or join keeps only its first input's context.
+    # A Dataset that is derived from a stream's batch has a marker in its DataContext, or a marked datasource.
+    # Check both, because a materialized Dataset has lost its datasources, and a union or join keeps only the
+    # context of its first input.
     return context.get_config(_KEY) is not None or any(
         isinstance(each, TopicDatasource) and each.is_batch for each in sources
     )
@@ -122,6 +123,6 @@ def _intercept_once() -> None:
         intercept_runs(ID_PREFIX, _is_batch, _ids.take, _ids.release, _is_logged)
         share_remote_definitions()
     except ConfigError as error:
-        # This version of Ray cannot be patched. That wastes memory and disk space but does not affect
-        # results, so only warn.
+        # This version of Ray cannot be patched. Without the patches, Ray wastes memory and disk space, but
+        # the results are still correct, so only warn.
         logger.warning("Ray's memory and log folder will grow with every batch of this stream: %s", error)

@@ -58,7 +58,7 @@ IDLE_S: Final = 5.0
 POLL_S: Final = 0.25
 """The longest interval at which a stream checks whether its next batch is full."""
 FIRST_BATCH_S: Final = 5.0
-"""In a deployment, the longest time for which a stream collects its first batch."""
+"""In a deployed program, the longest time that a stream waits for its first batch to fill."""
 TABLE_CHECK_INTERVAL_S: Final = 60.0
 """The interval at which an idle stream yields an empty batch, so that writing it reveals any table
 rollback.
@@ -204,7 +204,10 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             self._gate.note_committed()
 
     def _check_topics(self) -> None:
-        """Raise UnknownTopic if a topic was replaced. The stream's positions would skip or repeat records."""
+        """Raise UnknownTopic if a topic was recreated or restored while the stream was open.
+
+        The stream's offsets belong to the old topic, so continuing would skip or repeat records.
+        """
         cluster, call = self._runtime.cluster, self._runtime.io.call
         for name, topic_id in self._topic_ids.items():
             if call(cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).topic_id != topic_id:

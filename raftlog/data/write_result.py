@@ -37,8 +37,9 @@ class WriteResult:
     delete these rows.
     """
     missed_tombstones: Mapping[TopicPartition, range] = field(default_factory=dict)
-    """The offsets among which compaction removed tombstones before the table received them. Deleted rows may
-    stay in the table until you drop it and run the pipeline again.
+    """The offset range in each partition from which compaction removed tombstones before they were applied to
+    the table. Rows that should have been deleted may stay in the table, until you drop it and run the
+    pipeline again.
     """
     skipped: Mapping[TopicPartition, range] = field(default_factory=dict)
     """The offsets of earlier records that the table will never get. Either the table is new and the group has

@@ -11,10 +11,10 @@ one by one and has the final say. ``json_schema.py`` combines both paths, and ``
 ``inferring.py`` chooses columns from that summary, within the limits of a table (``table_rules.py``).
 ``siblings.py`` names the extra columns for values that do not fit a field's own column.
 
-``registry.py`` names a schema registry, ``registry_client.py`` queries it, and ``framing.py`` finds the
-schema id in each value.
-``avro_schema.py`` reads and writes Avro, subject to the limits in ``avro_limits.py``. ``registered_json.py``
-reads JSON Schema, and ``keys.py`` applies any kind of schema to keys.
+``registry.py`` defines how users specify a schema registry, ``registry_client.py`` queries the registry, and
+``framing.py`` finds the schema id in each value. ``avro_schema.py`` reads and writes Avro, subject to the
+limits in ``avro_limits.py``. ``registered_json.py`` reads JSON Schema, and ``keys.py`` applies any kind of
+schema to keys.
 
 This package does not need Ray. ``raftlog.data`` uses it to read and write topics. Start reading with
 ``json_schema.py``.

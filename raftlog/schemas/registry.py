@@ -1,4 +1,4 @@
-"""Defines ``Registry``, by which a program names a schema registry."""
+"""Defines ``Registry``, with which a program specifies the schema registry to use."""
 
 from __future__ import annotations
 
@@ -49,8 +49,10 @@ class Registry:
         return f"Registry({redact_address(self.url)!r})"
 
     def deserialize(self, value: bytes) -> Any:
-        """Decode a value by the schema whose id it begins with. Protobuf gives a ``message``, and Avro and
-        JSON give plain values with the fields that the producer wrote.
+        """Decode a value, using the schema id at its start to look up its schema.
+
+        A Protobuf value becomes an instance of the ``message`` class. Avro and JSON become plain Python
+        values, with the fields that the producer wrote.
 
         Raises:
             ValueError: The value has no schema id, has an unknown one, or does not match its schema.

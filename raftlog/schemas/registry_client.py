@@ -66,8 +66,9 @@ class UnknownSchema(ConfigError):
 
 
 class HasConnection(Protocol):
-    """The part of a schema ``Registry`` that decoders use. They keep the registry instead of its connection,
-    because only the registry can be pickled.
+    """The part of a schema ``Registry`` that decoders use.
+
+    Decoders store the ``Registry`` object instead of its connection, because a connection cannot be pickled.
     """
 
     def connection(self) -> Connection: ...

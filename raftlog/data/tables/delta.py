@@ -4,9 +4,10 @@ The offsets are stored as the versions of Delta's application transactions, one 
 They survive in the table's checkpoints. A RESTORE does not roll them back, so if the history has a RESTORE
 after the pipeline's last commit, the offsets of the restored version are used.
 
-Three further application transactions hold versions of the table: that of each pipeline's last commit, that
-of the last RESTORE that any pipeline has seen, and that of the last upkeep (``delta_upkeep.py``). The first
-two reveal a RESTORE even after its entry has expired from the log.
+Three further application transactions each store a version number of the table: the version of each
+pipeline's last commit, the version of the last RESTORE that any pipeline has seen, and the version of the
+last maintenance (``delta_upkeep.py``). The first two reveal a RESTORE even after its entry has expired from
+the log.
 
 A commit creates the next file of the Delta log, which the store allows only if the file does not exist yet.
 On a conflict, deltalake would retry with the following file without comparing the offsets, so its retries are
@@ -81,7 +82,9 @@ WRITE_ID_KEY: Final = "raftlog.write"
 GROUP: Final = "raftlog.group"
 """The commit-info key that holds the name of the pipeline's consumer group."""
 LONG_HISTORY_VERSIONS: Final = 10_000
-"""A table whose log has more versions is reported, because every write lists the log several times."""
+"""raftlog warns about a Delta table whose log has more versions than this, because every write lists the
+whole log several times.
+"""
 _RESTORE_APP_ID: Final = "raftlog-restore"
 _UPKEEP_APP_ID: Final = "raftlog-upkeep"
 _NEW_GROUP_HINT: Final = (
@@ -244,12 +247,14 @@ class DeltaLog:
         return bool(entry.type == pyarrow.fs.FileType.File)
 
     def _positions(self, table: DeltaTable, step: Step) -> tuple[Positions, int | None]:
-        """Return the pipeline's offsets, and the version of the newest RESTORE since its last commit."""
+        """Return the offsets that the pipeline has stored in the table, and the table version of the newest
+        Delta RESTORE since the pipeline's last commit (or None).
+        """
         stored = _positions_in(table, step)
         at, restore = table.version(), None
         own = table.transaction_version(_pipeline_app_id(step))
-        # Usually this pipeline has made the table's latest commit, so no RESTORE can have followed. Return
-        # early, because reading the Delta table's history is slow.
+        # The offsets can be wrong only if a Delta RESTORE has followed this pipeline's last commit. Usually
+        # that commit is the table's latest, so return early, because reading the table's history is slow.
         if not stored.offsets or own == at:
             return stored, None
         oldest = at
@@ -388,13 +393,13 @@ class DeltaLog:
         return last is None or table.version() + 1 - last >= UPKEEP_INTERVAL_VERSIONS
 
     def _hooks_for(self, number: int) -> PostCommitHookProperties | None:
-        """Return what deltalake does after the commit of a version. None selects its defaults."""
+        """Return deltalake's post-commit hooks for table version ``number``, or None to use its defaults."""
         if self._keep_history_s is not None:
-            # With ``keep_history``, raftlog's own maintenance writes the checkpoints, because each must
-            # follow a vacuum.
+            # With ``keep_history``, turn off deltalake's automatic checkpoints. raftlog's own table
+            # maintenance writes them instead, because a checkpoint must come after a vacuum.
             return NO_HOOKS
-        # By default, deltalake lists its whole transaction log after every commit to find expired entries.
-        # That is slow, so allow it only at intervals.
+        # By default, deltalake lists its whole transaction log after every commit, to delete expired entries.
+        # That is slow, so allow the cleanup only once every UPKEEP_INTERVAL_VERSIONS commits.
         is_cleanup_due = (number + 1) % UPKEEP_INTERVAL_VERSIONS == 0
         return None if is_cleanup_due else PostCommitHookProperties(cleanup_expired_logs=False)
 

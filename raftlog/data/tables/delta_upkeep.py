@@ -12,9 +12,13 @@ from typing import Final
 from deltalake import DeltaTable, PostCommitHookProperties
 
 UPKEEP_INTERVAL_VERSIONS: Final = 100
-"""The interval between two rounds of upkeep, which equals Delta's default interval between checkpoints."""
+"""The number of commits between two rounds of table maintenance. It equals Delta's default checkpoint
+interval.
+"""
 FILE_BYTES: Final = 16 * 1024 * 1024
-"""The size up to which files are merged. Each round rewrites up to this much in every active partition."""
+"""The target size when small data files are merged. Each round of maintenance rewrites up to this many bytes
+in every table partition that is being written.
+"""
 NO_HOOKS: Final = PostCommitHookProperties(create_checkpoint=False, cleanup_expired_logs=False)
 
 
@@ -23,8 +27,9 @@ def maintain(table: DeltaTable, keep_s: float) -> None:
     hours = ceil(keep_s / 3600)  # Round up, because deltalake's vacuum takes the retention in whole hours.
     wanted = {
         "delta.logRetentionDuration": f"interval {ceil(keep_s)} seconds",
-        # Delta's checkpoints forget replaced files after this duration, and a vacuum then no longer finds
-        # them. Add an hour, so that the vacuum deletes them first.
+        # After this duration, Delta's checkpoints drop their entries for replaced data files, and a vacuum
+        # can then no longer find those files. Make it an hour longer than the vacuum's retention, so that the
+        # files are deleted first.
         "delta.deletedFileRetentionDuration": f"interval {hours + 1} hours",
     }
     try:

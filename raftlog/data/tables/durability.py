@@ -1,4 +1,4 @@
-"""Rejects a table in the temporary folder in which a deployed program runs."""
+"""Rejects a table that is located inside a deployed program's temporary working directory."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ def check_durable(what: str, location: object) -> None:
     """Raise ConfigError if this path, file URL or SQLite URL is inside a deployed program's temporary working
     directory.
 
-    Ray unpacks each version into a new folder. A table there would start empty, although the offsets of its
-    earlier rows are committed.
+    Ray unpacks each version of the program into a new directory. A table in that directory would be empty
+    after every deploy, although the offsets of its earlier rows remain committed.
     """
     if not is_deployed() or not isinstance(location, str) or (path := _local_path(location)) is None:
         return

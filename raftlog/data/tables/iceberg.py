@@ -66,11 +66,14 @@ METADATA_CLEANUP_PROPERTIES: Final = {
 """Default table properties that make Iceberg delete old metadata files and merge small manifests. A value
 that the table already has takes precedence.
 
-Every commit writes a metadata file that lists all snapshots so far, and a list of all manifests. Merging is
-the default in Iceberg's Java library, but not in pyiceberg.
+Without them the metadata keeps growing, because every commit writes a metadata file that lists all snapshots
+so far, and a list of all manifests. Merging manifests is the default in Iceberg's Java library, but not in
+pyiceberg.
 """
 LONG_HISTORY_SNAPSHOTS: Final = 2000
-"""A table with more snapshots is reported, because every write copies their list many times."""
+"""raftlog warns about an Iceberg table with more snapshots than this, because every write copies the list of
+snapshots many times.
+"""
 PERMANENT_ERRORS: Final = (
     exceptions.BadRequestError,
     exceptions.ForbiddenError,
@@ -165,8 +168,8 @@ class IcebergTable:
         self.branch = branch
         self._catalog = _catalog_of(catalog)
         check_durable("catalog", self._catalog.properties.get("uri"))
-        # Check the warehouse only if it is a URL. Some catalogs use this property for a name instead of a
-        # location.
+        # Some Iceberg catalogs use the "warehouse" property for a name instead of a location, so check it
+        # only if it is a URL.
         if "://" in str(warehouse := self._catalog.properties.get("warehouse")):
             check_durable("warehouse", warehouse)
         self._attempts = attempts
@@ -416,11 +419,15 @@ class IcebergTable:
 
 
 def _merging_overwrite(update: UpdateSnapshot) -> Any:
-    """Return an overwrite that merges manifests as an append does. pyiceberg's own never merges them."""
+    """Return a pyiceberg overwrite operation that merges small manifests, as an append does.
+
+    By itself, pyiceberg never merges manifests in an overwrite.
+    """
     overwrite: Any = update.overwrite()
     merger: Any = update.merge_append()
-    # When pyiceberg merges manifests, it keeps the status "added" or "deleted" only for entries of the
-    # merger's own snapshot. Give the merger the overwrite's snapshot id, so that those statuses survive.
+    # When pyiceberg merges manifests, an entry keeps its status "added" or "deleted" only if its snapshot id
+    # equals that of the merging operation. Give ``merger`` the id of the overwrite's snapshot, so that the
+    # overwrite's entries keep their statuses.
     merger._snapshot_id = overwrite.snapshot_id
     overwrite._process_manifests = merger._process_manifests
     return overwrite

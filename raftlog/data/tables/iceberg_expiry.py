@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from pyiceberg.table.snapshots import Snapshot
 
 EXPIRED_AT_ONCE_MIN: Final = 10
-"""Snapshots are expired only once this many are due, because each expiry costs an extra commit."""
+"""Wait until at least this many snapshots are old enough before expiring any, because each expiry costs an
+extra commit.
+"""
 EXPIRED_AT_ONCE_MAX: Final = 500
 """The maximum number of snapshots to expire in one write, so that no write takes very long."""
 
@@ -37,8 +39,8 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
     metadata = table.metadata
     by_id = {each.snapshot_id: each for each in metadata.snapshots}
     history = list(_ancestors(by_id, metadata.refs[branch].snapshot_id))
-    # The newest snapshot before ``before_ms`` will be kept, because a query for the table as of that time
-    # needs it.
+    # List the snapshots that are older than ``before_ms``. The newest of them will not be expired, because a
+    # time-travel query as of ``before_ms`` needs it.
     due = [each for each in history if each.timestamp_ms < before_ms]
     if len(due) <= EXPIRED_AT_ONCE_MIN:
         return
@@ -61,8 +63,8 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
     properties: dict[str, str] = {}
     for store in offset_stores_of(metadata, branch, ".".join(table.name())):
         properties |= store.base_property(table, _ancestors(by_id, oldest.snapshot_id), oldest)
-    # Commit only if no branch or tag has moved. Otherwise this could expire a snapshot to which the table has
-    # just been rolled back.
+    # Make the commit conditional on no branch or tag having moved. Without the condition, the commit could
+    # expire a snapshot to which someone has just rolled the table back.
     unmoved = [{"ref": name, "snapshot-id": ref.snapshot_id} for name, ref in metadata.refs.items()]
     removal = RemoveSnapshotsUpdate.model_validate({"snapshot-ids": list(expired)})
     table._do_commit(
@@ -72,9 +74,9 @@ def expire_snapshots(table: Table, branch: str, before_ms: int) -> None:
 
     # Delete no files if the table sets gc.enabled=false, which means that other tables may share them.
     if table.properties.get("gc.enabled", "true").lower() == "true":
-        # Find the files that the remaining snapshots still use. On this branch, checking the oldest and the
-        # newest is enough, because a removed file never returns. Take all other snapshots from the refreshed
-        # metadata, which includes concurrent commits.
+        # A file may be deleted only if no remaining snapshot uses it. On this branch, it is enough to check
+        # the oldest and the newest remaining snapshot, because a file that was removed is never added again.
+        # All other snapshots are taken from the refreshed metadata, which includes concurrent commits.
         others = [each for each in table.metadata.snapshots if each.snapshot_id not in newer]
         for path in _unused_files(table.io, list(expired.values()), [oldest, history[0], *others]):
             with suppress(FileNotFoundError):
@@ -92,8 +94,8 @@ def _unused_files(io: FileIO, expired: Sequence[Snapshot], remaining: Sequence[S
     """Return the data files, manifests and manifest lists that only the expired snapshots use."""
     old, used = _manifests_of(io, expired), _manifests_of(io, remaining)
     ids = {each.snapshot_id for each in expired}
-    # A data file can be unused only if an expired snapshot has deleted it. Read only the manifests with such
-    # deletions, so that an append-only table needs no scan.
+    # A data file can be unused only if one of the expired snapshots has deleted it from the table. Read only
+    # the manifests that contain such deletions, so that no manifest has to be read for an append-only table.
     data = {
         entry.data_file.file_path
         for manifest in old.values()

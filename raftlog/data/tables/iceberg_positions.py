@@ -10,8 +10,8 @@ The pipeline's newest snapshot in the history of the branch determines the table
 has truncated that history, the search continues in the table's earlier metadata files. If those files are
 gone too, raftlog cannot tell whether the snapshot that the property names was rolled back.
 
-When raftlog itself expires snapshots, it leaves no such doubt. For every pipeline of the branch, it stores a
-*base*: a property with the offsets that hold at the oldest snapshot that remains.
+When raftlog itself expires snapshots, this problem cannot arise. For every pipeline of the branch, raftlog
+stores a *base*: a table property with the pipeline's offsets as of the oldest remaining snapshot.
 """
 
 from __future__ import annotations
@@ -122,9 +122,11 @@ class OffsetStore:
         txn.set_properties({self._property: msgspec.json.encode(kept).decode()})
 
     def base_property(self, table: Table, ancestors: Iterable[Snapshot], oldest: Snapshot) -> dict[str, str]:
-        """Return the property that preserves the pipeline's offsets when the ancestors of ``oldest`` expire.
+        """Return a table property that stores the pipeline's offsets as of the snapshot ``oldest``.
 
-        The result is empty if ``ancestors``, which begins with ``oldest``, does not determine the offsets.
+        The property preserves the offsets when the snapshots before ``oldest`` expire. ``ancestors`` is
+        ``oldest`` followed by those snapshots. If the offsets cannot be determined from them, the result is
+        empty.
         """
         if (found := self._first_positions(table, ancestors)) is None:
             return {}
@@ -162,9 +164,9 @@ class OffsetStore:
         """Return the pipeline's offsets as of the first (newest) snapshot in ``history``, or None if they are
         unknown.
         """
-        # When old snapshots expire, a table property stores the offsets at a branch's oldest remaining
-        # snapshot. Read that property for every branch, because this branch may have been created from
-        # another.
+        # When raftlog expires old snapshots, it saves the offsets as of a branch's oldest remaining snapshot
+        # in a table property. Read these properties for all Iceberg branches, because the current branch may
+        # have been created from another one.
         names = [self._base_name(each) for each in table.metadata.refs] + [self._property]
         properties = [self._read_property(table.metadata, name) for name in names]
         known = {each.snapshot: each for each in properties if each is not None}

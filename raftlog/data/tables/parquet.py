@@ -49,9 +49,12 @@ T = TypeVar("T")
 MANIFESTS: Final = "_raftlog"
 """The name of the manifest folder. Most Parquet readers skip names that begin with an underscore."""
 PENDING: Final = "_raftlog_pending"
-"""The name of the folder with a marker for each data file that may be uncommitted."""
+"""The name of the folder that holds an empty marker file for each Parquet file that may not be committed yet.
+"""
 _MARKER_SUFFIX: Final = ".pending"
-"""Keeps a reader's pattern such as ``**/*.parquet`` from matching the markers."""
+"""The suffix of the marker files for uncommitted data. It keeps a glob such as ``**/*.parquet`` from matching
+them.
+"""
 NO_PIPELINE_FOLDER: Final = "-"
 """The name of the subfolder for rows that are written without a consumer group."""
 SUMMARY_EVERY: Final = 100
@@ -59,20 +62,22 @@ SUMMARY_EVERY: Final = 100
 manifest can skip the earlier manifests.
 """
 FULL_SUMMARIES_UNTIL: Final = 10_000
-"""Up to this many commits, a summary manifest lists all files so far. Later ones list only the files since
-the previous summary, which keeps their size constant. Release 1.2 and older ones fail to decode those, rather
-than overlook files.
+"""Up to this number of commits, a summary manifest lists all data files so far.
+
+After that, a summary lists only the files since the previous summary, which keeps its size constant. Release
+1.2 and older cannot decode such partial summaries, so they fail instead of silently missing files.
 """
 _SUMMARIES_AT_ONCE_MAX: Final = 64
 _KNOWN_FOLDERS_MAX: Final = 1024
 
 _committed: Final[dict[tuple[str, str], int]] = {}
-"""The number of this process's last manifest, by the URL and the pipeline's subfolder."""
+"""The number of the last manifest that this process has committed, by (table URL, pipeline's subfolder)."""
 
 
 class Recent(msgspec.Struct, frozen=True):
-    """A partial summary in a manifest: the data files committed since the previous summary, including that
-    commit's own.
+    """A partial list of earlier data files in a summary manifest.
+
+    It starts with the files of the previous summary's commit, and includes all files committed after that.
     """
 
     files: list[str]
@@ -213,11 +218,13 @@ class ParquetFolder:
             self._remove_other_attempts(folder, written, is_first)
 
     def _remove_other_attempts(self, folder: str, written: Written, is_first: bool) -> None:
-        """Remove the uncommitted files of a batch that has just been committed. A failure is only logged.
+        """Remove the files that other attempts wrote for the batch that has just been committed.
+
+        If the removal fails, the error is only logged.
 
         Args:
-            is_first: True for the first commit of this process, whose predecessor may have been an older
-                release that wrote no markers.
+            is_first: True for this process's first commit. The previous writer may have run an older release,
+                which wrote no marker files for its uncommitted data.
         """
         start = f"{folder}/{written.prefix}"
         try:
@@ -285,8 +292,8 @@ class ParquetFolder:
     def _newest_number(self, folder: str) -> int:
         """Return the number of the newest manifest, or 0 if there is none."""
         number = _committed.get((self.url, folder), 0)
-        # Search onwards from the manifest that this process committed last, unless that manifest has been
-        # deleted since.
+        # To avoid listing the whole folder, start at the manifest that this process committed last, and try
+        # the following numbers. If that manifest has been deleted, fall back to the listing.
         if number and self._exists(folder, number):
             for _ in range(SUMMARY_EVERY):
                 if not self._exists(folder, number + 1):
@@ -321,9 +328,12 @@ class ParquetFolder:
         return [name for part in reversed(parts) for name in part]
 
     def _summaries_before(self, folder: str, number: int) -> Iterator[Manifest]:
-        """Yield the manifests with a summary that precede the one with this number, newest first."""
-        # Read one summary at first, and then twice as many each time. The caller stops at the first full
-        # summary, and those are too large to read needlessly.
+        """Yield the summary manifests before manifest ``number``, newest first.
+
+        A summary manifest also lists the data files of earlier commits.
+        """
+        # Read one summary manifest first, and then twice as many in each round. The caller stops at the first
+        # summary that lists all files. Such summaries are large, so reading far ahead would be wasteful.
         count = 1
         while number > SUMMARY_EVERY:
             last, number = number - SUMMARY_EVERY, max(number - count * SUMMARY_EVERY, SUMMARY_EVERY)

@@ -1,7 +1,8 @@
-"""Checks and translates a table's stored offsets after a restore. Tables do not go back with the cluster.
+"""Checks and translates the offsets stored in an Iceberg, Delta or Parquet table after a raftlog restore.
 
-A restore of the *cluster* keeps the topics' ids, and writes new records in a block of offsets of its own
-(``record/gap.py``). A restore of a *topic* gives it a new id, and numbers its records from 0.
+A restore does not roll such tables back. A restore of the *cluster* keeps the topics' ids, and writes new
+records in a separate block of offsets (``record/gap.py``). A restore of a *topic* gives the topic a new id,
+and numbers its records from 0.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ logger = logging.getLogger("raftlog.data")
 
 
 class RestoreCheck:
-    """Decides where one table continues, if a restore has changed the meaning of its offsets.
+    """Decides from which offsets to continue writing a table, if a restore has invalidated the offsets stored
+    in the table.
 
     Args:
         table: The table's name.
@@ -39,19 +41,18 @@ class RestoreCheck:
         self._log, self._table, self._group, self._progress = log, table, group, progress
         digest = digest_of(table)
         self._known = {name: each.tables[digest] for name, each in progress.items() if digest in each.tables}
-        """The table's offset ranges as stored in the group's commit metadata. Resetting the group's offsets
-        erases them.
+        """The table's offset range in each partition, as recorded in the metadata of the group's commits.
+        Resetting the group's offsets erases this metadata.
         """
 
     def replace_abandoned(self, stored: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-        """Find the table's offsets that a restore of the cluster has invalidated, and return the offsets to
-        which the user has reset the group in their place.
+        """Return replacements for the table's offsets that a restore of the cluster has invalidated.
 
-        The user has to choose, because an invalidated offset does not show which records the table already
-        has.
+        The replacements are the offsets to which the user has reset the group. raftlog cannot choose them
+        itself, because an invalidated offset does not show which records the table already has.
 
         Raises:
-            StaleOffsets: An offset is abandoned, and the group has not been reset since.
+            StaleOffsets: An offset is invalid, and the user has not reset the group yet.
         """
         firsts = self._find_abandoned(stored)
         undecided = {
@@ -79,12 +80,13 @@ class RestoreCheck:
         return {name: self._progress[name].offset for name in firsts}
 
     def _find_abandoned(self, stored: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-        """Find the partitions in which a restore of the cluster has invalidated the table's offset, and
-        return the first offset of each.
+        """Find the partitions in which a restore of the cluster has invalidated the table's offset.
+
+        Return the earliest available offset of each such partition.
         """
-        # Each restore of the cluster moves the log to a new block of offsets. The group's position is
-        # restored with the cluster and is always valid, so check only table offsets that lie in another
-        # block.
+        # After each restore of the cluster, a partition continues in a new block of GAP_OFFSETS offsets. The
+        # group's position is restored with the cluster, so its block is always valid. Only a table offset in
+        # a different block can be invalid.
         blocks = {
             name: at // GAP_OFFSETS
             for name, at in stored.items()
@@ -105,8 +107,9 @@ class RestoreCheck:
     def translate_former(
         self, stored: Mapping[TopicPartition, int], read: Callable[[Step], Positions]
     ) -> dict[TopicPartition, int]:
-        """Translate the table's offsets for topics that were restored, and thus renumbered, after its last
-        write.
+        """Translate the table's offsets for topics that were restored since the table was last written.
+
+        Restoring a topic renumbers its records, so the offsets stored in the table no longer apply.
 
         Args:
             stored: The table's offsets in the present topics, which need no translation.
@@ -126,8 +129,9 @@ class RestoreCheck:
         for name, ids in former_ids.items():
             known = self._known[name]
             if name.topic in unrelated and known.before_restore:
-                # Before the restore, a producer recreated the deleted topic, and the table's offsets now
-                # refer to that other topic. Use the position that the restore stored in the group instead.
+                # The topic was deleted, and a producer recreated it before it was restored. The table's
+                # offsets now refer to that recreated topic, and are useless. Use the position that the
+                # restore stored in the consumer group instead.
                 found[name] = known.position
                 continue
             candidates = (*ids, unrelated.get(name.topic, "")) if ids else ()
@@ -136,8 +140,9 @@ class RestoreCheck:
             if former is not None and former == known.before_restore:
                 found[name] = known.position
             elif former is not None:
-                # The table's offset is not the one that the restore translated, for example because the table
-                # was rolled back. Translate it with the help of the archive.
+                # When the topic was restored, only the table's offset at that time was translated to the new
+                # numbering. The table now stores a different offset, for example because it was rolled back.
+                # Translate that offset by using the archive.
                 untranslated[name] = former
         return found | (self._translate_in_archive(untranslated) if untranslated else {})
 

@@ -89,7 +89,7 @@ class Table(Protocol[W_contra]):
 
     rules: TableRules
     has_long_history: bool
-    """Whether :meth:`positions` has found so many versions that writes are slow."""
+    """Whether the table has so many versions that writes are slow. :meth:`positions` sets this."""
 
     def positions(self, step: Step) -> Positions: ...
     def read_rows(self, keys: pa.Table, columns: Sequence[str]) -> pa.Table: ...

@@ -201,8 +201,8 @@ class _Write:
         self._table_offsets = {
             name: stored[place] for name in offsets if (place := self._place(name)) in stored
         }
-        # A restore may have invalidated the offsets stored in the table. Check that before committing
-        # anything, or an invalid offset would be copied to the group.
+        # A restore of the cluster or of a topic may have invalidated the offsets stored in the table. Check
+        # the offsets before committing anything, or an invalid offset would be copied to the consumer group.
         restores = RestoreCheck(log, str(target), group, self._group_progress)
         chosen = restores.replace_abandoned(self._table_offsets)
         self._abandoned_offsets = {self._place(name): self._table_offsets[name] for name in chosen}
@@ -260,8 +260,9 @@ class _Write:
             missed = self._tombstones.before_read(offsets, resumed=self._table_offsets)
             written = self._target.write(ds, step)
             self._report_missed_tombstones(missed + self._tombstones.after_read())
-            # Store the warnings about these rows before the table commits. After a crash just behind the
-            # commit, the rows are not processed again, so the warnings would be lost.
+            # Store any warnings about the written rows before committing the rows to the table. If the
+            # process crashed right after the commit, the rows would not be processed again, and unstored
+            # warnings would be lost.
             self._findings = store_findings(self._log, self._group, self._target.result)
             if self._batches and given.starts.keys() - self._group_progress.keys():
                 # Commit the start offsets first. Otherwise, after a crash, the next run might resolve
@@ -462,8 +463,9 @@ class _Write:
         rows = {}
         for name, offset in offsets.items():
             if self._place(name) in self._abandoned_offsets:
-                # The user has reset the group's offset, because a restore invalidated the table's. Do not
-                # overwrite that reset until the table has committed a new offset.
+                # A restore has invalidated the table's offset in this partition, and the user has chosen a
+                # replacement by resetting the group. Do not overwrite the user's choice until the table has
+                # committed a new offset.
                 continue
             followed = self._group_progress.get(name, GroupProgress(offset))
             if name not in self._table_offsets:
@@ -474,8 +476,9 @@ class _Write:
             followed = followed.with_history(self._table, self._target.result.long_history, int(time.time()))
             extent = TableRange(origin, positions[name], self._tombstones.watch.needed_from(*self._key(name)))
             if name in self._translated_offsets and followed.tables[self._table].position == extent.position:
-                # The table has not committed since its topic was restored, so it still has the old topic's
-                # offsets. Keep the mapping from those offsets for the next run.
+                # The topic was restored, which renumbered its records, and the table has not committed since.
+                # The table therefore still stores an offset of the old topic. Keep the mapping from old to
+                # new offset, because the next run needs it.
                 extent = extent._replace(before_restore=followed.tables[self._table].before_restore)
             rows[name] = followed.with_table(offset, self._table, extent).to_commit()
         _try_commit_offsets(self._log, self._group, rows, self._dataset_offsets.topic_ids)
@@ -507,8 +510,8 @@ def _try_commit_offsets(
     log: Log, group: str, offsets: Mapping[Any, tuple[int, str]], topic_ids: Mapping[str, bytes]
 ) -> None:
     """Commit the group's offsets, so that its lag is visible. A failure is only logged."""
-    # Commit by topic id instead of by name. If a topic was deleted during the batch, a restore can still find
-    # these offsets, and a new topic with the same name does not get them.
+    # Identify the topics by id instead of by name, in case a topic was deleted during the batch. Restoring
+    # that topic can then still find the offsets, and a new topic with the same name does not inherit them.
     client = client_of(log)
     rows = [
         GroupOffset(topic_ids[topic], index, offset, metadata=metadata)
