@@ -43,8 +43,8 @@ def _continues_with(rollout: Rollout, timeout_s: float, stop_first: bool) -> boo
     """Return whether a deploy in progress satisfies a request for the same version with these options."""
     if rollout.phase == "withdrawing":
         return False
-    # In the phase "confirming", the new version is already running, so ``stop_first`` no longer matters, and
-    # the timeout can be changed in place.
+    # In the "confirming" phase, the new version is already running. A request with different options then
+    # need not restart the deploy: ``stop_first`` no longer matters, and the timeout can simply be updated.
     return rollout.phase == "confirming" or (rollout.timeout_s, rollout.stop_first) == (timeout_s, stop_first)
 
 
@@ -89,8 +89,9 @@ def add_version(
     number = max((each.number for each in declaration.versions), default=0) + 1
     rollouts = list(filter(None, (declaration.rollout, newest_rollout(declaration))))
     active = {declaration.current, *(each.version for each in rollouts)}
-    # ``inherited`` lists the groups that a version must keep using. Clear it for inactive versions, because
-    # they can run again only through a rollback, which skips that check.
+    # A version's ``inherited`` field lists the consumer groups that it must keep using. Clear the field for
+    # versions that are neither current nor being deployed. They can run again only through a rollback, and a
+    # rollback does not check the groups.
     versions = [
         each if each.number in active else replace(each, inherited=()) for each in declaration.versions
     ]
@@ -108,15 +109,17 @@ def _groups_to_inherit(declaration: Declaration) -> tuple[LoopId, ...]:
     current = declaration.version(declaration.current)
     if current.outcome == "succeeded" and current.loops:
         return current.loops
-    # The current version may have failed before it started all its processing loops, so also include those
-    # that it inherited from its predecessor.
+    # The current version may have failed before it started all its processing loops, so its list of loops may
+    # be incomplete. Add the loops that it inherited from the version before it.
     return tuple(dict.fromkeys([*current.loops, *current.inherited]))[:LOOPS_STORED_MAX]
 
 
 def with_options(
     declaration: Declaration, number: int, timeout_s: float, replaces_groups: bool
 ) -> Declaration:
-    """Store a version's timeout, and whether it may replace the previous version's groups."""
+    """Return the declaration with a version's deploy options set: its timeout, and whether it may replace the
+    previous version's consumer groups.
+    """
     rollout = declaration.rollout
     if rollout is not None and (rollout.version, rollout.phase) == (number, "confirming"):
         declaration = replace(declaration, rollout=replace(rollout, timeout_s=float(timeout_s)))
@@ -142,8 +145,9 @@ def rollback_target(declaration: Declaration, to: int | None) -> int:
 
 
 def default_rollback(declaration: Declaration) -> int | None:
-    """Return the default target of a rollback, which is the version that ran before the latest deploy, or
-    None if it is no longer stored.
+    """Return the version that a rollback deploys by default, or None if that version is no longer stored.
+
+    The default is the version that ran before the latest deploy.
     """
     rollout, earlier = newest_rollout(declaration), _predecessors(declaration)
     if rollout is not None and rollout.version not in (declaration.current, *earlier):
@@ -164,8 +168,10 @@ def _predecessors(declaration: Declaration) -> list[int]:
 
 
 def _with_predecessor(declaration: Declaration, number: int) -> Declaration:
-    """Record which version ran before this one. The target of a rollback keeps its original predecessor, so
-    that a second rollback goes further back.
+    """Record which version ran before version ``number``.
+
+    If the version is being deployed by a rollback, it keeps its original predecessor, so that a second
+    rollback goes further back.
     """
     earlier = _predecessors(declaration)
     if number == declaration.current or number in earlier:

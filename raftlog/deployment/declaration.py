@@ -28,7 +28,7 @@ PROGRAM_BYTES_MAX: Final = 8192
 COPIES_BYTES_MAX: Final = 500 << 20
 """The maximum size of a zip file times the number of replicas. Ray's head keeps each copy in memory."""
 PREPARE_TIMEOUT_S: Final = 600.0
-"""The default for how long a new version may take to become ready, and then to show progress."""
+"""The default deploy timeout: how long a new version may take to become ready, and then to show progress."""
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
 
 Outcome: TypeAlias = Literal["deploying", "succeeded", "failed", "stored"]
@@ -82,19 +82,21 @@ class Version(GrowingStruct, frozen=True):
     created_ms: int
     outcome: Outcome = "deploying"
     error: str | None = None
-    """Why the latest deploy of this version failed, or a warning if it has succeeded."""
+    """The error of this version's latest deploy. If the deploy succeeded, this is a warning or None."""
     has_opened_gate: bool = False
     """Whether the latest deploy of this version got as far as letting it take records."""
     loops: tuple[LoopId, ...] = ()
     """The loops that the program has reported. They give the lag while the program is not running."""
     timeout_s: float = PREPARE_TIMEOUT_S
-    """How long a group may go without progress. See ``progress.stall_s``."""
+    """How long one of this version's consumer groups may go without progress. See ``progress.stall_s``."""
     inherited: tuple[LoopId, ...] = ()
-    """The previous version's processing loops. This version must not replace their groups with new ones. The
-    tuple is empty if the user has allowed that.
+    """The previous version's processing loops, whose consumer groups this version must not replace with new
+    ones. The tuple is empty if the user has passed ``--replace-groups``.
     """
     previous: int | None = None
-    """The version that ran before this one took over, 0 if none did, or None if release 1.2 has stored it."""
+    """The number of the version that ran before this one, or 0 if there was none. The value is None in
+    versions stored by raftlog 1.2, which did not record it.
+    """
 
     _first_fields = 8
 

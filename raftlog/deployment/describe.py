@@ -170,8 +170,10 @@ def samples_of(status: DeploymentStatus, restarts_before: int) -> Iterator[Sampl
 
 
 def _is_running(job: Job, *, expects_loops: bool) -> bool:
-    """Return whether a program counts as running: it has been allowed to start processing, or has no
-    processing loops and has been up for a while.
+    """Return whether a deployed program counts as running.
+
+    It does once one of its processing loops has been allowed to start. A program without processing loops
+    counts as running when it has been up for a while.
     """
     if job.state != "running":
         return False

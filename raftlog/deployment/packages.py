@@ -115,8 +115,8 @@ async def store_package(log: Log, package: Package) -> PackageRef:
     """
     check_package(package)
     await _create_topic(log)
-    # Use os.urandom instead of AESGCM.generate_key, because the simulator can seed it to make runs
-    # reproducible.
+    # Generate the key with os.urandom instead of AESGCM.generate_key, because the test simulator can seed
+    # os.urandom to make its runs reproducible.
     package_id, key, files = os.urandom(16).hex(), os.urandom(32), package.files or b""
     data = AESGCM(key).encrypt(_NONCE, _encode(package.runtime_env, files), package_id.encode())
     size = len(package.runtime_env) + len(files)
@@ -220,8 +220,9 @@ async def _read(log: Log, partition: TopicPartition, offset: int) -> AsyncGenera
     with suppress(UnknownTopic, UnknownPartition):
         # Another user's open transaction in this topic must not keep a program from being restarted.
         async with log.consumer(assign=[partition], isolation="read_uncommitted") as consumer:
-            # A read that starts in the middle of the partition only fetches a package's parts, so tombstones
-            # that compaction has removed do not matter to it.
+            # A nonzero offset means that the caller is only fetching the chunks of one stored code package.
+            # Such a read keeps no state, so turn off the warning about tombstones that compaction has
+            # removed.
             if offset:
                 ignore_missed_tombstones(consumer)
             await consumer.seek_to_end(partition)

@@ -1,9 +1,10 @@
-"""The rule by which deployments are judged: a version is well only while every one of its groups has recently
-shown progress.
+"""Tracks whether a deployed version is healthy, which requires every one of its consumer groups to have shown
+progress recently.
 
-A group *shows progress* when one of its records succeeds, or when its loop is alive and has nothing waiting.
-The verdict of a deploy and the state "stalled" both come from the :class:`Watch` that this module keeps. A
-loop of the program's own has no group, and is not judged. Nothing here does I/O or reads a clock.
+A group *shows progress* when one of its records is processed successfully, or when its processing loop is
+alive and has no records waiting. The :class:`Watch` that this module maintains decides both whether a deploy
+has succeeded and whether a deployment is "stalled". A loop that the user has written by hand has no group,
+and is not checked. This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from raftlog.deployment.observed import Job, storable
 from raftlog.util.units import format_rounded_duration
 
 STALL_S_MIN: Final = 120.0
-"""A group is stalled after its version's ``--timeout`` without progress, but never sooner than this."""
+"""The minimum time without progress before a consumer group counts as stalled, even if the version's
+``--timeout`` is shorter.
+"""
 _TOPICS_STORED_MAX: Final = 10
 _OUTAGE_S: Final = 60.0
 """If the supervisor has not checked a deployment for this long, it restarts the stall timers, so that an
@@ -33,20 +36,22 @@ class Group(NamedTuple):
 
     id: LoopId
     loops: tuple[LoopReport, ...]
-    """The group's processing loops in the current runs."""
+    """The reports of this group's processing loops, from the version's current jobs."""
     progress_at_s: float
-    """When the group last showed progress, in seconds since the supervisor began to watch this version. Until
-    its first progress, the value is 0 during a deploy, and otherwise the time at which the group appeared.
+    """When the group last showed progress, in seconds since the supervisor began to watch this version.
+
+    Before the group's first progress, the value is 0 if a deploy is in progress. Outside a deploy, it is the
+    time at which the group was first seen.
     """
 
     @property
     def succeeded(self) -> int:
-        """How many records have succeeded in the current runs."""
+        """How many records the group has processed successfully in the version's current jobs."""
         return sum(each.succeeded for each in self.loops)
 
     @property
     def lacks_success(self) -> bool:
-        """Whether the group has taken records, and none of them has succeeded."""
+        """Whether the group has received records, but has not processed any of them successfully."""
         has_taken = any(each.failed_calls or each.dead_letters or each.late for each in self.loops)
         return has_taken and not self.succeeded
 
@@ -56,7 +61,9 @@ class Group(NamedTuple):
         return next((f": {storable(each.error)}" for each in self.loops if each.error), "")
 
     def why_no_progress(self, for_s: float) -> str:
-        """Say that the group has shown no progress for this long, and what its loops are doing."""
+        """Return a message that says that the group has shown no progress for ``for_s`` seconds, and what its
+        processing loops are doing.
+        """
         states = {each.state for each in self.loops}
         if not states:
             why = "the program has not created its loop"
@@ -79,7 +86,9 @@ class Watch(NamedTuple):
 
     version: int | None = None
     watched_s: float = 0.0
-    """For how long the supervisor has watched this version without interruption, also across its restarts."""
+    """For how many seconds the supervisor has watched this version without interruption. A restart of the
+    deployed program does not reset this.
+    """
     groups: tuple[Group, ...] = ()
 
     def without_progress(self, for_s: float) -> list[Group]:
@@ -131,8 +140,9 @@ class Watcher:
             self._first_attempt, self.watch = rollout.first_attempt, Watch()
         if number != self.watch.version or now - self._began_at - self.watch.watched_s > _OUTAGE_S:
             self._began_at, self._counts, self.watch = now, {}, Watch()
-        # Normally, expect reports from the processing loops that the version had before. During a deploy,
-        # expect none, because the stored list may be outdated.
+        # Normally, expect a report from each processing loop that this version is known to have. While a
+        # deploy is being confirmed, expect no particular loops, because the version's stored list of loops
+        # may be outdated.
         expected = () if is_confirming else declaration.version(number).loops
         reports: dict[LoopId, dict[str, list[LoopReport]]] = {each: {} for each in expected}
         live = [job for job_id in runs if (job := jobs.get(job_id)) is not None and job.is_live]
@@ -147,16 +157,17 @@ class Watcher:
             loops = tuple(loop for each in by_job.values() for loop in each)
             counts = {(job_id, key): _counts_of(each) for job_id, each in by_job.items()}
             self._counts |= counts
-            # Progress means that a counter has grown since the previous report. A counter's first report does
-            # not count, because that work may have been done long ago.
+            # The group has made progress if one of its counters has grown since the previous report. A
+            # counter that is seen for the first time proves nothing, because the work that it counts may have
+            # been done long ago.
             has_grown = any(
                 a > b for k, new in counts.items() for a, b in zip(new, before.get(k, new), strict=True)
             )
             if loops:
                 shows_progress = has_grown or _has_nothing_waiting(loops, lags.get(key))
             else:
-                # The program has not started this loop, and may no longer need it. That is not a stall if it
-                # runs other loops and this group has no lag.
+                # The program has not started the processing loop for this group, and may no longer need it.
+                # Do not count the group as stalled if it has no lag and the program is running other loops.
                 shows_progress = any(job.loops for job in live) and not lags.get(key)
             last_s = progress_at_s.get(key, 0.0 if is_confirming else watched_s)
             groups.append(Group(key, loops, watched_s if shows_progress else last_s))
@@ -169,12 +180,15 @@ def _counts_of(loops: Sequence[LoopReport]) -> tuple[int, int]:
 
 
 def _has_nothing_waiting(loops: Sequence[LoopReport], lag: int | None) -> bool:
-    """Return whether a group has no work left: its loops have finished, or they cannot report idleness
-    themselves and the lag is zero.
+    """Return whether a consumer group has no work left.
+
+    That is the case if its processing loops have finished. For running loops that cannot report whether they
+    are idle, it is the case if the group's lag is zero.
     """
     if all(each.state == "ended" for each in loops):
         return loops[-1].is_finished
-    # A stream of release 1.2 has no known lag until its first commit, so treat its unknown lag as zero.
+    # In raftlog 1.2, the lag of a ``raftlog.stream`` is unknown until its first commit. Treat a stream's
+    # unknown lag as zero.
     return any(
         each.state == "running"
         and each.idle_checks is None

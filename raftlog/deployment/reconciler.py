@@ -37,8 +37,8 @@ PASS_INTERVAL_S: Final = 1.0
 _HANDOVER_INTERVAL_S: Final = 0.2
 """The interval between passes, and between a program's reports, while processing pauses for a handover."""
 _REST_FACTOR: Final = 2.0
-"""The pause after a reconcile pass is at least this many times as long as listing the jobs took, so that the
-supervisor does not keep a slow head node busy.
+"""After each reconcile pass, the supervisor sleeps for at least this factor times the time that it took to
+list Ray's jobs. This keeps the supervisor from overloading a slow head node.
 """
 _CONCURRENT_SUBMISSIONS: Final = 4
 """Each submission holds one package in memory."""
@@ -66,7 +66,7 @@ class Jobs(Protocol):
 
 
 class Reconciler:
-    """Keeps Ray's jobs in line with the declarations.
+    """Starts and stops Ray jobs, so that they match the stored declarations of the deployments.
 
     Args:
         store: The declarations.
@@ -79,7 +79,7 @@ class Reconciler:
         jobs: The jobs that the latest successful pass saw, by the uid of their deployment and their id.
         trouble: Why the latest pass failed, or None if it succeeded.
         obstacles: Why a job could not be submitted yet, by the uid of its deployment.
-        lags: The lag of each loop, which the owner keeps up to date.
+        lags: The lag of each processing loop. The supervisor keeps it up to date.
         is_shutting_down: While this is true, all programs are stopped.
     """
 

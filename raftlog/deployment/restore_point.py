@@ -1,4 +1,6 @@
-"""Marks a restore point before a new version is deployed, so that its changes to state can be undone."""
+"""Takes a named restore point before a new version is deployed, so that the version's changes to state can be
+undone.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +16,14 @@ MARK_TIMEOUT_S: Final = 15.0
 
 
 async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) -> DeployPoint | None:
-    """Take or look up the restore point from before a version's deploy. Return None if there is no need for
-    one. A failure is returned as a warning.
+    """Take a restore point before a version is deployed, or look up the one that was already taken.
+
+    Return None if no restore point is needed. If taking it fails, the result contains a warning.
 
     Args:
-        is_new: Whether a version is about to be added. Otherwise the caller has repeated the deploy of the
-            newest version, which may already have changed state, so its point is only looked up.
+        is_new: Whether a new version is about to be added. If False, the user has repeated the deploy of the
+            newest version. That version may already have changed state, so its existing restore point is
+            looked up.
     """
     if declaration.current is None or not (is_new or declaration.rollout):
         return None
@@ -31,8 +35,8 @@ async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) 
             if not (kept.keeps_points if is_new else name in kept.marks):
                 return None
             if is_new:
-                # If the name exists, an interrupted attempt at this deploy has left it. Replace it with a
-                # current restore point.
+                # If a restore point with this name already exists, it is from an interrupted attempt at the
+                # same deploy. Remove the name from that point, and take a new point.
                 if name in kept.marks:
                     await log.unmark_point(name, missing_ok=True)
                 await log.mark_point(name, keep=kept.keep_ms / 1000)

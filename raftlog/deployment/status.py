@@ -33,7 +33,7 @@ class VersionStatus(Description, frozen=True):
     outcome: Outcome
     """How the version's latest deploy has ended: "deploying", "succeeded", "failed" or "stored"."""
     error: str | None
-    """Why the latest deploy of this version failed, or a warning if it has succeeded."""
+    """The error of this version's latest deploy. If the deploy succeeded, this is a warning or None."""
     has_opened_gate: bool
     """Whether that deploy got as far as letting the version take records."""
 
@@ -121,10 +121,10 @@ class DeploymentStatus(Description, frozen=True):
 
 
 class DeployPoint(NamedTuple):
-    """Describes the restore point that was marked before a deploy."""
+    """Describes the restore point that was taken before a deploy."""
 
     name: str
-    """The restore point's name, or an empty string if marking has failed."""
+    """The restore point's name, or an empty string if the point could not be taken."""
     groups: tuple[str, ...]
     """The groups of the processors that were running when the restore point was taken."""
     warning: str = ""
@@ -137,6 +137,8 @@ class DeployTicket(Description, frozen=True):
     is_changed: bool
     """False if this version already was the current one, or already was being deployed."""
     point: tuple[str, tuple[str, ...], str] | None = None
-    """The fields of a :class:`DeployPoint`. They are plain values, because older clients lack that class."""
+    """The restore point that was taken before the deploy, as the fields of a :class:`DeployPoint`. It is a
+    plain tuple, because clients of older releases lack that class.
+    """
 
     _first_fields = 2

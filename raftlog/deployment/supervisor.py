@@ -58,8 +58,8 @@ at least this age are deleted, because a deploy stores its package before it dec
 """
 _SHUTDOWN_S: Final = decide.STOP_S + 15.0
 _KILL_S: Final = decide.STOP_S + 10.0
-"""How long to wait for a stopped job to exit. Ray sends SIGKILL ``STOP_S`` after SIGTERM, and this adds a
-margin.
+"""How long to wait for a stopped job to exit. Ray sends SIGKILL ``STOP_S`` seconds after SIGTERM, so wait a
+little longer than that.
 """
 
 
@@ -172,13 +172,13 @@ class Supervisor:
                 return declaration
             changes.check_may_deploy(declaration, replaces)
             number = changes.rollback_target(declaration, to)
-            # If the target version was deployed with a longer timeout, keep that one, because its tasks may
-            # be slow.
+            # If the version to roll back to was originally deployed with a longer timeout, keep the longer
+            # timeout, because that version's tasks may be slow.
             longest_s = max(timeout_s, declaration.version(number).timeout_s)
             declaration = changes.with_options(declaration, number, longest_s, replaces_groups=True)
             ticket = DeployTicket(number, number != declaration.current or declaration.rollout is not None)
-            # Wait for the longer of the two timeouts, unless the user has explicitly asked for less than the
-            # default.
+            # The rollback waits for the longer of the requested timeout and the version's stored timeout. The
+            # exception is a requested timeout below the default, which the user must have chosen on purpose.
             wait_s = timeout_s if timeout_s < PREPARE_TIMEOUT_S else longest_s
             return self._begin(declaration, number, wait_s, stop_first, request)
 

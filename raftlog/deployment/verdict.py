@@ -1,7 +1,7 @@
-"""Decides whether a deploy has succeeded: each of the new version's groups must show progress, and none may
-replace a group of the old version.
+"""Decides whether a deploy has succeeded.
 
-The verdict only says whether the deploy has succeeded. ``decide.py`` decides whether the old version returns.
+Each consumer group of the new version must show progress, and none may replace a group of the old version. If
+the deploy has failed, ``decide.py`` decides whether to go back to the old version.
 """
 
 from __future__ import annotations
@@ -19,15 +19,17 @@ from raftlog.record.state_records import pipeline_of
 from raftlog.util.units import format_rounded_duration
 
 CONFIRM_S: Final = 30.0
-"""A deploy counts only progress that is made at least this long after the new version began processing,
-because its program may still be starting further loops.
+"""A new version must still show progress this many seconds after it began processing. Earlier progress does
+not confirm the deploy, because the program may still be starting more processing loops.
 """
 MISSING_S: Final = 120.0
-"""How long a deploy waits for the new version to start a processing loop that the old version had, unless its
-timeout is shorter.
+"""How long a deploy waits for the new version to start a processing loop that the old version had. If the
+deploy's own timeout is shorter, that timeout applies.
 """
 DEAD_LETTERS_MAX: Final = 10
-"""How many dead letters or late records of a group make a deploy fail, if no record has succeeded."""
+"""A deploy fails if a group has this many dead letters or late records, and has processed no record
+successfully.
+"""
 
 
 class Verdict(NamedTuple):
@@ -39,16 +41,18 @@ class Verdict(NamedTuple):
 
 
 def guard_of(version: Version, jobs: Iterable[Job]) -> GroupGuard:
-    """Return the guard that keeps this version from starting a new group on a topic whose old group it has
-    dropped.
+    """Return the ``GroupGuard`` for a version.
+
+    The guard blocks a new consumer group on any topic whose group from the previous version has not been
+    started again.
     """
     loops = (
         *version.loops,
         *(loop.id for job in jobs if job.version == version.number for loop in job.loops),
     )
     read = {(loop.owner, topic) for loop in loops for topic in loop.topics}
-    # Treat a pipeline's internal topics as still being read, because a new version may remove stages without
-    # abandoning the group.
+    # Count the internal topics of the old version's ``regroup`` stages as still being read. A new version may
+    # remove such stages, which does not mean that it has abandoned the pipeline's consumer group.
     read |= {(pipeline_of(topic) or "", topic) for old in version.inherited for topic in old.topics}
     unread = (
         replace(old, topics=tuple(topic for topic in old.topics if (old.owner, topic) not in read))
@@ -59,8 +63,9 @@ def guard_of(version: Version, jobs: Iterable[Job]) -> GroupGuard:
 
 
 def replacement(version: Version, jobs: Sequence[Job]) -> tuple[str, float] | None:
-    """If a new group is blocked because it would replace an old one, return a message about it and how many
-    seconds it has waited.
+    """Check whether a new consumer group is blocked because it would replace a group of the old version.
+
+    Return (a message, the seconds for which the group has been blocked), or None if no group is blocked.
     """
     guard = guard_of(version, jobs)
     for loop in (loop for job in jobs for loop in job.loops if loop.state == "at_gate"):
@@ -74,10 +79,10 @@ def replacement(version: Version, jobs: Sequence[Job]) -> tuple[str, float] | No
 
 
 def before_gate(version: Version, jobs: Sequence[Job], timeout_s: float) -> Verdict | None:
-    """Check a version that has not begun processing. Return a verdict if it has a new group in place of an
-    old one, and otherwise None.
+    """Check whether a new version has replaced one of the old version's consumer groups. Return None if not.
 
-    The program may still start the old group later, in which case the new group is only an addition.
+    If it has, the verdict is at first to wait, because the program may still start the old group, which would
+    make the new group a harmless addition. After a timeout, the verdict is an error.
     """
     if (held := replacement(version, jobs)) is None:
         return None
@@ -112,7 +117,9 @@ def after_gate(version: Version, jobs: Sequence[Job], watch: Watch, timeout_s: f
 
 
 def _early_failure(group: Group) -> str | None:
-    """Return why a group is clearly broken, so that the deploy need not wait for its timeout."""
+    """Return an error message if a group is clearly broken, and otherwise None. This lets a deploy fail
+    before its timeout.
+    """
     if not group.lacks_success:
         return None
     name, loops = f"group {group.id.group}", group.loops

@@ -13,7 +13,9 @@ if TYPE_CHECKING:  # `raftlog --help` imports this module, and must not load the
 
 
 def last_error(status: DeploymentStatus) -> str:
-    """Return why a deployment is stalled or waiting, or else its last failure, or else an empty string."""
+    """Return the reason why a deployment is stalled or waiting. If it is neither, return its last failure, or
+    "" if it has none.
+    """
     if status.state == "stalled":
         return status.detail
     for loop in status.loops:
@@ -35,7 +37,7 @@ def failure_note(failure: Failure) -> str:
 
 
 def version_note(version: VersionStatus) -> str:
-    """Return why a version's deploy failed, or its warning, or else an empty string."""
+    """Return a message with the error or warning of a version's deploy, or "" if there is neither."""
     if version.outcome == "failed":
         verb = "failed" if version.has_opened_gate else "did not start"
         return f"version {version.number} {verb}: {version.error}"
