@@ -85,8 +85,9 @@ class ProcessDriver:
         # With state, the engine checks outputs through its own argument, and never through the converter.
         self._call = StateCall(work, fn, Converter(work, cast("OutputCheck", None)), _checked)
         self._part = PartitionState.empty(0, work, self._call.operator)
-        # A real worker checks an idle input again before the watermark passes it. Skip that here, because
-        # this test driver never has records in flight.
+        # Before a real worker lets the watermark advance past an idle input, it checks again that no records
+        # are in flight. This test driver never has records in flight, so set ``has_ended``, which skips that
+        # check.
         self._part.has_ended = True
         self._part.follow_clock(self._now_ms)
         self._read = Counter[str]()
@@ -119,7 +120,7 @@ class ProcessDriver:
         timestamp_ms: int | None = None,
         headers: GivenHeaders = (),
     ) -> list[Record[bytes]]:
-        """Process a record, and return the outputs of the record and of the timers that it makes due.
+        """Process a record, and return its outputs together with those of any timers that fire as a result.
 
         Args:
             value: The value as the topic would hold it, before ``value_deserializer``.
